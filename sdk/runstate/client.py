@@ -6,6 +6,7 @@ Decorators accept both sync and async functions. Their blocking companion method
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar, overload
 
@@ -55,6 +56,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         holder: str | None = None,
         endpoints: str | Iterable[str] | None = None,
         ca_file: str | None = None,
+        payload_store: str | os.PathLike[str] | None = None,
     ) -> None:
         super().__init__(
             Options.given(
@@ -69,6 +71,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
                 holder=holder,
                 endpoints=endpoints,
                 ca_file=ca_file,
+                payload_store=payload_store,
             )
         )
 

@@ -1,11 +1,12 @@
 """Resolve a client's settings from its arguments, the environment and the defaults, in that order.
 
-    RUNSTATE_API_KEY     the API key
-    RUNSTATE_SPACE_ID    the ID of the space
-    RUNSTATE_ENDPOINTS   comma-separated URLs of all nodes; takes precedence over RUNSTATE_BASE_URL
-    RUNSTATE_BASE_URL    the URL of one node or a load balancer
-    RUNSTATE_CA_FILE     a private CA certificate to trust in addition to the system's
-    RUNSTATE_RUN         the name of the run to join
+    RUNSTATE_API_KEY        the API key
+    RUNSTATE_SPACE_ID       the ID of the space
+    RUNSTATE_ENDPOINTS      comma-separated URLs of all nodes; takes precedence over RUNSTATE_BASE_URL
+    RUNSTATE_BASE_URL       the URL of one node or a load balancer
+    RUNSTATE_CA_FILE        a private CA certificate to trust in addition to the system's
+    RUNSTATE_RUN            the name of the run to join
+    RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large inputs and results
 
 Resolving settings sends no request.
 """
@@ -53,6 +54,9 @@ class Options:
         request_timeout_ms: The maximum timeout of one attempt, in milliseconds. Defaults to 10,000. The first attempt
             gets at most 2.5 seconds, and each retry gets twice as long, up to this maximum.
         retries: The maximum number of retries of one request. By default, only `timeout` limits them.
+        payload_store: Where to keep inputs and results that are too large for the cluster: an fsspec URL such as
+            `"s3://bucket/prefix"`, or the path of a directory. Every process of the run must be able to read and write
+            it. Defaults to `RUNSTATE_PAYLOAD_STORE`, then to no store.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -66,6 +70,7 @@ class Options:
     timeout: Duration | None = None
     request_timeout_ms: int | None = None
     retries: int | None = None
+    payload_store: str | os.PathLike[str] | None = None
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
@@ -100,6 +105,7 @@ class Config:
         attempt_seconds: The maximum timeout of one attempt, in seconds.
         retries: The maximum number of retries of one request, or None if only `timeout` limits them.
         ca_file: The path of an additional CA certificate, or None.
+        payload_store: The fsspec URL or absolute path of the store for large inputs and results, or None.
     """
 
     api_key: str = field(repr=False)
@@ -112,6 +118,7 @@ class Config:
     attempt_seconds: float
     retries: int | None
     ca_file: str | None = None
+    payload_store: str | None = None
 
     @property
     def base_url(self) -> str:
@@ -165,6 +172,7 @@ def resolve(options: Options) -> Config:
         attempt_seconds=min(attempt, timeout),
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
         ca_file=_check_ca_file(options.ca_file or _environ("RUNSTATE_CA_FILE")),
+        payload_store=_payload_store(options.payload_store),
     )
 
 
@@ -215,6 +223,19 @@ def _check_ca_file(path: str | None) -> str | None:
                 f"failed to load the CA certificate {path}: {error}; set ca_file= or RUNSTATE_CA_FILE to a PEM file"
             ) from None
     return path
+
+
+def _payload_store(given: object) -> str | None:
+    """Return a URL unchanged, and a path as an absolute one, so that a later `chdir` does not move the store."""
+    store = _environ("RUNSTATE_PAYLOAD_STORE") if given is None else given
+    if store is None:
+        return None
+    text = os.fspath(store) if isinstance(store, os.PathLike) else store
+    if not isinstance(text, str) or not text.strip():
+        raise ConfigError(
+            f"payload_store: must be a URL such as 's3://bucket/prefix' or the path of a directory, not {store!r:.80}"
+        )
+    return text.strip() if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 
 def _read_credential(given: str | None, what: str) -> str | None:

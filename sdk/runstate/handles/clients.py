@@ -13,6 +13,7 @@ Example:
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, TypeVar
@@ -66,6 +67,7 @@ class AsyncRunstate:
         endpoints: str | Iterable[str] | None = None,
         ca_file: str | None = None,
         timeout: Duration | None = None,
+        payload_store: str | os.PathLike[str] | None = None,
     ) -> None:
         options = Options.given(
             api_key=api_key,
@@ -77,6 +79,7 @@ class AsyncRunstate:
             endpoints=endpoints,
             ca_file=ca_file,
             timeout=timeout,
+            payload_store=payload_store,
         )
         self._bind(Space(Session(options, random_holder)), owner=True)
 
