@@ -83,6 +83,7 @@ BARRIER_RELEASED         = _declare("BARRIER_RELEASED", 409, Retry.NEVER, "the b
 BARRIER_CANCELLED        = _declare("BARRIER_CANCELLED", 409, Retry.NEVER, "the barrier was cancelled because its run ended")
 INSUFFICIENT_BUDGET      = _declare("INSUFFICIENT_BUDGET", 409, Retry.NEVER, "the amount exceeds the remaining budget")
 LEASE_RENEWALS_EXHAUSTED = _declare("LEASE_RENEWALS_EXHAUSTED", 409, Retry.NEVER, "the lease has been held for the space's `maxHoldSeconds` and cannot be renewed")
+DEADLOCK                 = _declare("DEADLOCK", 409, Retry.NEVER, "the wait would never end, because the work waits on itself")
 CURSOR_EXPIRED           = _declare("CURSOR_EXPIRED", 410, Retry.NEVER, "the cursor is older than the oldest retained event")
 RATE_LIMITED             = _declare("RATE_LIMITED", 429, Retry.LATER, "the API key or the space has exceeded its request rate limit")
 SERVICE_RATE_LIMITED     = _declare("SERVICE_RATE_LIMITED", 429, Retry.LATER, "the node is overloaded, or the space's idempotency store is full")
