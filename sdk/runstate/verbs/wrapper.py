@@ -65,6 +65,25 @@ class CallHooks:
         """Replace `fail` if the function never started, because the caller was cancelled or an inner verb raised."""
         await self.fail(error)
 
+    def prepare_result(self, value: Any) -> Any:
+        """Convert the function's return value for `end`, while the lease is still renewed. An error goes to `fail`.
+
+        This and the next three steps run in the caller's thread or task, not on the private loop, so they may be slow.
+        """
+        return value
+
+    async def aprepare_result(self, value: Any) -> Any:
+        """Replace `prepare_result` in an async call."""
+        return value
+
+    def restore_result(self, value: Any) -> Any:
+        """Convert a stored result, or the value that `end` returned, for the caller. No hook follows an error."""
+        return value
+
+    async def arestore_result(self, value: Any) -> Any:
+        """Replace `restore_result` in an async call."""
+        return value
+
 
 def _stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
     return hooks.abandon(error) if call_tracking.never_started(error) else hooks.fail(error)
@@ -139,11 +158,12 @@ async def call_with_hooks_async(run: Run, hooks: CallHooks, call: Callable[[], A
         with call_tracking.PREPARING:
             stored = await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
         if stored is not None:
-            return stored.value
+            return await hooks.arestore_result(stored.value)
         async with _guard_async(hooks):
             with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = await call()
-        return await run_async(hooks.end(value), insist=True)
+            value = await hooks.aprepare_result(value)
+        return await hooks.arestore_result(await run_async(hooks.end(value), insist=True))
 
 
 @asynccontextmanager
@@ -193,10 +213,12 @@ def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any]) -> Any:
         with call_tracking.PREPARING:
             stored = run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
         if stored is not None:
-            return stored.value
-        with _guard(hooks), hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
-            value = call()
-        return run_sync(hooks.end(value), insist=True)
+            return hooks.restore_result(stored.value)
+        with _guard(hooks):
+            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
+                value = call()
+            value = hooks.prepare_result(value)
+        return hooks.restore_result(run_sync(hooks.end(value), insist=True))
 
 
 @contextmanager
