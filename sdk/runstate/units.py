@@ -1,28 +1,45 @@
 """The SDK accepts durations and amounts of money as numbers or strings.
 
-A duration is a number of seconds, or a string such as `"500ms"`, `"30s"`, `"10m"`, `"2h"` or `"1d"`. Money is given in
-major units, such as `0.40` or `"0.40"`. The functions below convert between major units and whole minor units, such as
-cents, with exact decimal arithmetic. For consistency with clients in other languages, they treat an integer above 2^53
-as the nearest 64-bit float; pass a string or `Decimal` to keep all its digits.
+A duration is a number of seconds, a `timedelta`, or a string such as `"500ms"`, `"60"`, `"minute"`, `"10 minutes"` or
+`"1h30m"`. The units are week (`w`), day (`d`), hour (`h`), minute (`min`, `m`), second (`s`) and millisecond (`ms`), in
+any letter case. Months, years and `M` are rejected as ambiguous.
+
+Money is given in major units, such as `0.40` or `"0.40"`. The functions below convert between major units and whole
+minor units, such as cents, with exact decimal arithmetic. For consistency with clients in other languages, they treat
+an integer above 2^53 as the nearest 64-bit float; pass a string or `Decimal` to keep all its digits.
 """
 
 from __future__ import annotations
 
 import math
 import re
+from datetime import timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
+from itertools import pairwise
 from typing import Union
 
 from runstate.errors import ConfigError
 
-Duration = Union[int, float, str]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
-Per = Union[int, float, str]  # noqa: UP007
+Duration = Union[int, float, str, timedelta]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+Per = Union[int, float, str, timedelta]  # noqa: UP007
 Amount = Union[int, float, str, Decimal]  # noqa: UP007
 
-_DURATION = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*(ms|s|m|h|d)\s*")
 _AMOUNT = re.compile(r"[0-9]+(?:\.[0-9]+)?")
-_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-_WINDOWS = {"second": 1.0, "minute": 60.0, "hour": 3600.0, "day": 86_400.0}
+_TERM = re.compile(rf"({_AMOUNT.pattern})\s*([A-Za-z]+)")
+_TERMS = re.compile(rf"{_TERM.pattern}(?:,?(?:\s+and\s)?\s*{_TERM.pattern})*")
+_CALENDAR_UNIT = re.compile(r"(?<![a-z])(?:mo|mon|month|y|yr|year)s?(?![a-z])", re.IGNORECASE)
+_SECONDS = {
+    name: seconds
+    for seconds, names in (
+        (0.001, "ms msec msecs millisecond milliseconds"),
+        (1.0, "s sec secs second seconds"),
+        (60.0, "m min mins minute minutes"),
+        (3600.0, "h hr hrs hour hours"),
+        (86_400.0, "d day days"),
+        (604_800.0, "w wk wks week weeks"),
+    )
+    for name in names.split()
+}
 _WINDOW_SECONDS = (1, 86_400)
 _EXACT_MAX = 2**53  # above this, a 64-bit float cannot represent every integer
 _WIDE = Context(prec=1000)  # more digits than the longest float has
@@ -40,38 +57,54 @@ def check_count(value: object, what: str, low: int = 1, high: int | None = None)
 def parse_duration(value: Duration, what: str = "duration") -> float:
     """Convert a duration to seconds, 0 or more. Raises ConfigError, naming the value as `what`."""
     if isinstance(value, str):
-        match = _DURATION.fullmatch(value)
-        if match is None:
-            raise ConfigError(
-                f"{what}: {value!r} is not a duration; use a number of seconds or a string such as '30s', '10m' or '2h'"
-            )
-        return float(match[1]) * _SECONDS[match[2]]
-    seconds = _as_float(value, f"{what}: must be a number of seconds or a string such as '30s'")
+        seconds = _parse_text(value, what)
+    elif isinstance(value, timedelta):
+        seconds = value.total_seconds()
+    else:
+        seconds = _as_float(value, f"{what}: must be a number of seconds, a timedelta or a string such as '30s'")
     if not (math.isfinite(seconds) and seconds >= 0):
-        raise ConfigError(f"{what}: {value!r} must be 0 seconds or more")
+        raise ConfigError(f"{what}: {value!r:.80} must be 0 seconds or more")
     return seconds
+
+
+def _parse_text(value: str, what: str) -> float:
+    text = value.strip()
+    if _AMOUNT.fullmatch(text):
+        return float(text)
+    if len(text) > 2 and text.lower() in _SECONDS:  # not a bare symbol, which suggests that its number is missing
+        return _SECONDS[text.lower()]
+    terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
+    if any(unit == "M" for _, unit in terms):
+        raise ConfigError(f"{what}: {value!r:.80} is ambiguous, because 'M' can mean months; write 'm' for minutes")
+    if _CALENDAR_UNIT.search(text):
+        raise ConfigError(f"{what}: {value!r:.80} is ambiguous, because months and years vary in length; use days")
+    sizes = [_SECONDS.get(unit.lower(), 0.0) for _, unit in terms]
+    if not sizes or not all(larger > smaller for larger, smaller in pairwise([*sizes, 0.0])):
+        raise ConfigError(
+            f"{what}: {value!r:.80} is not a duration; use a number of seconds, a timedelta, or a string such as "
+            "'30s', 'minute', '10 minutes' or '1h30m'. The units are week (w), day (d), hour (h), minute (min, m), "
+            "second (s) and millisecond (ms), largest first"
+        )
+    return sum(float(number) * size for (number, _), size in zip(terms, sizes, strict=True))
 
 
 def parse_per(value: Per) -> int:
     """Convert a quota window to whole seconds.
 
     Args:
-        value: `"second"`, `"minute"`, `"hour"`, `"day"` or a duration.
+        value: A duration, such as `"minute"` or `"10s"`.
 
     Raises:
         ConfigError: The value is not a whole number of seconds from 1 second to 1 day.
     """
-    named = _WINDOWS.get(value) if isinstance(value, str) else None
-    if named is None and isinstance(value, str) and not _DURATION.fullmatch(value):
-        raise ConfigError(
-            f"per: {value!r} is not a valid window; use 'second', 'minute', 'hour', 'day', "
-            "a number of seconds or a string such as '10m'"
-        )
-    seconds = parse_duration(value, "per") if named is None else named
+    seconds = parse_duration(value, "per")
     low, high = _WINDOW_SECONDS
-    whole = math.floor(seconds + 0.5) if math.isfinite(seconds) else 0
+    whole = math.floor(seconds + 0.5)
     if not low <= whole <= high or abs(whole - seconds) > 1e-9:
-        raise ConfigError(f"per: {value!r} must be whole seconds, from 1 second to 1 day")
+        raise ConfigError(
+            f"per: {value!r:.80} must be whole seconds, from 1 second to 1 day; "
+            "scale the limit to such a window, for example 'second', 'minute', 'hour' or 'day'"
+        )
     return whole
 
 

@@ -1,6 +1,7 @@
-"""Durations and money are parsed as in the released client."""
+"""Durations and money: what is accepted, and that values which the released client accepts keep their meaning."""
 
 import random
+from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
@@ -42,14 +43,23 @@ def compare(module_function: str, function: Any, calls: list[list[Any]]) -> None
         assert ours(function, call) == said, call
 
 
+def compare_accepted(module_function: str, function: Any, values: list[Any]) -> None:
+    theirs = answers("0.3.0", [("runstate.units", module_function, [value]) for value in values])
+    refused = ours(function, [None])
+    accepted = [(value, said) for value, said in zip(values, theirs, strict=True) if said != refused]
+    assert len(accepted) > 10
+    for value, said in accepted:
+        assert ours(function, [value]) == said, value
+
+
 @pytest.mark.slow
 def test_durations_are_the_released_clients() -> None:
-    compare("parse_duration", parse_duration, [[value] for value in DURATIONS])
+    compare_accepted("parse_duration", parse_duration, DURATIONS)
 
 
 @pytest.mark.slow
 def test_windows_are_the_released_clients() -> None:
-    compare("parse_per", parse_per, [[value] for value in PERS])
+    compare_accepted("parse_per", parse_per, PERS)
 
 
 @pytest.mark.slow
@@ -95,6 +105,19 @@ def test_durations_and_windows_match_the_fixtures() -> None:
             parse_per(per)
 
 
+def test_months_and_years_are_not_guessed() -> None:
+    for duration in cases("durations", "ambiguous"):
+        with pytest.raises(ConfigError, match=r"^lease: .* is ambiguous"):
+            parse_duration(duration, "lease")
+
+
+def test_a_duration_may_be_a_timedelta() -> None:
+    assert parse_duration(timedelta(days=2, milliseconds=500)) == 172_800.5
+    assert parse_per(timedelta(minutes=5)) == 300
+    with pytest.raises(ConfigError, match="0 seconds or more"):
+        parse_duration(timedelta(seconds=-1))
+
+
 def test_minor_units_match_the_fixtures() -> None:
     for amount, scale, minor in cases("money", "toMinor"):
         assert to_minor(amount, scale) == minor, amount
@@ -108,7 +131,7 @@ def test_minor_units_match_the_fixtures() -> None:
 def test_what_does_not_fit_is_refused_by_name() -> None:
     with pytest.raises(ConfigError, match="lease: 'soon' is not a duration"):
         parse_duration("soon", "lease")
-    with pytest.raises(ConfigError, match="per: 'minutes' is not a valid window; use 'second', 'minute'"):
-        parse_per("minutes")
+    with pytest.raises(ConfigError, match=r"per: 'minuet' is not a duration; .* hour \(h\), minute \(min, m\)"):
+        parse_per("minuet")
     with pytest.raises(ConfigError, match=r"reserve: '0\.005' has more than 2 decimal places"):
         to_minor("0.005", 2, "reserve")

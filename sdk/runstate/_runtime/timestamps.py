@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+import re
+from datetime import date, datetime
 from typing import Union, overload
 
 from runstate.errors import ConfigError
+from runstate.units import Duration, parse_duration
 
 Moment = Union[str, datetime]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+
+_DATE = re.compile(r"\s*[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_TIMESTAMP = re.compile(
+    r"(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(?::(\d\d)(?:\.(\d+))?)? ?(?:Z|([+-]\d\d)(?::?(\d\d))?)", re.IGNORECASE | re.ASCII
+)
 
 
 @overload
@@ -25,9 +32,35 @@ def to_rfc3339(moment: Moment | None, what: str) -> str | None:
     """
     if not isinstance(moment, datetime):
         return moment
-    if moment.tzinfo is None:
-        raise ConfigError(f"{what}: the datetime has no time zone; set one, for example with `.astimezone()`")
-    return moment.isoformat()
+    return parse_moment(moment, what).isoformat()
+
+
+def parse_moment(moment: object, what: str) -> datetime:
+    """Convert a user's datetime or timestamp to an aware datetime. Raises ConfigError, naming it as `what`."""
+    if isinstance(moment, datetime):
+        if moment.utcoffset() is None:
+            raise ConfigError(f"{what}: the datetime has no time zone; set one, for example with `.astimezone()`")
+        return moment
+    cause = ""
+    if isinstance(moment, str) and (match := _TIMESTAMP.fullmatch(moment.strip())):
+        day, minute, second, fraction, hours, minutes = match.groups()
+        try:  # in the one form that Python 3.10 parses
+            return datetime.fromisoformat(
+                f"{day}T{minute}:{second or '00'}.{fraction or '':0<6.6}{hours or '+00'}:{minutes or '00'}"
+            )
+        except ValueError as error:
+            cause = f" ({error})"
+    raise ConfigError(
+        f"{what}: must be a datetime or a timestamp with a time zone, such as '2030-01-31T09:00:00Z' or "
+        f"'2030-01-31 09:00+01:00', not {moment!r:.80}{cause}"
+    )
+
+
+def parse_deadline(deadline: Duration | datetime, what: str) -> float | datetime:
+    """Convert a point in time to an aware datetime, and a duration to seconds. Raises ConfigError."""
+    if isinstance(deadline, date) or (isinstance(deadline, str) and _DATE.match(deadline)):
+        return parse_moment(deadline, what)
+    return parse_duration(deadline, what)
 
 
 def from_rfc3339(text: str) -> datetime:

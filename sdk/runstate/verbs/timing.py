@@ -21,6 +21,7 @@ from typing import Any
 from runstate._operations.barriers import arrive, create_barrier, wait_released
 from runstate._operations.timers import arm, wait_fired
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.timestamps import parse_moment
 from runstate.errors import ConfigError, ConflictError
 from runstate.keys import check_name
 from runstate.units import Duration, check_count, parse_duration
@@ -29,7 +30,7 @@ from runstate.verbs.runs import Run, Verbs
 _keys_in_use: set[tuple[int, str, str]] = set()  # process ID, barrier and arrival key of each waiting call
 
 
-async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | None) -> None:
+async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime | str | None) -> None:
     check_name(name, "sleep")
     if (duration is None) == (until is None):
         raise ConfigError("sleep: pass exactly one of a duration and until=")
@@ -38,7 +39,7 @@ async def _sleep(run: Run, name: str, duration: Duration | None, until: datetime
     elif isinstance(until, datetime):
         when = {"at": until.astimezone(timezone.utc).isoformat()}  # a naive datetime is in local time
     else:
-        raise ConfigError(f"until: must be a datetime, not {until!r:.80}")
+        when = {"at": parse_moment(until, "until").isoformat()}
     timer = await arm(run.space, (await run.join()).id, name, when)
     await wait_fired(run.space, timer["id"], math.inf)
 
@@ -79,14 +80,15 @@ def _arrival_key(barrier: str, worker: str) -> Iterator[str]:
 class TimingVerbs(Verbs):
     """Mixin that adds `sleep` and `together` to `Runstate`."""
 
-    def sleep(self, name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
+    def sleep(self, name: str, duration: Duration | None = None, *, until: datetime | str | None = None) -> None:
         """Sleep on a durable timer. After a restart, the same call sleeps only for the remaining time.
 
         Args:
             name: The timer's name, unique in the run. All callers with this name wake together, and later calls return
                 immediately.
             duration: The time to sleep, in seconds or as a string such as `"10m"`. Rounded up to whole seconds.
-            until: The time to wake, instead of `duration`. A naive `datetime` is in local time.
+            until: The time to wake, instead of `duration`: a `datetime`, or a timestamp with a time zone such as
+                `"2030-01-31T09:00:00Z"`. A naive `datetime` is in local time.
 
         Raises:
             ConfigError: An argument is invalid, or not exactly one of `duration` and `until` is given.
@@ -96,7 +98,7 @@ class TimingVerbs(Verbs):
         with self._run.monitor():
             run_sync(_sleep(self._run, name, duration, until))
 
-    async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | None = None) -> None:
+    async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | str | None = None) -> None:
         """Async version of `sleep`."""
         with self._run.monitor():
             await run_async(_sleep(self._run, name, duration, until))

@@ -64,6 +64,7 @@ def test_a_sleep_is_slept_once(client: Runstate) -> None:
     assert timer.wait(timeout_ms=0)["fired_at"] >= timer.fire_at
     client.sleep("nap", "1h")
     client.sleep("past", until=datetime.now(UTC) - timedelta(hours=1))
+    client.sleep("written", until="2020-01-31T09:00:00Z")
     client.sleep("local", until=datetime.now())
     assert time.monotonic() - begun < 60
 

@@ -12,6 +12,7 @@ from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call
 from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
+from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import CommandError
 
 if TYPE_CHECKING:
@@ -32,10 +33,10 @@ def register(actions: "Commands") -> None:
     admit.add_argument("node_id", metavar="NODE", help="ID of the node")
     admit.add_argument(
         "--wait",
-        type=int,
+        type=whole_seconds,
         default=WAIT_SECONDS,
-        metavar="SECONDS",
-        help="how long to wait for the promotion (default: %(default)s)",
+        metavar="DURATION",
+        help="how long to wait for the promotion, such as 90 or 5m (default: %(default)s seconds)",
     )
     configure_operator_command(admit, _run)
 

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
+from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.node.options import add_node_options, node_config
 
@@ -23,10 +24,10 @@ def register(commands: "Commands") -> None:
     )
     parser.add_argument(
         "--wait",
-        type=int,
+        type=whole_seconds,
         default=WAIT_SECONDS,
-        metavar="SECONDS",
-        help="how long to wait for the nodes (default: %(default)s)",
+        metavar="DURATION",
+        help="how long to wait for the nodes, such as 90 or 5m (default: %(default)s seconds)",
     )
     add_node_options(parser)
     parser.set_defaults(run=_run)

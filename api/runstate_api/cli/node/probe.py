@@ -11,6 +11,7 @@ import ssl
 import time
 from typing import TYPE_CHECKING
 
+from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.node.options import add_node_options, node_config
 from runstate_cluster.config.addresses import is_wildcard, parse_address
@@ -36,10 +37,10 @@ def register(actions: "Commands") -> None:
     probe.add_argument("--ready", action="store_true", help="also require that the node is ready to serve requests")
     probe.add_argument(
         "--wait",
-        type=int,
+        type=whole_seconds,
         default=0,
-        metavar="SECONDS",
-        help="how long to retry until the check passes (default: %(default)s)",
+        metavar="DURATION",
+        help="how long to retry until the check passes, such as 90 or 5m (default: %(default)s seconds)",
     )
     add_node_options(probe)
     probe.set_defaults(run=_run)

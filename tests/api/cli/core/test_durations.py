@@ -1,10 +1,12 @@
-"""Formatting of durations and relative times."""
+"""Parsing and formatting of durations and relative times."""
 
+from argparse import ArgumentTypeError
 from datetime import UTC, datetime
 
 import pytest
 
-from runstate_api.cli.core.durations import age, format_duration, relative, with_relative_times
+from runstate_api.cli.core.durations import age, duration, format_duration, relative, whole_seconds, with_relative_times
+from tests.sdk.fixtures import cases
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -36,3 +38,21 @@ def test_before_and_after_now() -> None:
 def test_times_in_a_sentence() -> None:
     sentence = "'w' has it, until 2030-01-01T12:00:25.500Z unless it renews; it is ready at 2030-01-01T15:00:00Z"
     assert with_relative_times(sentence, NOW) == "'w' has it, for 25s more unless it renews; it is ready in 3h"
+
+
+def test_flags_accept_the_durations_of_the_sdks() -> None:
+    for given, milliseconds in cases("durations", "milliseconds"):
+        assert duration(str(given)) * 1000 == pytest.approx(milliseconds), given
+    for given in cases("durations", "ambiguous"):
+        with pytest.raises(ArgumentTypeError, match="is ambiguous"):
+            duration(given)
+    for given in [*cases("durations", "invalid"), "nan", "inf"]:
+        if given not in (-1, "-1"):  # each command checks its own range
+            with pytest.raises(ArgumentTypeError, match="is not a duration"):
+                duration(str(given))
+
+
+def test_a_flag_in_whole_seconds_is_not_rounded() -> None:
+    assert whole_seconds("1.1h") == 3960
+    with pytest.raises(ArgumentTypeError, match="'1500ms' is not a whole number of seconds"):
+        whole_seconds("1500ms")
