@@ -56,7 +56,9 @@ def register(commands: "Commands") -> None:
         "import",
         help="create a space from an export",
         description="Create a space from an export and print its ID. Do not use the space until the import has "
-        "finished. If the import is interrupted, run it again: it resumes from FILE.progress.",
+        "finished. If the import is interrupted, run it again: it resumes from FILE.progress. A truncated export is "
+        "rejected before anything is created. Exports of earlier builds have no line count, so a cut between two lines "
+        "may go undetected; the import warns about such files.",
     )
     import_.add_argument("file", metavar="FILE", help="file written by `runstate space export`")
     import_.add_argument("--name", metavar="NAME", help="name of the new space (default: the exported name)")
@@ -107,6 +109,12 @@ def _import(arguments: argparse.Namespace) -> int:
 
     importer = Importer(find_connection(arguments), parse_file_path(arguments.file), arguments.name)
     print(importer.run())
+    if not importer.counted:
+        print(
+            f"warning: {arguments.file} has no line count, as in exports of earlier builds, so lines missing from its "
+            "end cannot be detected. Compare `wc -l` of this file and the original, or export again with this build",
+            file=sys.stderr,
+        )
     if importer.skipped:
         print(f"lines skipped because their deadlines have passed: {importer.skipped}", file=sys.stderr)
     return 0

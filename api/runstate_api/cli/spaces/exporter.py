@@ -2,7 +2,7 @@
 
 The export is read from a backup, so it is consistent and puts no further load on the nodes. Each line is one object,
 with a `type` and the fields that the API needs to create it. IDs are the source cluster's, and serve only to link
-lines.
+lines. The first line describes the space and gives the number of lines, so that the importer detects truncation.
 
 Order matters. An object's dependencies come before it. Finished tasks and dead letters come first, then queue settings,
 then pending messages, so the importer can replay finished work through empty, unrestricted queues.
@@ -28,6 +28,7 @@ from msgspec import Raw
 from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup, parse_file_path, take_backup
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.spaces.export_file import FORMAT, Line
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
@@ -95,10 +96,7 @@ def _write(space_id: str, source: BinaryIO, file: str) -> None:
         raise CommandError(f"failed to write {file}: {error.strerror}") from None
 
 
-FORMAT = 1
 WAITING = "WAITING"  # any unfinished task or message, including one in progress, which restarts after the import
-
-Line = dict[str, Any]
 
 # Maps each list query to the line type, the response field that holds the rows, and the fields to export.
 SETTINGS = {
@@ -114,22 +112,28 @@ SETTINGS = {
 MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLetter", "requirements")
 
 
-def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> Iterator[Line]:
-    """Yield the export of a space, from the state machine of a backup taken at `taken_at`. Raises NOT_FOUND."""
+def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> list[Line]:
+    """Return the export of a space, from the state machine of a backup taken at `taken_at`. Raises NOT_FOUND."""
     view = machine.view(space_id, b"")
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
         names = ", ".join(f"{one.id} ({one.name})" for one in view.rows(SPACES).all() if not one.deleted)
         raise ApiError(NOT_FOUND, f"space {space_id!r} not found; available spaces: {names or 'none'}")
-    yield {
+    contents = list(_contents(view))
+    head = {
         "type": "space",
         "format": FORMAT,
+        "lines": 1 + len(contents),
         "id": space.id,
         "name": space.name,
         "settings": _plain(SettingsView(*msgspec.structs.astuple(space.settings))),
         "clusterId": cluster_id,
         "takenAt": taken_at,
     }
+    return [head, *contents]
+
+
+def _contents(view: View) -> Iterator[Line]:
     settings = []
     for query, (type_, field, exported) in SETTINGS.items():
         declared = QUERIES[query]

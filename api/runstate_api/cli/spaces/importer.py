@@ -12,18 +12,17 @@ import fcntl
 import json
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import UTC, datetime
+from itertools import islice
 from pathlib import Path
-from typing import Any, TextIO
+from typing import ClassVar, TextIO
 from urllib.parse import quote
-
-import msgspec
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.exporter import FORMAT
+from runstate_api.cli.spaces.export_file import REFERENCES, Line, check_export, read_lines
 from runstate_statemachine.primitives.budgets import amounts
 
 TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
@@ -74,8 +73,6 @@ RUN = "import-of-a-space"
 
 DEADLINE_CODES = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
 
-Line = dict[str, Any]
-
 
 class DeadlinePassedError(Exception):
     """The deadline of a line's object, or of its run, has passed."""
@@ -88,19 +85,6 @@ class LineImporter:
         self._call = calls.call
         self._ids = ids
         self._unrecorded = UnrecordedObjects(calls, ids, RUN)
-        self.types: dict[str, Callable[[Line], str | None]] = {
-            "quota": lambda line: self._create("/allowances", line),
-            "pool": lambda line: self._create("/permits", line),
-            "budget": self._budget,
-            "mailbox": lambda line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
-            "run": self._run,
-            "workLimit": lambda line: self._create("/work-limits", line),
-            "once": self._once,
-            "task": self._task,
-            "message": self._message,
-            "mailboxSettings": self._mailbox_settings,
-            "timer": self._timer,
-        }
 
     def create(self, line: Line) -> str | None:
         """Create the line's object and return its new ID, if it has one.
@@ -110,11 +94,11 @@ class LineImporter:
             KeyError: The line lacks a field or refers to an unknown ID.
             CommandError: An API call failed.
         """
-        moved = {name: self._ids[line[name]] for name in ("scopeId", "parentId", "mailboxId") if name in line}
+        moved = {name: self._ids[line[name]] for name in REFERENCES if name in line}
         if None in moved.values():
             raise DeadlinePassedError
         try:
-            return self.types[line["type"]](line | moved)
+            return self.CREATORS[line["type"]](self, line | moved)
         except ApiResponseError as error:
             if error.code in DEADLINE_CODES:
                 raise DeadlinePassedError from None
@@ -216,6 +200,20 @@ class LineImporter:
             return str(self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)["id"])
         return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
 
+    CREATORS: ClassVar[dict[str, Callable[["LineImporter", Line], str | None]]] = {
+        "quota": lambda self, line: self._create("/allowances", line),
+        "pool": lambda self, line: self._create("/permits", line),
+        "budget": _budget,
+        "mailbox": lambda self, line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
+        "run": _run,
+        "workLimit": lambda self, line: self._create("/work-limits", line),
+        "once": _once,
+        "task": _task,
+        "message": _message,
+        "mailboxSettings": _mailbox_settings,
+        "timer": _timer,
+    }
+
 
 def _spent(budget: Line) -> int:
     if "spent" in budget:
@@ -253,15 +251,16 @@ def _poll(attempt: Callable[[], Line]) -> Line:
     return response
 
 
-LINE_CHARACTERS_MAX = 1 << 20
-HEAD = {"id", "name", "settings", "takenAt"}
-NAMES = ("type", "id")  # fields that must be strings
-PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 PERMISSIONS = ["work", "read", "resource_config"]
 
 
 class Importer:
-    """Imports one export file. `name` overrides the space's name, and `skipped` counts the expired lines."""
+    """Imports one export file. `name` overrides the space's name.
+
+    Attributes:
+        skipped: The number of lines whose objects had expired.
+        counted: Whether the export gave its number of lines. If not, it may be truncated.
+    """
 
     def __init__(self, connection: Connection, file: Path, name: str | None = None) -> None:
         self._connection = connection
@@ -270,6 +269,7 @@ class Importer:
         self._name = name
         self._ids: dict[str, str | None] = {}
         self.skipped = 0
+        self.counted = False
 
     def run(self) -> str:
         """Import the remaining lines and return the space's ID. After a CommandError, it is safe to run again."""
@@ -279,37 +279,33 @@ class Importer:
             raise CommandError(f"failed to write {self._progress}: {error.strerror}") from None
 
     def _run(self) -> str:
-        lines = self._lines()
-        _, head = next(lines, (1, {}))
-        if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
-            raise CommandError(f"{self._file} is not a space export, or was written by a newer release")
+        head = check_export(self._file, LineImporter.CREATORS)
+        self.counted = "lines" in head
         with self._progress.open("a", encoding="utf-8") as progress:  # fail before creating the space if unwritable
             try:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise CommandError(f"{self._file} is being imported by another process") from None
-            return self._import_remaining(lines, head, progress)
+            return self._import_remaining(head, progress)
 
-    def _import_remaining(self, lines: Iterator[tuple[int, Line]], head: Line, progress: TextIO) -> str:
+    def _import_remaining(self, head: Line, progress: TextIO) -> str:
         space, done = self._begin(head, progress)
         keys = f"/admin/v1/spaces/{space}/keys"
         key = new_key(self._connection, keys, {"name": "import", "permissions": PERMISSIONS})
         calls = RetryingClient(self._connection.endpoints, key["key"], f"/v1/spaces/{space}")
         try:
             maker = LineImporter(calls, self._ids)
-            for number, line in lines:
-                if number > done:
-                    self._import(maker, number, line, progress)
+            for position, (number, line) in islice(enumerate(read_lines(self._file), 1), done, None):
+                self._import(maker, position, number, line, progress)
             maker.finish()
         finally:
             calls.close()
             operator_call(self._connection, "DELETE", f"{keys}/{key['id']}")
         return space
 
-    def _import(self, maker: LineImporter, number: int, line: Line, progress: TextIO) -> None:
+    def _import(self, maker: LineImporter, position: int, number: int, line: Line, progress: TextIO) -> None:
+        """Import one line and record it. `number` counts blank lines, and `position` does not."""
         made = None
-        if line.get("type") not in maker.types:
-            raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}")
         try:
             made = maker.create(line)
         except DeadlinePassedError:
@@ -317,18 +313,16 @@ class Importer:
         except ApiResponseError as error:
             raise CommandError(f"failed to import line {number}: {error}") from None
         except (KeyError, TypeError, ValueError) as error:
-            raise CommandError(
-                f"failed to import line {number}: it was modified, or an earlier line is missing: {error}"
-            ) from None
+            raise CommandError(f"failed to import line {number}: it was modified: {error}") from None
         except TimeoutError as error:
             raise CommandError(f"failed to import line {number}: {error}") from None
         if "id" in line:
             self._ids[line["id"]] = made
-        progress.write(json.dumps({"line": number, "id": line.get("id"), "made": made}) + "\n")
+        progress.write(json.dumps({"line": position, "id": line.get("id"), "made": made}) + "\n")
         progress.flush()
 
     def _begin(self, head: Line, progress: TextIO) -> tuple[str, int]:
-        """Create the space or load the progress file. Return the space ID and the last completed line number."""
+        """Create the space or load the progress file. Return the space ID and the number of completed lines."""
         recorded = self._progress.read_bytes()
         if not recorded:
             body = {"name": self._name or head["name"], "settings": head["settings"]}
@@ -354,23 +348,3 @@ class Importer:
             ) from None
         os.truncate(self._progress, whole)  # drop a partial last record; its line is imported again
         return str(was["space"]), done
-
-    def _lines(self) -> Iterator[tuple[int, Line]]:
-        try:
-            with self._file.open(encoding="utf-8") as file:
-                number = 0
-                while text := file.readline(LINE_CHARACTERS_MAX):
-                    number += 1
-                    line = _read(text)
-                    if not all(isinstance(line.get(name, ""), str) for name in NAMES):
-                        raise ValueError("`type` and `id` must be strings")
-                    yield number, line
-        except OSError as error:
-            raise CommandError(f"failed to read {self._file}: {error.strerror}") from None
-        except (ValueError, RecursionError, msgspec.DecodeError) as error:
-            raise CommandError(f"failed to parse line {number} of {self._file}: {error}") from None
-
-
-def _read(text: str) -> Line:
-    fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
-    return {name: value if name in PAYLOADS else json.loads(bytes(value)) for name, value in fields.items()}

@@ -160,16 +160,17 @@ async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api:
 
 @served
 async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Path) -> None:
-    connection, head = Connection((api.url,), OPERATOR_KEY), json.dumps(exported(api, api.space)[0])
+    connection, head = Connection((api.url,), OPERATOR_KEY), json.dumps(exported(api, api.space)[0] | {"lines": 2})
     cases = {
         "": "is not a space export",
         "[]": "failed to parse line 1 of ",
-        "{": "failed to parse line 1 of ",
+        "{": "is truncated: it ends inside line 1",
         '{"type":"space","format":2}': "or was written by a newer release",
         f'{head}\n{{"type":[]}}': "failed to parse line 2 of ",
         f'{head}\n{{"type":"pool","name":"p","units":1,"id":{{}}}}': "failed to parse line 2 of ",
         f'{head}\n{{"type":"ghost"}}': "line 2: unknown type 'ghost'",
-        f'{head}\n{{"type":"once","scopeId":"scp_1"}}': "line 2: it was modified",
+        f'{head}\n{{"type":"once","scopeId":"scp_1"}}': "line 2: no earlier line has the ID 'scp_1'",
+        f'{head}\n{{"type":"once"}}': "line 2: it was modified",
         f'{head}\n{{"type":"pool","name":"p","units":-1}}': "failed to import line 2: VALIDATION_FAILED: units",
     }
     for number, (text, said) in enumerate(cases.items()):

@@ -1,0 +1,109 @@
+"""Read an export file, and check that it is complete before anything is imported.
+
+The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
+detected only inside a line, or between a queue and its settings.
+"""
+
+import codecs
+import json
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from runstate_api.cli.core.errors import CommandError
+
+FORMAT = 1
+LINE_CHARACTERS_MAX = 1 << 20
+HEAD = {"id", "name", "settings", "takenAt"}
+NAMES = ("type", "id")  # fields that must be strings
+REFERENCES = ("scopeId", "parentId", "mailboxId")  # fields that hold the ID of an earlier line
+PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
+COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
+
+Line = dict[str, Any]
+
+
+def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
+    """Yield each line that is not blank, with its number in the file. Raises CommandError."""
+    number, text = 0, "\n"
+    try:
+        with file.open(encoding=_encoding(file)) as source:
+            while text := source.readline(LINE_CHARACTERS_MAX):
+                number += 1
+                if text.strip():
+                    yield number, _parse(text)
+    except OSError as error:
+        raise CommandError(f"failed to read {file}: {error.strerror}") from None
+    except UnicodeError:
+        raise CommandError(f"{file} is not UTF-8 text, or is truncated inside a character. {COPY_AGAIN}") from None
+    except (ValueError, RecursionError, msgspec.DecodeError) as error:
+        if _is_cut_off(text, error):
+            raise CommandError(f"{file} is truncated: it ends inside line {number}. {COPY_AGAIN}") from None
+        raise CommandError(
+            f"failed to parse line {number} of {file}: {error}. Each line of an export is one JSON object. {COPY_AGAIN}"
+        ) from None
+
+
+def check_export(file: Path, types: Collection[str]) -> Line:
+    """Read the whole file and return its first line. `types` are the types that the other lines may have.
+
+    Raises:
+        CommandError: The file is not an export, is incomplete, or has a line that cannot be imported.
+    """
+    lines = read_lines(file)
+    _, head = next(lines, (1, {}))
+    if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
+        raise CommandError(f"{file} is not a space export, or was written by a newer release")
+    count, ids, without_settings = 1, set(), {}
+    for number, line in lines:
+        count += 1
+        if line.get("type") not in types:
+            raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}. {COPY_AGAIN}")
+        for name in REFERENCES:
+            if name in line and not (isinstance(line[name], str) and line[name] in ids):
+                raise CommandError(
+                    f"failed to import line {number}: no earlier line has the ID {line[name]!r}, so the file was "
+                    f"modified or a line is missing. {COPY_AGAIN}"
+                )
+        ids.add(line.get("id"))
+        if line["type"] == "mailbox":
+            without_settings[line.get("id")] = line.get("name")
+        elif line["type"] == "mailboxSettings":
+            without_settings.pop(line.get("mailboxId"), None)
+    _check_count(file, count, head.get("lines", count))
+    if without_settings:
+        name = next(iter(without_settings.values()))
+        raise CommandError(f"{file} is truncated: it ends before the settings of the queue {name!r}. {COPY_AGAIN}")
+    return head
+
+
+def _check_count(file: Path, count: int, expected: object) -> None:
+    if count == expected:
+        return
+    cause = "is truncated" if isinstance(expected, int) and count < expected else "was modified"
+    raise CommandError(
+        f"{file} {cause}: it has {count} line{'s' * (count != 1)}, but was exported with {expected!r}. {COPY_AGAIN}. "
+        f'If you edited it on purpose, set "lines" to {count} in its first line'
+    )
+
+
+def _encoding(file: Path) -> str:
+    """Return the file's encoding. Windows PowerShell redirects output as UTF-16, with a byte order mark."""
+    with file.open("rb") as source:
+        return "utf-16" if source.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig"
+
+
+def _is_cut_off(text: str, error: Exception) -> bool:
+    """Return whether a line that failed to parse is the start of an object at the end of the file."""
+    malformed = isinstance(error, msgspec.DecodeError) and text.startswith("{")
+    return malformed and not text.endswith("\n") and len(text) < LINE_CHARACTERS_MAX
+
+
+def _parse(text: str) -> Line:
+    fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
+    line = {name: value if name in PAYLOADS else json.loads(bytes(value)) for name, value in fields.items()}
+    if not all(isinstance(line.get(name, ""), str) for name in NAMES):
+        raise ValueError("`type` and `id` must be strings")
+    return line
