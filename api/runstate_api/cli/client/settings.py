@@ -107,7 +107,7 @@ def validate_endpoint(text: str) -> str:
 def read_key_file(path: Path) -> str:
     """Return the first key in a file, which holds two during a rotation. Raises CommandError if there is none."""
     try:
-        key = path.read_text(encoding="utf-8").strip().partition("\n")[0].strip()
+        key = path.read_text(encoding="utf-8-sig").strip().partition("\n")[0].strip()
     except (OSError, UnicodeDecodeError) as error:
         raise CommandError(f"failed to read the key file {path}: {error}") from None
     if not key:
@@ -123,7 +123,7 @@ def _read(path: Path) -> dict[str, str]:
 
 
 def _endpoints(source: Mapping[str, str]) -> list[str]:
-    listed = source.get(ENDPOINTS) or source.get(BASE_URL) or ""
+    listed = _first([source], ENDPOINTS) or _first([source], BASE_URL) or ""
     return [text.strip() for text in listed.split(",") if text.strip()]
 
 
@@ -131,10 +131,11 @@ def _key(sources: list[Mapping[str, str]], name: str, kind: str) -> str | None:
     key = _first(sources, name)
     if key is not None and not (key.isascii() and key.isprintable()):
         raise CommandError(
-            f"invalid {kind} key: it contains control or non-ASCII characters; check for CRLF line endings", EXIT_USAGE
+            f"invalid {kind} key: it contains control or non-ASCII characters; copy it again", EXIT_USAGE
         )
     return key
 
 
 def _first(sources: list[Mapping[str, str]], name: str) -> str | None:
-    return next((source[name] for source in sources if source.get(name)), None)
+    """Return the first value that is set. A shell that sources a file with CRLF endings leaves a CR in each value."""
+    return next(filter(None, (source.get(name, "").strip() for source in sources)), None)

@@ -20,7 +20,7 @@ def trust(source: Mapping[str, str]) -> None:
 
 def tls_context() -> ssl.SSLContext:
     """Return the client TLS context. Raises CommandError if RUNSTATE_CA_FILE is not a readable certificate."""
-    return _context(os.environ.get(CA_FILE, ""))
+    return _context(os.environ.get(CA_FILE, "").strip())
 
 
 @functools.cache

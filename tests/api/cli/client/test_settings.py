@@ -115,7 +115,13 @@ def test_a_key_that_no_header_could_carry_is_refused_unseen(directory: Path) -> 
     for key in ("secr\x0bet", "secr\0et", "schlüssel"):
         (directory / "key").write_text(key)
         said = refusal(arguments("--operator-key-file", str(directory / "key")), {})
-        assert said == "invalid operator key: it contains control or non-ASCII characters; check for CRLF line endings"
+        assert said == "invalid operator key: it contains control or non-ASCII characters; copy it again"
+
+
+def test_variables_from_a_sourced_file_with_crlf_endings_work(directory: Path) -> None:
+    variables = {"ENDPOINTS": "http://127.0.0.1:1", "OPERATOR_KEY": "rsop_1", "API_KEY": "rsk_1", "SPACE_ID": "spc_1"}
+    found = find_connection(arguments(), {f"RUNSTATE_{name}": f"{value}\r" for name, value in variables.items()})
+    assert found == Connection(("http://127.0.0.1:1",), "rsop_1", "spc_1", "rsk_1")
 
 
 def test_while_a_key_is_changed_its_file_has_two(tmp_path: Path) -> None:
