@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 from runstate_api.cli.client.http import new_key, operator_call, operator_list
 from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
+from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
 from runstate_statemachine.core.declarations import Permission
@@ -50,10 +51,10 @@ def register(commands: "Commands") -> None:
     rotate.add_argument("key_id", metavar="KEY_ID", help="ID of the old key, from `runstate key list`")
     rotate.add_argument(
         "--overlap",
-        type=int,
+        type=whole_seconds,
         default=OVERLAP_SECONDS_DEFAULT,
-        metavar="SECONDS",
-        help="how long the old key stays valid (default: %(default)s, one day)",
+        metavar="DURATION",
+        help="how long the old key stays valid, in seconds or as a duration such as 2h (default: %(default)s, one day)",
     )
     rotate.add_argument(
         "--expires-at", metavar="TIME", help="expiry time of the new key; required if the old key has one"

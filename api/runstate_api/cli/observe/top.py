@@ -19,7 +19,7 @@ import msgspec
 
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.durations import age, format_duration, relative, with_relative_times
+from runstate_api.cli.core.durations import age, duration, format_duration, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
@@ -167,10 +167,10 @@ def register(commands: "Commands") -> None:
     )
     top.add_argument(
         "--every",
-        type=float,
+        type=duration,
         default=REFRESH_SECONDS,
-        metavar="SECONDS",
-        help="refresh interval (default: %(default)s)",
+        metavar="DURATION",
+        help="refresh interval, in seconds or as a duration such as 1m (default: %(default)s)",
     )
     add_connection_options(top, of_space=True)
     top.set_defaults(run=_run)
@@ -202,7 +202,7 @@ class Refresher:
                 self.overview, self.failure = fetch_overview(self._space), ""
                 self._refreshed_at = time.monotonic()
             except CommandError as error:
-                self.failure = str(error).partition("\n")[0].rstrip(":")
+                self.failure = sanitize(str(error).partition("\n")[0].rstrip(":"))
                 with suppress(CommandError):
                     self.overview = msgspec.structs.replace(self.overview, cluster=fetch_cluster(self._space))
 
