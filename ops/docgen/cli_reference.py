@@ -6,6 +6,7 @@ from typing import Any
 
 from ops.docgen.markdown import GENERATED_NOTE, sentence, table
 from runstate_api.cli import parser
+from runstate_api.cli.core.help import GROUPS
 from runstate_api.cli.node.serve import RELOADED
 from runstate_cluster.config.node_config import OPTIONS
 
@@ -54,15 +55,21 @@ def commands() -> str:
     """Return the text of commands.md."""
     introduction = "This page lists every `runstate` command with its arguments, as `--help` does."
     lines = [GENERATED_NOTE, "# Command reference", "", introduction, ""]
-    for name, command in _runnable("runstate", parser()):
-        lines += [f"## {name}", "", *([command.description, ""] if command.description else [])]
-        takes_node_options = OPTIONS.keys() <= {action.dest for action in command._actions}
-        if takes_node_options:
-            lines += ["Accepts every [node option](node-options.md) as a flag.", ""]
-        rows = [_row(action) for action in command._actions if _is_shown(action, takes_node_options)]
-        if rows:
-            lines += [*table(("Argument", "Description"), rows), ""]
+    runnable = list(_runnable("runstate", parser()))
+    for title, words in GROUPS.items():
+        lines += [f"## {title}", ""]
+        for word in words:
+            lines += [line for name, one in runnable if name.split()[1] == word for line in _section(name, one)]
     return "\n".join(lines)
+
+
+def _section(name: str, command: argparse.ArgumentParser) -> list[str]:
+    lines = [f"### {name}", "", *([command.description, ""] if command.description else [])]
+    takes_node_options = OPTIONS.keys() <= {action.dest for action in command._actions}
+    if takes_node_options:
+        lines += ["Accepts every [node option](node-options.md) as a flag.", ""]
+    rows = [_row(action) for action in command._actions if _is_shown(action, takes_node_options)]
+    return [*lines, *table(("Argument", "Description"), rows), ""] if rows else lines
 
 
 def _runnable(name: str, command: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser]]:

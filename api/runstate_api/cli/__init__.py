@@ -13,6 +13,8 @@ from typing import Any, NoReturn
 from runstate_api.cli import completion, demo
 from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.core.help import format_groups
+from runstate_api.cli.core.table import sanitize_lines
 from runstate_api.cli.inspect import command as inspect_command
 from runstate_api.cli.local import up
 from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
@@ -43,11 +45,12 @@ def parser() -> argparse.ArgumentParser:
     """Build the parser for all commands. The command reference and shell completion are generated from it."""
     command: argparse.ArgumentParser = _Parser(
         prog="runstate",
-        description="A self-hosted coordination cluster for agent swarms.",
-        epilog="Run `runstate up` to start a local cluster, or `runstate COMMAND --help` for details of a command.",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        epilog="Run `runstate COMMAND --help` for details of a command.",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     command.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
-    commands = command.add_subparsers(metavar="COMMAND", required=True)
+    commands = command.add_subparsers(prog="runstate", metavar="COMMAND", required=True, help=argparse.SUPPRESS)
     for module in (up, demo, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
         module.register(commands)
     for module in (org, space_commands, key, usage):
@@ -55,6 +58,7 @@ def parser() -> argparse.ArgumentParser:
     for module in (serve, cluster, config, transfer, bootstrap, backup, restore, recover, inspect_command, certs):
         module.register(commands)
     completion.register(commands, command)
+    command.description = f"A self-hosted coordination cluster for agent swarms.\n\n{format_groups(commands)}"
     return command
 
 
@@ -65,7 +69,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         return run(arguments)
     except CommandError as error:
-        print(f"runstate: {error}", file=sys.stderr)
+        print(sanitize_lines(f"runstate: {error}"), file=sys.stderr)
         return error.exit_status
     except BrokenPipeError:
         return EXIT_FAILED

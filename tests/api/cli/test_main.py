@@ -1,6 +1,7 @@
 """The top-level command: help, exit statuses, usage errors and lazy imports."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -8,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from runstate.version import __version__
-from runstate_api.cli import main
+from runstate_api.cli import main, parser
+from runstate_api.cli.completion import commands
 from runstate_api.cli.core.errors import EXIT_USAGE
 
 COMMANDS = ("up", "demo", "status", "space", "key", "node", "bootstrap")
@@ -20,6 +22,14 @@ def test_every_command_explains_itself(command: str, capsys: pytest.CaptureFixtu
         main([command, "--help"])
     assert ended.value.code == 0
     assert f"usage: runstate {command}" in capsys.readouterr().out
+
+
+def test_help_lists_each_command_once_under_a_heading() -> None:
+    text = parser().format_help()
+    listed = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
+    declared = [one.name.split()[1] for one in commands("runstate", parser()) if one.name.count(" ") == 1]
+    assert sorted([*listed, "transfer"]) == sorted(declared)
+    assert "\n\nGet started:\n  up  " in text
 
 
 @pytest.mark.parametrize("arguments", [[], ["nonsense"], ["up", "--nodes", "many"], ["key", "create", "--nonsense"]])

@@ -16,7 +16,8 @@ def register(commands: "Commands") -> None:
         "transfer",
         help="transfer leadership to another node",
         description="Transfer leadership to another node. Requests wait briefly during the transfer, and none are "
-        "lost. If the transfer fails, the current leader continues.",
+        "lost. If the transfer fails, the current leader continues. `runstate transfer` is a short form of `runstate "
+        "cluster transfer`.",
     )
     transfer.add_argument(
         "node_id", metavar="NODE", nargs="?", help="ID of the new leader (default: the most up-to-date follower)"

@@ -40,6 +40,11 @@ def sanitize(text: str) -> str:
     return _UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
+def sanitize_lines(text: str) -> str:
+    """Sanitize text that has several lines, keeping its line breaks."""
+    return "\n".join(map(sanitize, text.split("\n")))
+
+
 def display_width(text: str) -> int:
     """Return the number of terminal columns that the text occupies."""
     if text.isascii():
