@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.primitives.budgets import amounts, reservations
@@ -52,6 +53,7 @@ class DeclareBudget(Request, frozen=True):
     limit_minor: Minor | None = None
     soft_limit_minor: Minor | None = None
     reset_every: ResetEvery | None = None
+    accept_earlier: bool = False
 
 
 class ChangeBudget(Request, frozen=True):
@@ -106,7 +108,7 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     requested = _requested_settings(request)
     found = budgets.find_by_name(view, request.name)
     if found is not None:
-        return _check_settings(view, found, requested)
+        return _check_settings(view, found, requested, accept_earlier=request.accept_earlier)
     if not requested:
         raise ApiError(NOT_FOUND, f"there is no budget {request.name!r} in this space")
     return None
@@ -119,6 +121,7 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     audited=True,
     idempotent=True,
     lookup=_look_up,
+    later_fields=settings_history.LATER_FIELDS,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -127,6 +130,9 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
 
     Creating a budget requires `currency`, `scale` and `limitMinor`. Fails with NOT_FOUND if the budget does not exist
     and no settings are given, and with CONFLICT if it exists with different settings.
+
+    With `acceptEarlier`, settings that an update has replaced are accepted too, and the response has the current ones.
+    Without it, that CONFLICT has `earlier: true` in its details.
     """
     requested = _requested_settings(request)
     for field in ("currency", "scale", "limitMinor"):
@@ -164,6 +170,7 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
                 f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, the amount spent or reserved",
                 **amounts.facts(context, budget.scale, spent=spent, reserved=reserved),
             )
+    settings_history.remember(context, budget.id, "terms", _current_settings(budget))
     return settings(context, budgets.change(context, budget, terms))
 
 
@@ -203,22 +210,30 @@ def _add(context: Context, request: CreateBudget | DeclareBudget, requested: dic
     return settings(context, created)
 
 
-def _check_settings(view: View, found: Budget, requested: dict[str, Any]) -> BudgetSettings:
-    has: dict[str, Any] = {
-        "currency": found.currency,
-        "scale": found.scale,
-        "limitMinor": found.terms.limit_minor,
-        "softLimitMinor": found.terms.soft_limit_minor or 0,
-        "resetEvery": found.terms.reset_every,
+def _current_settings(budget: Budget) -> dict[str, Any]:
+    """Return a budget's settings in the form of `_requested_settings`."""
+    return {
+        "currency": budget.currency,
+        "scale": budget.scale,
+        "limitMinor": budget.terms.limit_minor,
+        "softLimitMinor": budget.terms.soft_limit_minor or 0,
+        "resetEvery": budget.terms.reset_every,
     }
+
+
+def _check_settings(
+    view: View, found: Budget, requested: dict[str, Any], *, accept_earlier: bool = False
+) -> BudgetSettings:
+    has = _current_settings(found)
     differs = [field for field, value in requested.items() if value != has[field]]
-    if differs:
+    earlier = bool(differs) and settings_history.had(view, found.id, "terms", requested)
+    if differs and not (earlier and accept_earlier):
         pairs = ", ".join(f"{field} is {has[field]}, not {requested[field]}" for field in differs)
-        raise ApiError(
-            CONFLICT,
+        raise settings_history.conflict(
             f"budget {found.name!r} already exists with different settings: {pairs}; use the existing settings, "
             f"or change the limits or reset period with PATCH /budgets/{found.id}",
-            differs=differs,
+            differs,
+            earlier=earlier,
         )
     return settings(view, found)
 

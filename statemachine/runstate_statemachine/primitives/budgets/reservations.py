@@ -86,6 +86,7 @@ def next_deadline_ms(reservation: Reservation) -> int | None:
 # ---------------------------------------------------------------------- indexes
 
 RESERVED: Sum[Reservation] = Sum(group=lambda r: r.budget_id, amount=lambda r: r.left)
+ACTIVE_COUNT: Sum[Reservation] = Sum(group=lambda r: r.budget_id, states=(ACTIVE,), fixed=True)
 BY_SETTLE_BY: Ordered[Reservation] = Ordered(
     group=lambda r: r.budget_id if r.state == ACTIVE and r.settle_by_ms is not None else None,
     order=lambda r: (r.settle_by_ms, r.number),
@@ -421,7 +422,7 @@ RESERVATIONS = Table(
     space=lambda r: r.space,
     weight=lambda r: 512 + len(r.holder),
     topic=lambda r: r.budget_id,
-    indexes=(RESERVED, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN),
+    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN),
     due=(Due("reservations.turn", "wall", at=next_deadline_ms, run=_release_or_purge),),
 )
 

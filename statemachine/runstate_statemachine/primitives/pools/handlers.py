@@ -11,6 +11,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
+from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.primitives.pools import state as pools
@@ -37,6 +38,7 @@ class DeclarePool(Request, frozen=True):
 
     name: Name
     units: Units | None = None
+    accept_earlier: bool = False
 
 
 class ResizePool(Request, frozen=True):
@@ -110,13 +112,13 @@ def create(context: Context, request: CreatePool) -> PoolDeclared:
     If a pool with this name and total exists, it is returned. Fails with CONFLICT if its total differs.
     """
     pool = pools.find_by_name(context, request.name)
-    return _add(context, request.name, request.units) if pool is None else _check_settings(pool, request.units)
+    return _add(context, request.name, request.units) if pool is None else _check_settings(context, pool, request.units)
 
 
 def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
     pool = pools.find_by_name(view, request.name)
     if pool is not None:
-        return _check_settings(pool, request.units)
+        return _check_settings(view, pool, request.units, accept_earlier=request.accept_earlier)
     if request.units is None:
         raise ApiError(NOT_FOUND, f"there is no pool {request.name!r} in this space")
     return None
@@ -129,6 +131,7 @@ def _look_up(view: View, request: DeclarePool) -> PoolDeclared | None:
     audited=True,
     idempotent=True,
     lookup=_look_up,
+    later_fields=settings_history.LATER_FIELDS,
     errors=(NOT_FOUND, CONFLICT),
     events=("permit.created",),
 )
@@ -137,6 +140,9 @@ def declare(context: Context, request: DeclarePool) -> PoolDeclared:
 
     Fails with NOT_FOUND if the pool does not exist and `units` is omitted, and with CONFLICT if it exists with a
     different total.
+
+    With `acceptEarlier`, settings that an update has replaced are accepted too, and the response has the current ones.
+    Without it, that CONFLICT has `earlier: true` in its details.
     """
     assert request.units is not None  # otherwise the lookup has already responded
     return _add(context, request.name, request.units)
@@ -157,7 +163,10 @@ def resize(context: Context, request: ResizePool) -> PoolDeclared:
     need more than the new total are cancelled.
     """
     pool = pools.find(context, request.permit_id)
-    return _summary(pool if pool.units == request.units else pools.resize(context, pool, request.units))
+    if pool.units == request.units:
+        return _summary(pool)
+    settings_history.remember(context, pool.id, "units", pool.units)
+    return _summary(pools.resize(context, pool, request.units))
 
 
 @query("permits.list", "GET /permits")
@@ -188,13 +197,15 @@ def _add(context: Context, name: str, units: int) -> PoolDeclared:
     return _summary(pool)
 
 
-def _check_settings(pool: Pool, units: int | None) -> PoolDeclared:
-    if units is not None and units != pool.units:
+def _check_settings(view: View, pool: Pool, units: int | None, *, accept_earlier: bool = False) -> PoolDeclared:
+    differs = units is not None and units != pool.units
+    earlier = differs and units in settings_history.earlier_values(view, pool.id, "units")
+    if differs and not (earlier and accept_earlier):
         text = (
             f"pool {pool.name!r} already exists with different settings: units is {pool.units}, not {units}; "
             f"use the existing settings, or change them with PATCH /permits/{pool.id}"
         )
-        raise ApiError(CONFLICT, text, differs=["units"])
+        raise settings_history.conflict(text, ["units"], earlier=earlier)
     return _summary(pool)
 
 

@@ -2,7 +2,7 @@
 
 A WORK queue delivers by priority, then in the order in which messages became ready. An INBOX delivers only the oldest
 unsettled message of each run. Admission also requires that all of a task's resources are available. A plain receive
-ignores requirements.
+ignores requirements. A paused queue delivers nothing.
 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
@@ -64,6 +64,8 @@ def require_run(view: View, scope_id: str) -> Run:
 
 def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Message | None:
     """Return the next message to deliver, or None. With `admission`, consider only tasks that can start now."""
+    if queue.paused:
+        return None
     index, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
     best: tuple[Any, Message] | None = None
     skipped = 0
@@ -92,6 +94,8 @@ def offer(view: View, queue: Queue, scope_id: str, *, descendants: bool, admissi
     topics: dict[Topic, None] = dict.fromkeys(
         (subtree_topic(queue.id, scope_id), queues.topic(queue.id), *lineage_topics(view, scope_id))
     )
+    if queue.paused:
+        return Offer(0, tuple(topics))  # resuming notifies the queue's topic
     count, again_at_ms = 0, None
     shared: dict[Topic, int] | None = None
     opening: tuple[tuple[Topic, int], ...] = ()

@@ -1,4 +1,4 @@
-"""API operations that create, declare, update and read queues.
+"""API operations that create, declare, update, pause, resume and read queues.
 
 A queue's name is unique in its space. Creating an existing queue checks the given settings against its current values.
 Declaring is more lenient: an undeclared setting takes the first declared value, so a producer can start before the
@@ -10,15 +10,16 @@ from __future__ import annotations
 from typing import Annotated, Any, TypeAlias
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
+from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import OPERATIONS, Permission, operation, query
 from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import counts
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements, RequirementsView
-from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
 from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, Queue, Settings
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
@@ -62,6 +63,7 @@ class DeclareQueue(Request, frozen=True):
     retry_delay_seconds: RetryDelaySeconds | None = None
     dead_letter: bool | None = None
     requirements: Requirements | None = None
+    accept_earlier: bool = False
 
 
 class ChangeQueue(Request, frozen=True):
@@ -79,6 +81,14 @@ class GetQueue(Request, frozen=True):
     mailbox_id: Id
 
 
+class PauseQueue(Request, frozen=True):
+    mailbox_id: Id
+
+
+class ResumeQueue(Request, frozen=True):
+    mailbox_id: Id
+
+
 class ListQueues(Request, frozen=True):
     pass
 
@@ -87,7 +97,7 @@ class MailboxSettings(Response, frozen=True):
     """A queue and its settings.
 
     `backlogLimit` is null if there is no limit. `requirements` apply to tasks that have none of their own, and are null
-    if the queue has none.
+    if the queue has none. `paused` may be absent if it is false.
     """
 
     id: str
@@ -99,9 +109,10 @@ class MailboxSettings(Response, frozen=True):
     dead_letter: bool
     requirements: RequirementsView | None
     created_at: str
+    paused: bool | UnsetType = UNSET
 
 
-class MailboxView(MailboxSettings, frozen=True):
+class MailboxView(MailboxSettings, frozen=True, kw_only=True):
     """A queue with its settings and message counts.
 
     `ready` counts messages that can be delivered, `delayed` those that become ready later, `leased` those that a worker
@@ -149,7 +160,7 @@ def create(context: Context, request: CreateQueue) -> MailboxSettings:
     differing = _differences(found, wanted)
     if request.mode is not None and mode != found.mode:
         differing = {"mode": (found.mode, mode), **differing}
-    _require_same(found, differing)
+    _require_same(found, differing, _earlier(context, found, wanted))
     return _settings(context, found)
 
 
@@ -163,9 +174,10 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     found = queues.find_by_name(view, request.name)
     if found is None:
         return None
-    wanted = _requested_settings(view, request)
+    wanted = _declared_settings(view, found, request)
     undeclared = [name for name in wanted if getattr(found.settings, name) is None]
-    _require_same(found, _differences(found, {name: wanted[name] for name in wanted if name not in undeclared}))
+    declared = {name: wanted[name] for name in wanted if name not in undeclared}
+    _require_same(found, _differences(found, declared), _earlier(view, found, declared))
     # Exact amounts replace their rounded form. A key that may not configure keeps working with the rounded one.
     refined = "needs" in wanted and wanted["needs"].refines(found.needs) and _may_configure(view)
     return None if undeclared or refined else _settings(view, found)
@@ -180,18 +192,21 @@ def _lookup_declared(view: View, request: DeclareQueue) -> MailboxSettings | Non
     lookup=_lookup_declared,
     errors=(CONFLICT, NOT_FOUND),
     events=("mailbox.created", "mailbox.changed"),
-    later_fields=LATER_FIELDS,
+    later_fields=LATER_FIELDS | settings_history.LATER_FIELDS,
 )
 def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     """Get a queue by name, creating it if necessary.
 
     All settings are optional. A setting that has not been declared before takes the given value. Fails with CONFLICT if
     a setting was declared with a different value. `mode` is ignored if the queue exists.
+
+    With `acceptEarlier`, settings that an update has replaced are accepted too, and the response has the current ones.
+    Without it, that CONFLICT has `earlier: true` in its details.
     """
-    wanted = _requested_settings(context, request)
     found = queues.find_by_name(context, request.name)
     if found is None:
-        return _create_queue(context, request.name, _mode(request.mode), wanted)
+        return _create_queue(context, request.name, _mode(request.mode), _requested_settings(context, request))
+    wanted = _declared_settings(context, found, request)
     if "needs" in wanted and found.needs.refines(wanted["needs"]):
         del wanted["needs"]
     return _settings(context, queues.change(context, found, msgspec.structs.replace(found.settings, **wanted)))
@@ -213,7 +228,47 @@ def change(context: Context, request: ChangeQueue) -> MailboxSettings:
     """
     queue = queues.find(context, request.mailbox_id)
     settings = msgspec.structs.replace(queue.settings, **_requested_settings(context, request))
-    return _settings(context, queue if settings == queue.settings else queues.change(context, queue, settings))
+    if settings == queue.settings:
+        return _settings(context, queue)
+    changed = queues.change(context, queue, settings)
+    after = _effective_settings(changed)
+    for name, value in _effective_settings(queue).items():
+        if value != after[name]:
+            settings_history.remember(context, queue.id, name, _by_name(context, value) if name == "needs" else value)
+    return _settings(context, changed)
+
+
+@operation(
+    "mailboxes.pause",
+    "POST /mailboxes/{mailboxId}/pause",
+    permissions=CONFIGURE,
+    audited=True,
+    urgent=True,
+    errors=(NOT_FOUND,),
+    events=("mailbox.paused",),
+    since=2,
+)
+def pause(context: Context, request: PauseQueue) -> MailboxSettings:
+    """Stop delivering from a queue, in all runs.
+
+    The queue still accepts messages and tasks, and running deliveries can finish. Deadlines still apply.
+    """
+    return _settings(context, queues.set_paused(context, queues.find(context, request.mailbox_id), paused=True))
+
+
+@operation(
+    "mailboxes.resume",
+    "POST /mailboxes/{mailboxId}/resume",
+    permissions=CONFIGURE,
+    audited=True,
+    errors=(NOT_FOUND,),
+    events=("mailbox.resumed",),
+    since=2,
+)
+def resume(context: Context, request: ResumeQueue) -> MailboxSettings:
+    """Resume a paused queue. Workers that are waiting receive its messages and tasks at once."""
+    queue = queues.set_paused(context, queues.find(context, request.mailbox_id), paused=False)
+    return msgspec.structs.replace(_settings(context, queue), paused=False)
 
 
 def _mode(given: str | None) -> str:
@@ -237,15 +292,53 @@ def _requested_settings(view: View, request: CreateQueue | DeclareQueue | Change
     return {name: value for name, value in wanted.items() if value is not None}
 
 
-def _differences(queue: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
-    """Return (current, requested) for each setting that differs, keyed by its JSON name."""
-    has = {
+def _declared_settings(view: View, queue: Queue, request: DeclareQueue) -> dict[str, Any]:
+    """Return the requested settings, without the earlier values that the request accepts as replaced."""
+    wanted = _requested_settings(view, request)
+    replaced = _earlier(view, queue, wanted) if request.accept_earlier else []
+    return {name: value for name, value in wanted.items() if SETTINGS[name] not in replaced}
+
+
+def _earlier(view: View, queue: Queue, wanted: dict[str, Any]) -> list[str]:
+    """Return the JSON names of the wanted settings that differ from the queue's, but that it had before an update."""
+    differing = _differences(queue, wanted)
+    return [SETTINGS[name] for name in wanted if SETTINGS[name] in differing and _had(view, queue, name, wanted[name])]
+
+
+def _had(view: View, queue: Queue, name: str, value: Any) -> bool:
+    earlier = settings_history.earlier_values(view, queue.id, name)
+    if name != "needs":
+        return value in earlier
+    wanted = _by_name(view, value)  # like current requirements, earlier ones also match in their rounded form
+    return any(wanted.items() <= one.items() or one.items() <= wanted.items() for one in earlier)
+
+
+def _by_name(view: View, needs: ResourceRequirements) -> dict[str, Any]:
+    """Describe requirements by resource name, so that they match a resource that was deleted and created again."""
+    named = requirements.requirements_view(view, needs)
+    described: dict[str, Any] = {
+        "pools": {one.name: one.units for one in named.pools},
+        "quotas": {one.name: one.units for one in named.quotas},
+        "budgets": {one.name: one.reserve_minor for one in named.budgets},
+    }
+    if exact := {one.name: one.reserve for one in named.budgets if one.reserve is not UNSET}:
+        described["exact"] = exact
+    return described
+
+
+def _effective_settings(queue: Queue) -> dict[str, Any]:
+    return {
         "backlog_limit": queue.settings.backlog_limit,
         "max_attempts": queue.max_attempts,
         "retry_delay_seconds": queue.retry_delay_seconds,
         "dead_letter": queue.keeps_dead_letters,
         "needs": queue.needs,
     }
+
+
+def _differences(queue: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """Return (current, requested) for each setting that differs, keyed by its JSON name."""
+    has = _effective_settings(queue)
     if "needs" in wanted and (wanted["needs"].refines(queue.needs) or queue.needs.refines(wanted["needs"])):
         has["needs"] = wanted["needs"]
     return {
@@ -253,7 +346,7 @@ def _differences(queue: Queue, wanted: dict[str, Any]) -> dict[str, tuple[Any, A
     }
 
 
-def _require_same(queue: Queue, differing: dict[str, tuple[Any, Any]]) -> None:
+def _require_same(queue: Queue, differing: dict[str, tuple[Any, Any]], earlier: list[str]) -> None:
     if differing:
         remedy = f"omit them or update the queue with PATCH /mailboxes/{queue.id}"
         if "mode" in differing:
@@ -265,7 +358,7 @@ def _require_same(queue: Queue, differing: dict[str, tuple[Any, Any]]) -> None:
             for name, (has, wanted) in differing.items()
         )
         text = f"queue {queue.name!r} already exists with different settings: {details}; {remedy}"
-        raise ApiError(CONFLICT, text, differs=list(differing))
+        raise settings_history.conflict(text, list(differing), earlier=all(name in earlier for name in differing))
 
 
 def _format_value(value: Any) -> str:
@@ -310,4 +403,5 @@ def _settings(view: View, queue: Queue) -> MailboxSettings:
         dead_letter=queue.keeps_dead_letters,
         requirements=None if queue.needs == NO_REQUIREMENTS else requirements.requirements_view(view, queue.needs),
         created_at=time_text(queue.created_at_ms),
+        paused=queue.paused or UNSET,
     )

@@ -10,7 +10,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.pools import state as pool_state
-from runstate_statemachine.primitives.queues.resources import ResourceRequirements
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.quotas import state as quota_state
 from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Exact, Minor, Name, Request, Response, minor
@@ -143,7 +143,8 @@ class RequirementsView(Response, frozen=True):
 
 
 def requirements_view(view: View, needs: ResourceRequirements) -> RequirementsView:
-    """Return the API representation of stored requirements."""
+    """Return the API representation of stored requirements. It omits deleted resources."""
+    needs = without_deleted(view, needs)
     return RequirementsView(
         pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in needs.pools],
         quotas=[UnitsNeeded(view.rows(quota_state.QUOTAS)[id_].name, units) for id_, units in needs.quotas],

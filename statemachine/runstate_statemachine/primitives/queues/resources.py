@@ -45,6 +45,10 @@ class ResourceRequirements(Record, frozen=True):
     budgets: tuple[tuple[str, int], ...] = ()
     exact: tuple[tuple[int, int], ...] | UnsetType = UNSET
 
+    def ids(self) -> tuple[str, ...]:
+        """Return the IDs of all required pools, quotas and budgets."""
+        return tuple([id_ for id_, _ in self.pools + self.quotas + self.budgets])
+
     def money(self) -> list[tuple[str, int]]:
         """Return each budget's id with the exact amount to reserve."""
         if self.exact is UNSET:
@@ -57,6 +61,18 @@ class ResourceRequirements(Record, frozen=True):
 
 
 NO_REQUIREMENTS = ResourceRequirements()
+
+
+def without_deleted(view: View, needs: ResourceRequirements) -> ResourceRequirements:
+    """Return a finished task's requirements without the resources that have been deleted since."""
+    money = [at for at, (id_, _) in enumerate(needs.budgets) if id_ in view.rows(budgets.BUDGETS)]
+    exact = () if needs.exact is UNSET else tuple(needs.exact[at] for at in money)
+    return ResourceRequirements(
+        tuple(one for one in needs.pools if one[0] in view.rows(pools.POOLS)),
+        tuple(one for one in needs.quotas if one[0] in view.rows(quotas.QUOTAS)),
+        tuple(needs.budgets[at] for at in money),
+        exact if any(fraction for _, fraction in exact) else UNSET,
+    )
 
 
 @dataclass(frozen=True, slots=True)

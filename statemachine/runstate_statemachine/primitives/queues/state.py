@@ -3,6 +3,8 @@
 A queue belongs to a space and holds messages and tasks (see `records`). Settings can be declared after the queue is
 created. An undeclared setting has its default value until the first declaration, and after that only an explicit update
 changes it. The mode never changes.
+
+A paused queue accepts work and lets running deliveries finish, but starts none. Deadlines and delays keep running.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -27,6 +30,8 @@ QUEUES_MAX = 10_000  # per space; the list is not paginated
 event_types(
     mailbox_created="a queue was created",
     mailbox_changed="a queue setting was declared for the first time or updated",
+    mailbox_paused="a queue was paused; it accepts messages and tasks, but delivers none",
+    mailbox_resumed="a paused queue was resumed",
 )
 
 
@@ -57,6 +62,11 @@ class Queue(Record, frozen=True):
     mode: str
     settings: Settings
     created_at_ms: int
+    paused_at_ms: int | UnsetType = UNSET  # wall time
+
+    @property
+    def paused(self) -> bool:
+        return self.paused_at_ms is not UNSET
 
     @property
     def max_attempts(self) -> int:
@@ -98,6 +108,16 @@ def change(context: Context, queue: Queue, settings: Settings) -> Queue:
     return changed
 
 
+def set_paused(context: Context, queue: Queue, *, paused: bool) -> Queue:
+    """Pause or resume a queue, unless it is already in that state."""
+    if queue.paused == paused:
+        return queue
+    context.emit("mailbox.paused" if paused else "mailbox.resumed", ("mailbox", queue.id), name=queue.name)
+    return context.rows(QUEUES).put(
+        msgspec.structs.replace(queue, paused_at_ms=context.wall_now_ms if paused else UNSET)
+    )
+
+
 # ---------------------------------------------------------------------- lookups
 
 
@@ -115,7 +135,7 @@ def find_by_name(view: View, name: str) -> Queue | None:
 
 
 def topic(mailbox_id: str) -> Topic:
-    """Return the topic that is notified when the queue's settings change."""
+    """Return the topic that is notified when the queue is updated, paused or resumed."""
     return (QUEUES.name, mailbox_id)
 
 

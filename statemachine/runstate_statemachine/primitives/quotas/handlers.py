@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
+from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.leasing import wait_queue
@@ -54,6 +55,7 @@ class DeclareAllowance(Request, frozen=True):
     units_limit: Units | None = None
     window_seconds: WindowSeconds | None = None
     mode: Mode | None = None
+    accept_earlier: bool = False
 
 
 class ChangeAllowance(Request, frozen=True):
@@ -148,14 +150,14 @@ def create(context: Context, request: CreateAllowance) -> AllowanceSettings:
     """
     found = quotas.find_by_name(context, request.name)
     if found is not None:
-        return _check_settings(found, request)
+        return _check_settings(context, found, request)
     return _add(context, request.name, request.units_limit, request.window_seconds, request.mode)
 
 
 def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     found = quotas.find_by_name(view, request.name)
     if found is not None:
-        return _check_settings(found, request)
+        return _check_settings(view, found, request, accept_earlier=request.accept_earlier)
     if request.units_limit is None and request.window_seconds is None and request.mode is None:
         raise ApiError(NOT_FOUND, f"there is no quota named {request.name!r} in this space")
     return None
@@ -168,6 +170,7 @@ def _look_up(view: View, request: DeclareAllowance) -> AllowanceSettings | None:
     idempotent=True,
     audited=True,
     lookup=_look_up,
+    later_fields=settings_history.LATER_FIELDS,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("allowance.created",),
 )
@@ -176,6 +179,9 @@ def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
 
     Creating a quota requires `unitsLimit` and `windowSeconds`. Fails with NOT_FOUND if the quota does not exist and no
     settings are given, and with CONFLICT if it exists with different settings.
+
+    With `acceptEarlier`, settings that an update has replaced are accepted too, and the response has the current ones.
+    Without it, that CONFLICT has `earlier: true` in its details.
     """
     if request.units_limit is None or request.window_seconds is None:
         missing = "unitsLimit" if request.units_limit is None else "windowSeconds"
@@ -208,6 +214,7 @@ def change(context: Context, request: ChangeAllowance) -> AllowanceSettings:
     )
     if rate == old.rate:
         return _settings(old)
+    settings_history.remember(context, old.id, "rate", _facts(old.rate))
     new = quotas.set_rate(context, old, rate)
     context.emit("allowance.changed", ("allowance", new.id), name=new.name, **_facts(rate))
     return _settings(new)
@@ -226,17 +233,21 @@ def _add(context: Context, name: str, units_limit: int, window_seconds: int, mod
     return _settings(created)
 
 
-def _check_settings(found: Quota, request: CreateAllowance | DeclareAllowance) -> AllowanceSettings:
+def _check_settings(
+    view: View, found: Quota, request: CreateAllowance | DeclareAllowance, *, accept_earlier: bool = False
+) -> AllowanceSettings:
     has = _facts(found.rate)
     wants = {"unitsLimit": request.units_limit, "windowSeconds": request.window_seconds, "mode": request.mode}
-    differs = [field for field, value in wants.items() if value not in (None, has[field])]
-    if differs:
+    wants = {field: value for field, value in wants.items() if value is not None}
+    differs = [field for field, value in wants.items() if value != has[field]]
+    earlier = bool(differs) and settings_history.had(view, found.id, "rate", wants)
+    if differs and not (earlier and accept_earlier):
         pairs = ", ".join(f"{field} is {has[field]}, not {wants[field]}" for field in differs)
-        raise ApiError(
-            CONFLICT,
+        raise settings_history.conflict(
             f"quota {found.name!r} already exists with different settings: {pairs}; "
             f"use the existing settings, or change them with PATCH /allowances/{found.id}",
-            differs=differs,
+            differs,
+            earlier=earlier,
         )
     return _settings(found)
 

@@ -1,0 +1,24 @@
+"""Give runstate-sdk 0.3 the declarations that newer SDKs request with `acceptEarlier`.
+
+A declaration is strict by default, because the first runstate-cluster-sdk sends the same request for `ensure` as for a
+decorator. runstate-sdk 0.3 has only decorators, so its programs can keep running after a limit is updated.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from runstate_api.http.request import Call
+from runstate_statemachine.core.declarations import Operation
+
+USER_AGENT = "runstate-sdk-python/0.3."
+
+
+def accept_earlier(declared: Operation, call: Call, arguments: bytes, feature_level: int) -> bytes:
+    """Return an operation's JSON arguments, with `acceptEarlier` added if it is a declaration from that SDK."""
+    since = declared.later_fields.get("accept_earlier")
+    if since is None or feature_level < since or call.request is None:
+        return arguments
+    if not call.request.headers.get("User-Agent", "").startswith(USER_AGENT):
+        return arguments
+    return msgspec.json.encode({**msgspec.json.decode(arguments), "acceptEarlier": True})

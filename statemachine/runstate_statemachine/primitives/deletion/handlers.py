@@ -1,0 +1,158 @@
+"""Operations that delete a quota, pool or budget that is not in use.
+
+No waiter, held grant, active reservation, queue or unsettled task ever refers to a deleted resource. Finished records
+may: ended grants, reservations and tasks stay until their own retention ends. A deletion therefore changes a constant
+number of records, however long a budget's ledger is. Its name is free at once, and a new resource gets a new ID.
+
+The checks read stored states, so a lease or wait that has just expired counts as in use until the sweep ends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from runstate_statemachine.core import settings_history
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Permission, event_types, operation
+from runstate_statemachine.leasing import wait_queue
+from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.handlers import OneBudget
+from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.pools.handlers import OnePool
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import REQUIRED_BY
+from runstate_statemachine.primitives.quotas import state as quotas
+from runstate_statemachine.primitives.quotas.handlers import OneAllowance
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
+from runstate_statemachine.schema.types import Response
+from runstate_statemachine.store.tables import Table
+
+CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
+
+event_types(
+    allowance_deleted="a quota was deleted",
+    permit_deleted="a pool was deleted",
+    budget_deleted="a budget was deleted",
+)
+
+
+class ResourceDeleted(Response, frozen=True):
+    """The quota, pool or budget that was deleted."""
+
+    id: str
+    name: str
+    deleted: bool
+
+
+@operation(
+    "allowances.delete",
+    "DELETE /allowances/{allowanceId}",
+    permissions=CONFIGURE,
+    audited=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("allowance.deleted",),
+    since=2,
+)
+def delete_quota(context: Context, request: OneAllowance) -> ResourceDeleted:
+    """Delete a quota, with its usage and cooldown.
+
+    Fails with CONFLICT while a client waits for it, or a queue or an unfinished task requires it.
+    """
+    quota = quotas.find(context, request.allowance_id)
+    _require_unused(
+        "quota", quota.name, *_waiters(context, quotas.WAIT_QUEUE_KIND, quota.id), *_work(context, quota.id)
+    )
+    return _delete(context, quotas.QUOTAS, "allowance", quota.id, quota.name)
+
+
+@operation(
+    "permits.delete",
+    "DELETE /permits/{permitId}",
+    permissions=CONFIGURE,
+    audited=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("permit.deleted",),
+    since=2,
+)
+def delete_pool(context: Context, request: OnePool) -> ResourceDeleted:
+    """Delete a pool.
+
+    Fails with CONFLICT while a client holds or waits for its units, or a queue or an unfinished task requires it.
+    """
+    pool = pools.find(context, request.permit_id)
+    held = context.rows(pools.GRANTS).total(pools.IN_USE, pool.id)
+    _require_unused(
+        "pool",
+        pool.name,
+        *_counted(held, "held slot", "wait for the holders to finish"),
+        *_waiters(context, pools.WAIT_QUEUE_KIND, pool.id),
+        *_work(context, pool.id),
+    )
+    return _delete(context, pools.POOLS, "permit", pool.id, pool.name)
+
+
+@operation(
+    "budgets.delete",
+    "DELETE /budgets/{budgetId}",
+    permissions=CONFIGURE,
+    audited=True,
+    errors=(NOT_FOUND, CONFLICT),
+    events=("budget.deleted",),
+    since=2,
+)
+def delete_budget(context: Context, request: OneBudget) -> ResourceDeleted:
+    """Delete a budget, with its record of spending.
+
+    Fails with CONFLICT while it has an active reservation, or a queue or an unfinished task requires it.
+    """
+    budget = budgets.find(context, request.budget_id)
+    active = context.rows(reservations.RESERVATIONS).total(reservations.ACTIVE_COUNT, budget.id)
+    _require_unused(
+        "budget",
+        budget.name,
+        *_counted(active, "active reservation", "settle or void the reservations"),
+        *_work(context, budget.id),
+    )
+    return _delete(context, budgets.BUDGETS, "budget", budget.id, budget.name)
+
+
+def _waiters(view: View, kind: str, resource_id: str) -> Iterator[tuple[str, str]]:
+    rows, line = view.rows(wait_queue.WAITERS), (kind, resource_id)
+    count = rows.count(wait_queue.BY_UNITS, line) + rows.count(wait_queue.LAST_SIGNALLED, line)  # includes absent ones
+    return _counted(count, "waiting client", "stop the clients or let them finish")
+
+
+def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
+    """Yield the cause and remedy if queues or unsettled tasks require the resource."""
+    in_space = view.rows(queues.QUEUES).ordered(queues.IN_SPACE, view.space)
+    if names := [queue.name for queue in in_space if resource_id in queue.needs.ids()]:
+        more = f" and {len(names) - 1} more" if len(names) > 1 else ""
+        yield f"it is required by queue {names[0]!r}{more}", "remove it from the queue's requirements"
+    if tasks := view.rows(MESSAGES).total(REQUIRED_BY, resource_id):
+        yield f"it is required by {_plural(tasks, 'unfinished task')}", "let the tasks finish or cancel them"
+
+
+def _counted(count: int, noun: str, remedy: str) -> Iterator[tuple[str, str]]:
+    if count:
+        yield f"it has {_plural(count, noun)}", remedy
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def _require_unused(noun: str, name: str, *uses: tuple[str, str]) -> None:
+    """Raise CONFLICT if there is any use, given as its cause and remedy."""
+    if uses:
+        causes, remedies = " and ".join(cause for cause, _ in uses), ", and ".join(remedy for _, remedy in uses)
+        raise ApiError(CONFLICT, f"failed to delete {noun} {name!r}: {causes}; {remedies}")
+
+
+def _delete(context: Context, table: Table[Any], aggregate: str, resource_id: str, name: str) -> ResourceDeleted:
+    context.rows(table).delete(resource_id)
+    settings_history.delete(context, resource_id)
+    context.emit(f"{aggregate}.deleted", (aggregate, resource_id), name=name)
+    return ResourceDeleted(resource_id, name, deleted=True)
