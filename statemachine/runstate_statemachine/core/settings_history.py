@@ -24,7 +24,7 @@ LATER_FIELDS = {"accept_earlier": 2}  # applies to every operation that declares
 
 
 class History(Record, frozen=True):
-    """The distinct replaced values of one setting of a resource, as JSON, oldest first."""
+    """The distinct replaced values of one setting of a resource, oldest first. Each is the JSON body of a PATCH."""
 
     resource_id: str
     setting: str
@@ -32,8 +32,11 @@ class History(Record, frozen=True):
     values: tuple[bytes, ...]
 
 
-def remember(context: Context, resource_id: str, setting: str, value: Any) -> None:
-    """Record a value that an update replaces. Values that only make sense together form one setting."""
+def remember(context: Context, resource_id: str, setting: str, value: dict[str, Any]) -> None:
+    """Record a value that an update replaces, as the request fields that would restore it.
+
+    Fields that only make sense together, such as a quota's limit and window, form one setting.
+    """
     if context.feature_level < 2:
         return
     rows, encoded = context.rows(HISTORIES), msgspec.json.encode(value, order="sorted")
@@ -44,15 +47,21 @@ def remember(context: Context, resource_id: str, setting: str, value: Any) -> No
     rows.put(History(resource_id, setting, context.space, (original, *later)))
 
 
-def earlier_values(view: View, resource_id: str, setting: str) -> list[Any]:
+def earlier_values(view: View, resource_id: str, setting: str) -> list[dict[str, Any]]:
     """Return the remembered values of a setting."""
     found = view.rows(HISTORIES).get((resource_id, setting))
     return [] if found is None else [msgspec.json.decode(value) for value in found.values]
 
 
 def had(view: View, resource_id: str, setting: str, wanted: dict[str, Any]) -> bool:
-    """Return whether one remembered value, a dict, has all the wanted items."""
+    """Return whether one remembered value has all the wanted fields."""
     return any(wanted.items() <= value.items() for value in earlier_values(view, resource_id, setting))
+
+
+def changes(view: View, resource_id: str) -> list[dict[str, Any]]:
+    """Return the bodies of the PATCH requests that recreate a resource's history, for an export."""
+    found = view.rows(HISTORIES).ordered(OF_RESOURCE, resource_id)
+    return [msgspec.json.decode(value) for history in found for value in history.values]
 
 
 def conflict(message: str, differs: list[str], *, earlier: bool) -> ApiError:

@@ -23,6 +23,7 @@ from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EX
 from runstate_statemachine.schema.types import Currency, Id, Minor, Name, Request, Response, minor, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
+CHANGEABLE = ("limitMinor", "softLimitMinor", "resetEvery")
 
 Scale: TypeAlias = Annotated[int, Meta(ge=0, le=9)]
 ResetEvery: TypeAlias = Literal["NEVER", "DAY", "WEEK", "MONTH"]
@@ -170,7 +171,7 @@ def change(context: Context, request: ChangeBudget) -> BudgetSettings:
                 f"limitMinor: must be at least {amounts.round_up(spent + reserved)}, the amount spent or reserved",
                 **amounts.facts(context, budget.scale, spent=spent, reserved=reserved),
             )
-    settings_history.remember(context, budget.id, "terms", _current_settings(budget))
+    settings_history.remember(context, budget.id, "terms", _as_change(_current_settings(budget)))
     return settings(context, budgets.change(context, budget, terms))
 
 
@@ -221,12 +222,18 @@ def _current_settings(budget: Budget) -> dict[str, Any]:
     }
 
 
+def _as_change(requested: dict[str, Any]) -> dict[str, str]:
+    """Return the changeable settings as the fields of a `ChangeBudget` request."""
+    return {field: str(value) for field, value in requested.items() if field in CHANGEABLE}
+
+
 def _check_settings(
     view: View, found: Budget, requested: dict[str, Any], *, accept_earlier: bool = False
 ) -> BudgetSettings:
     has = _current_settings(found)
     differs = [field for field, value in requested.items() if value != has[field]]
-    earlier = bool(differs) and settings_history.had(view, found.id, "terms", requested)
+    changeable = bool(differs) and all(field in CHANGEABLE for field in differs)
+    earlier = changeable and settings_history.had(view, found.id, "terms", _as_change(requested))
     if differs and not (earlier and accept_earlier):
         pairs = ", ".join(f"{field} is {has[field]}, not {requested[field]}" for field in differs)
         raise settings_history.conflict(

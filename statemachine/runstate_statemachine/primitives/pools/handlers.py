@@ -165,7 +165,7 @@ def resize(context: Context, request: ResizePool) -> PoolDeclared:
     pool = pools.find(context, request.permit_id)
     if pool.units == request.units:
         return _summary(pool)
-    settings_history.remember(context, pool.id, "units", pool.units)
+    settings_history.remember(context, pool.id, "units", {"units": pool.units})
     return _summary(pools.resize(context, pool, request.units))
 
 
@@ -199,7 +199,7 @@ def _add(context: Context, name: str, units: int) -> PoolDeclared:
 
 def _check_settings(view: View, pool: Pool, units: int | None, *, accept_earlier: bool = False) -> PoolDeclared:
     differs = units is not None and units != pool.units
-    earlier = differs and units in settings_history.earlier_values(view, pool.id, "units")
+    earlier = differs and settings_history.had(view, pool.id, "units", {"units": units})
     if differs and not (earlier and accept_earlier):
         text = (
             f"pool {pool.name!r} already exists with different settings: units is {pool.units}, not {units}; "

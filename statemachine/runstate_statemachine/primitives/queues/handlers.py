@@ -7,6 +7,7 @@ worker that knows the settings. The mode is fixed at creation.
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Annotated, Any, TypeAlias
 
 import msgspec
@@ -19,7 +20,7 @@ from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import counts
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements, RequirementsView
-from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS
 from runstate_statemachine.primitives.queues.state import INBOX, QUEUES, WORK, Queue, Settings
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import COUNT_MAX, Id, Name, Request, Response, time_text
@@ -234,7 +235,7 @@ def change(context: Context, request: ChangeQueue) -> MailboxSettings:
     after = _effective_settings(changed)
     for name, value in _effective_settings(queue).items():
         if value != after[name]:
-            settings_history.remember(context, queue.id, name, _by_name(context, value) if name == "needs" else value)
+            settings_history.remember(context, queue.id, name, _as_change(context, name, value))
     return _settings(context, changed)
 
 
@@ -306,24 +307,26 @@ def _earlier(view: View, queue: Queue, wanted: dict[str, Any]) -> list[str]:
 
 
 def _had(view: View, queue: Queue, name: str, value: Any) -> bool:
-    earlier = settings_history.earlier_values(view, queue.id, name)
-    if name != "needs":
-        return value in earlier
-    wanted = _by_name(view, value)  # like current requirements, earlier ones also match in their rounded form
-    return any(wanted.items() <= one.items() or one.items() <= wanted.items() for one in earlier)
+    wanted = _as_change(view, name, value)
+    return any(
+        one == wanted or (name == "needs" and (_rounded(one) == wanted or one == _rounded(wanted)))
+        for one in settings_history.earlier_values(view, queue.id, name)
+    )
 
 
-def _by_name(view: View, needs: ResourceRequirements) -> dict[str, Any]:
-    """Describe requirements by resource name, so that they match a resource that was deleted and created again."""
-    named = requirements.requirements_view(view, needs)
-    described: dict[str, Any] = {
-        "pools": {one.name: one.units for one in named.pools},
-        "quotas": {one.name: one.units for one in named.quotas},
-        "budgets": {one.name: one.reserve_minor for one in named.budgets},
-    }
-    if exact := {one.name: one.reserve for one in named.budgets if one.reserve is not UNSET}:
-        described["exact"] = exact
-    return described
+def _as_change(view: View, name: str, value: Any) -> dict[str, Any]:
+    """Return a setting as a request field. Requirements are by name, so they match a resource that is created again."""
+    if name == "needs":
+        named = msgspec.to_builtins(requirements.requirements_view(view, value))
+        value = {kind: sorted(needed, key=itemgetter("name")) for kind, needed in named.items()}
+    return {SETTINGS[name]: value}
+
+
+def _rounded(change: dict[str, Any]) -> dict[str, Any]:
+    """Return a change of requirements as a client without exact amounts declares it."""
+    needs = change["requirements"]
+    budgets = [{"name": one["name"], "reserveMinor": one["reserveMinor"]} for one in needs["budgets"]]
+    return {"requirements": {**needs, "budgets": budgets}}
 
 
 def _effective_settings(queue: Queue) -> dict[str, Any]:
