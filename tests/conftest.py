@@ -8,10 +8,12 @@ import signal
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 from chaos.harness.cluster import Cluster
+from runstate import _env_file
 
 pytest_plugins = ["tests.tiers"]
 
@@ -23,6 +25,10 @@ sys.dont_write_bytecode = False
 # The state machine tests build a new store after every entry. At the default threshold of 700 allocations, each store
 # survives into the oldest generation, where it is expensive to collect.
 gc.set_threshold(20_000)
+
+# A client without settings must not find the cluster that `make up` runs in the clone. For the same reason, start a
+# program without settings in a temporary directory.
+_env_file.PATH = Path(os.devnull, "env")
 
 
 @pytest.fixture(scope="module", autouse=True)

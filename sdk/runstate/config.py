@@ -8,6 +8,10 @@
     RUNSTATE_RUN            the name of the run to join
     RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large inputs and results
 
+If the API key or the space is not configured, the client reads them and the endpoints from `./.runstate/env`, which
+`runstate up` writes. It ignores that file if a configured key, space or endpoint differs from the file's, so the
+settings of two clusters never mix. It never loads the operator key.
+
 Resolving settings sends no request.
 """
 
@@ -17,11 +21,12 @@ import os
 import secrets
 import socket
 import ssl
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
+from runstate import _env_file
 from runstate.errors import ConfigError
 from runstate.units import Duration, check_count, parse_duration
 
@@ -31,19 +36,18 @@ DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_ATTEMPT_SECONDS = 10.0
 NAME_CHARACTERS = 256
 
-_LOCAL_CLUSTER_HINT = "For a local cluster, start `runstate up` and export the variables that it prints."
-
 
 @dataclass(frozen=True)
 class Options:
     """The options of a client. An option that is None comes from the environment or has its default.
 
     Attributes:
-        api_key: The API key. Defaults to `RUNSTATE_API_KEY`, and is required.
-        space_id: The ID of the space. Defaults to `RUNSTATE_SPACE_ID`, and is required.
+        api_key: The API key. Defaults to `RUNSTATE_API_KEY`, then to the key in `./.runstate/env`.
+        space_id: The ID of the space. Defaults to `RUNSTATE_SPACE_ID`, then to the space in `./.runstate/env`.
         base_url: The URL of one node or a load balancer. Ignored if `endpoints` is set.
         endpoints: The URLs of all nodes, as a sequence or a comma-separated string. Without this or `base_url`, the
-            client uses `RUNSTATE_ENDPOINTS`, then `RUNSTATE_BASE_URL`, then `http://127.0.0.1:7070`.
+            client uses `RUNSTATE_ENDPOINTS`, then `RUNSTATE_BASE_URL`, then the endpoints in `./.runstate/env` if it
+            takes its key or space from there, then `http://127.0.0.1:7070`.
         ca_file: The path of a PEM CA certificate to trust in addition to the system's. Defaults to `RUNSTATE_CA_FILE`.
         run: The name of the run to join. Defaults to `RUNSTATE_RUN`, then `default`.
         worker: The name of this worker, 1 to 256 characters. Defaults to `HOSTNAME-PID`, or to a random name for
@@ -146,11 +150,12 @@ def resolve_config(**options: Any) -> Config:
 def resolve(options: Options) -> Config:
     """Like `resolve_config`, for an `Options` object."""
     api_key = _read_credential(options.api_key, "api_key")
-    if not api_key:
-        raise ConfigError(f"no API key is configured: pass api_key= or set RUNSTATE_API_KEY. {_LOCAL_CLUSTER_HINT}")
     space_id = _read_credential(options.space_id, "space_id")
-    if not space_id:
-        raise ConfigError(f"no space is configured: pass space_id= or set RUNSTATE_SPACE_ID. {_LOCAL_CLUSTER_HINT}")
+    endpoints, ca_file = _endpoints(options), options.ca_file or _environ("RUNSTATE_CA_FILE")
+    if not api_key or not space_id:
+        local = _local_cluster(api_key, space_id, endpoints)
+        api_key, space_id = local.api_key, local.space_id
+        endpoints, ca_file = endpoints or local.endpoints, ca_file or local.ca_file
     run = options.run if options.run is not None else _environ("RUNSTATE_RUN") or DEFAULT_RUN
     holder = options.worker if options.worker is not None else options.holder
     timeout = DEFAULT_TIMEOUT_SECONDS if options.timeout is None else parse_duration(options.timeout, "timeout")
@@ -164,14 +169,14 @@ def resolve(options: Options) -> Config:
     return Config(
         api_key=api_key,
         space_id=space_id,
-        endpoints=_endpoints(options),
+        endpoints=endpoints or (DEFAULT_ENDPOINT,),
         run=_name(run, "run"),
         holder=_name(process_holder() if holder is None else holder, "holder" if options.worker is None else "worker"),
         default_holder=holder is None,
         timeout=timeout,
         attempt_seconds=min(attempt, timeout),
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
-        ca_file=_check_ca_file(options.ca_file or _environ("RUNSTATE_CA_FILE")),
+        ca_file=_check_ca_file(ca_file),
         payload_store=_payload_store(options.payload_store),
     )
 
@@ -186,15 +191,65 @@ def random_holder() -> str:
     return f"worker-{secrets.token_hex(3)}"
 
 
-def _endpoints(options: Options) -> tuple[str, ...]:
-    if options.endpoints is not None:
-        given, where = options.endpoints, "endpoints"
-    elif options.base_url is not None:
-        given, where = options.base_url, "base_url"
-    elif (several := _environ("RUNSTATE_ENDPOINTS")) is not None:
-        given, where = several, "RUNSTATE_ENDPOINTS"
+class _LocalCluster(NamedTuple):
+    api_key: str
+    space_id: str
+    endpoints: tuple[str, ...]
+    ca_file: str | None
+
+
+def _local_cluster(api_key: str | None, space_id: str | None, endpoints: tuple[str, ...]) -> _LocalCluster:
+    """Return the settings in the env file. Raises ConfigError unless they agree with those that are configured."""
+    if api_key:
+        missing = "no space is configured: pass space_id= or set RUNSTATE_SPACE_ID"
     else:
-        given, where = _environ("RUNSTATE_BASE_URL") or DEFAULT_ENDPOINT, "RUNSTATE_BASE_URL"
+        missing = "no API key is configured: pass api_key= or set RUNSTATE_API_KEY"
+    path, file = _env_file.PATH, _env_file.read()
+    if not file:
+        raise ConfigError(
+            f"{missing}. For a local cluster, run `runstate up` in this directory, which creates {path}. If it runs in "
+            "another directory, export the variables that it prints."
+        )
+    for name in ("RUNSTATE_API_KEY", "RUNSTATE_SPACE_ID"):
+        if not _is_word(file.get(name, "")):
+            raise ConfigError(f"{missing}. {path} has no valid {name}; restart `runstate up` to rewrite it.")
+    local = _LocalCluster(
+        file["RUNSTATE_API_KEY"],
+        file["RUNSTATE_SPACE_ID"],
+        _endpoint_variables(file, f" in {path}") or (DEFAULT_ENDPOINT,),
+        file.get("RUNSTATE_CA_FILE"),
+    )
+    if foreign := [url for url in endpoints if url not in local.endpoints]:
+        differs = f"endpoint {foreign[0]}"
+    elif api_key and api_key != local.api_key:
+        differs = "API key"
+    elif space_id and space_id != local.space_id:
+        differs = f"space {space_id}"
+    else:
+        return local
+    raise ConfigError(
+        f"{missing}. {path} was ignored, because the configured {differs} is not in it. To use the local cluster, "
+        "remove that setting."
+    )
+
+
+def _endpoints(options: Options) -> tuple[str, ...]:
+    """Return the endpoints in the options or the environment, or () if there are none."""
+    if options.endpoints is not None:
+        return _urls(options.endpoints, "endpoints")
+    if options.base_url is not None:
+        return _urls(options.base_url, "base_url")
+    return _endpoint_variables(os.environ)
+
+
+def _endpoint_variables(variables: Mapping[str, str], origin: str = "") -> tuple[str, ...]:
+    for name in ("RUNSTATE_ENDPOINTS", "RUNSTATE_BASE_URL"):
+        if given := variables.get(name, "").strip():
+            return _urls(given, name + origin)
+    return ()
+
+
+def _urls(given: str | tuple[str, ...], where: str) -> tuple[str, ...]:
     texts = given.split(",") if isinstance(given, str) else given
     urls = dict.fromkeys(_url(text.strip(), where) for text in texts if text.strip())
     if not urls:
@@ -241,9 +296,13 @@ def _payload_store(given: object) -> str | None:
 def _read_credential(given: str | None, what: str) -> str | None:
     """Return an option or its environment variable, without the surrounding whitespace that files often add."""
     word = str(given or "").strip() or _environ(f"RUNSTATE_{what.upper()}")
-    if word and not (word.isprintable() and " " not in word):
+    if word and not _is_word(word):
         raise ConfigError(f"{what}: must not contain whitespace or control characters")
     return word
+
+
+def _is_word(text: str) -> bool:
+    return bool(text) and text.isprintable() and " " not in text
 
 
 def _name(value: object, what: str) -> str:

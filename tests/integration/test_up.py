@@ -2,11 +2,9 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import stat
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -80,13 +78,6 @@ def _hold(environment: dict[str, str], url: str) -> dict[str, Any]:
     return _do(environment, url, "POST", "/claims", body)
 
 
-def _exported_by_what_it_says(said: str) -> dict[str, str]:
-    """Run the shell line that `up` prints for its environment file, and return the resulting environment."""
-    (line,) = re.findall("`(set -a; .*)`", said)
-    shown = subprocess.run(["sh", "-c", f"{line}; env"], env={}, capture_output=True, text=True, check=True).stdout
-    return dict(variable.split("=", 1) for variable in shown.splitlines())
-
-
 @pytest.mark.parametrize("nodes", [3, 1])
 def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None:
     with PortBlock() as block:
@@ -102,7 +93,8 @@ def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None
             written = dict(line.split("=", 1) for line in file.read_text().splitlines())
             assert written.items() > environment.items()
             assert "RUNSTATE_OPERATOR_KEY" in written
-            assert written.items() <= _exported_by_what_it_says(first.program.output()).items()
+            assert written["RUNSTATE_OPERATOR_KEY"] not in first.program.output()
+            assert f"`--data {first.data}`" in first.program.output()
             held = _hold(environment, urls[-1])
             children = first.children()
             assert len(children) == nodes

@@ -3,30 +3,38 @@
 The leader is preferred when it is known, so that most requests need no forwarding. A node that fails is skipped for a
 backoff period that doubles with each consecutive failure. If all nodes are in backoff, a new request goes to the one
 whose backoff ends first.
+
+A local cluster that refuses every connection may be stopped or still starting. The client keeps retrying, and tells the
+user on stderr, who would otherwise see nothing until the timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+import sys
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from urllib.parse import urlsplit
 
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0
 _DOUBLINGS_MAX = 16  # far beyond BACKOFF_MAX_SECONDS; an unbounded exponent overflows in a long outage
+_FAILURES_BEFORE_NOTICE = 4  # under a second of backoff
+_LOCAL_HOSTS = ("127.0.0.1", "localhost", "::1")
 
 
 class Endpoint:
     """A node's URL and backoff state."""
 
-    __slots__ = ("backoff_until", "failures", "origin", "url")
+    __slots__ = ("backoff_until", "failures", "origin", "refused", "url")
 
     def __init__(self, url: str) -> None:
         self.url = url
         self.origin = _origin(url)
         self.failures = 0
+        self.refused = False  # by the last failed attempt to connect
         self.backoff_until = 0.0
 
 
@@ -37,6 +45,8 @@ class Endpoints:
         self.all = [Endpoint(url) for url in urls]
         self._by_origin = {endpoint.origin: endpoint for endpoint in self.all}
         self._preferred = self.all[0]
+        # True once `report_if_not_started` has nothing to say: it has reported, or a node has responded.
+        self.quiet = any(endpoint.origin[1] not in _LOCAL_HOSTS for endpoint in self.all)
 
     def pick(self, tried: Collection[Endpoint]) -> Endpoint | None:
         """Return the best node that is not in `tried`, or None if a retry should wait for a backoff to end."""
@@ -73,6 +83,16 @@ class Endpoints:
             doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)
             backoff = min(BACKOFF_MIN_SECONDS * 2.0**doublings, BACKOFF_MAX_SECONDS) * random.uniform(0.75, 1.25)
         endpoint.backoff_until = max(endpoint.backoff_until, now + max(backoff, retry_after or 0.0))
+
+    def report_if_not_started(self) -> None:
+        """Tell the user once if a local cluster has refused every connection so far."""
+        if self.quiet or not all(node.refused and node.failures >= _FAILURES_BEFORE_NOTICE for node in self.all):
+            return
+        self.quiet = True
+        with suppress(AttributeError, OSError, ValueError):  # stderr can be None or closed
+            sys.stderr.write(
+                f"runstate: no cluster is running at {self.all[0].url}. Start it with `runstate up`. Retrying...\n"
+            )
 
     def backoff_seconds(self) -> float:
         """Return the time until the first node leaves backoff."""

@@ -11,6 +11,7 @@ closed when its last request ends.
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import socket
 import ssl
@@ -34,6 +35,11 @@ TCP_USER_TIMEOUT_MS = 20_000
 
 class NotSent(Exception):
     """The connection could not be established, so nothing was sent."""
+
+    @property
+    def refused(self) -> bool:
+        """Whether nothing listens at the address."""
+        return getattr(self.__cause__, "errno", None) == errno.ECONNREFUSED
 
 
 class NoResponse(Exception):

@@ -209,6 +209,7 @@ class _RetryLoop:
         while True:
             endpoint = self._endpoints.pick(tried)
             if endpoint is None:
+                self._endpoints.report_if_not_started()
                 await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, max(deadline - self._time(), 0.0)))
                 tried.clear()
                 endpoint = self._endpoints.pick(tried)
@@ -233,11 +234,13 @@ class _RetryLoop:
             response = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
         except NotSent as error:
             self._endpoints.record_failure(endpoint)
+            endpoint.refused = error.refused
             return error
         except NoResponse as error:
             self._endpoints.record_failure(endpoint)
             self._in_doubt = True
             return error
+        self._endpoints.quiet = True
         if response.status in _TRANSIENT_STATUSES:
             self._in_doubt = True  # even after a 503, the write may still commit
             rejection = _error(response)

@@ -1,10 +1,13 @@
 """Read and write `DIR/env`, which holds the endpoints and keys of a local cluster.
 
 Its `NAME=value` lines can be sourced by a shell or used as a container's env file. The file contains secrets, so only
-its owner can read it. It is replaced atomically, so readers never see a partial file.
+its owner can read it. It is replaced atomically, so readers never see a partial file. The Python SDK has its
+own reader, which accepts the same forms.
 """
 
+import codecs
 import os
+import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,19 +21,28 @@ CA_FILE = "RUNSTATE_CA_FILE"  # certificate of the private CA that signed the no
 
 NAME = "env"
 
+_ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
+
 
 def read_environment_file(path: Path) -> dict[str, str]:
     """Return the file's variables, or {} if it does not exist. Raises OSError if it is unreadable."""
     try:
-        text = path.read_text(encoding="utf-8")
+        data = path.read_bytes()
     except FileNotFoundError:
         return {}
-    values = {}
-    for line in text.splitlines():
-        name, separator, value = line.strip().removeprefix("export ").partition("=")
-        if separator and not name.startswith("#"):
-            values[name.strip()] = value.strip().strip("\"'")
-    return values
+    text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
+    return {line[1]: _unquote(line[2]) for line in lines if line}
+
+
+def _unquote(value: str) -> str:
+    """Remove a value's quotes and a comment after it."""
+    if not value.startswith(("'", '"')):
+        return re.split(r"(?:^|\s)#", value)[0].strip()
+    try:
+        return " ".join(shlex.split(value, comments=True)).strip()
+    except ValueError:  # an unclosed quote
+        return value.strip().strip("\"'")
 
 
 def write_environment_file(path: Path, values: Mapping[str, str]) -> None:

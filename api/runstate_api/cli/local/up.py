@@ -249,10 +249,13 @@ def _on_signal(stop: asyncio.Event, supervisor: Supervisor) -> None:
 
 
 def _print_ready(local: LocalCluster, environment: dict[str, str]) -> None:
-    path = shlex.quote(str(local.environment_path.resolve()))
-    _report(
-        f"ready. In another shell, paste these lines or run `set -a; . {path}; set +a` (also sets the operator key):"
-    )
+    if local.directory.resolve() == Path(DEFAULT_DIRECTORY).resolve():
+        _report(
+            "ready. Commands and Python programs in this directory find the cluster. For others, paste these lines:"
+        )
+    else:
+        data = shlex.quote(str(local.directory.resolve()))
+        _report(f"ready. Pass `--data {data}` to commands. For programs, paste these lines:")
     for name, value in environment.items():
         print(f"export {name}={shlex.quote(value)}")
     sys.stdout.flush()

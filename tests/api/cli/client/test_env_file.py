@@ -4,6 +4,8 @@ import stat
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from runstate_api.cli.client.env_file import read_environment_file, write_environment_file
 
 VALUES = {
@@ -41,6 +43,19 @@ def test_lines_that_people_write_are_read_too(tmp_path: Path) -> None:
     path = tmp_path / "env"
     path.write_text("# mine\n\nexport RUNSTATE_BASE_URL='http://a'\n RUNSTATE_SPACE_ID = \"s\"\nnothing\n#X=1\n")
     assert read_environment_file(path) == {"RUNSTATE_BASE_URL": "http://a", "RUNSTATE_SPACE_ID": "s"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_saved_on_windows_is_read(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "env"
+    path.write_text("".join(f"{name}={value} # mine\r\n" for name, value in VALUES.items()), encoding=encoding)
+    assert read_environment_file(path) == VALUES
+
+
+def test_a_path_with_an_apostrophe_is_read_back(tmp_path: Path) -> None:
+    values = {"RUNSTATE_CA_FILE": "/Users/o'neil/my #1/ca.pem"}
+    write_environment_file(tmp_path / "env", values)
+    assert read_environment_file(tmp_path / "env") == values
 
 
 def test_no_file_is_no_variables(tmp_path: Path) -> None:

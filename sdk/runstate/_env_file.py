@@ -1,0 +1,45 @@
+"""Read `./.runstate/env`, in which `runstate up` records how to reach its local cluster.
+
+The file also holds the operator key. Only the variables in `_VARIABLES` are read, and none enters the environment.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+import shlex
+from pathlib import Path
+
+from runstate.errors import ConfigError
+
+PATH = Path(".runstate", "env")
+
+_VARIABLES = ("RUNSTATE_API_KEY", "RUNSTATE_SPACE_ID", "RUNSTATE_ENDPOINTS", "RUNSTATE_BASE_URL", "RUNSTATE_CA_FILE")
+_ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
+
+
+def read() -> dict[str, str]:
+    """Return the client's variables, or {} if there is no file. Raises ConfigError if it is unreadable."""
+    try:
+        data = PATH.read_bytes()
+        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    except (FileNotFoundError, NotADirectoryError):
+        return {}
+    except (OSError, UnicodeDecodeError) as error:
+        cause = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+        raise ConfigError(
+            f"failed to read {PATH}: {cause}. Fix the file, or export the variables that `runstate up` prints."
+        ) from None
+    lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
+    values = {line[1]: _unquote(line[2]) for line in lines if line and line[1] in _VARIABLES}
+    return {name: value for name, value in values.items() if value}
+
+
+def _unquote(value: str) -> str:
+    """Remove a value's quotes and a comment after it."""
+    if not value.startswith(("'", '"')):
+        return re.split(r"(?:^|\s)#", value)[0].strip()
+    try:
+        return " ".join(shlex.split(value, comments=True)).strip()
+    except ValueError:  # an unclosed quote
+        return value.strip().strip("\"'")
