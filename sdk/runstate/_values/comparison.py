@@ -1,0 +1,166 @@
+"""Check that a value survives the round trip through JSON, before the JSON is stored."""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+from collections import deque
+from collections.abc import Mapping
+from datetime import datetime, time
+from typing import Any
+
+from runstate._runtime.definitions import record_fields
+from runstate._values import shapes
+from runstate._values.models import generic_origin, is_model, is_secret, model_fields
+from runstate._values.scalars import format_scalar, is_scalar
+from runstate._values.shapes import ANY, Mismatch, Shape
+
+_JSON = (type(None), bool, int, float, str, list, dict)
+_COLLECTIONS = (list, tuple, deque, set, frozenset)
+
+
+class SecretMismatch(Mismatch):
+    """JSON holds a mask in place of a secret."""
+
+
+class Comparison:
+    """Compares a value with the one restored from its JSON form.
+
+    Attributes:
+        untyped: The first part that came back as JSON because no annotation describes it, with its path.
+    """
+
+    def __init__(self) -> None:
+        self.untyped: tuple[str, type] | None = None
+
+    def check(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool = False) -> None:
+        """Raise Mismatch if `restored` has another type or other contents than `value`."""
+        shape = shapes.resolve(shape)
+        if isinstance(shape, shapes.Union):
+            in_union = in_union or shape.restores
+            members = map(shapes.resolve, shape.options)
+            shape = next((each for each in members if each is not ANY and isinstance(restored, each.kind)), shape)
+        elif shape is ANY:
+            in_union = False
+        kind, other = generic_origin(type(value)), generic_origin(type(restored))
+        if is_secret(kind) and (kind is not other or value != restored):
+            raise SecretMismatch(f"{path}: JSON masks the {kind.__name__}. Pass the secret's name instead")
+        if isinstance(value, Mapping) and isinstance(restored, dict):
+            self._check_mapping(value, restored, shape, path, in_union)
+        elif isinstance(value, _COLLECTIONS) and isinstance(restored, _COLLECTIONS):
+            if kind is not other and ((in_union and shape.kind is not list) or _loses_type(value, restored, in_union)):
+                self._check_conversion(value, restored, path, in_union)
+            self._check_items(value, restored, shape, path, in_union)
+        elif kind is other and (is_model(kind) or dataclasses.is_dataclass(kind)) and not isinstance(value, enum.Enum):
+            self._check_record(value, restored, shape, path, in_union)
+        elif kind is not other and not _is_same_scalar(value, restored):
+            self._check_conversion(value, restored, path, in_union)
+        elif not _is_equal(value, restored):
+            raise Mismatch(
+                f"{path}: {value!r:.60} would come back as {restored!r:.60}. "
+                "Make sure that validators, serializers and __post_init__ leave a restored value unchanged"
+            )
+
+    def _check_conversion(self, value: Any, restored: Any, path: str, in_union: bool) -> None:
+        """Accept a change of type only to or from JSON, and only where no union has to choose."""
+        change = f"{path}: a value of type {type(value).__name__} would come back as {type(restored).__name__}"
+        if in_union:
+            raise Mismatch(
+                f"{change}, because members of the union have the same JSON form. "
+                "Remove one of them, or use classes that differ in a Literal field"
+            )
+        if type(restored) in _JSON and restored is not None and type(value) not in _JSON:
+            self.untyped = self.untyped or (path, type(value))
+        elif type(value) not in (*_JSON, tuple) or type(restored) in _JSON:
+            raise Mismatch(f"{change}. Name {type(value).__name__} in the annotation, or convert the value")
+
+    def _check_record(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
+        ours, theirs = record_fields(value) or {}, record_fields(restored) or {}
+        declared = model_fields(type(value))
+        for name, item in sorted(ours.items(), key=lambda field: not is_secret(type(field[1]))):
+            if getattr(declared.get(name), "exclude", False) and not _is_equal(item, theirs.get(name)):
+                raise Mismatch(
+                    f"{path}.{name}: the field is excluded from JSON, so it would be lost. Remove exclude=True"
+                )
+            self.check(item, theirs.get(name), shape.part(name), f"{path}.{name}")
+
+    def _check_items(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
+        if isinstance(value, (set, frozenset)) or isinstance(restored, (set, frozenset)):
+            self._check_members(value, restored, shape.part(0), path, in_union)
+            return
+        if len(value) != len(restored):
+            raise Mismatch(f"{path}: {len(value)} items would come back as {len(restored)}. Check the validators")
+        for index, (item, twin) in enumerate(zip(value, restored, strict=True)):
+            self.check(item, twin, shape.part(index), f"{path}[{index}]", in_union)
+
+    def _check_mapping(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
+        if len(value) != len(restored):
+            raise Mismatch(f"{path}: {len(value)} keys would come back as {len(restored)}. Check the validators")
+        keys = shape.key if isinstance(shape, shapes.Entries) else ANY
+        for (key, item), (twin_key, twin) in zip(_in_order(value, restored), restored.items(), strict=True):
+            ambiguous = in_union or isinstance(shapes.resolve(keys), shapes.Union)
+            if ambiguous and keys is not ANY and type(key) is not type(twin_key):
+                self._check_conversion(key, twin_key, f"{path} (key {key!r:.40})", True)
+            elif type(key) not in _JSON:
+                self.check(key, twin_key, keys, f"{path} (key {key!r:.40})", in_union)
+            self.check(item, twin, shape.part(key), f"{path}.{key}", in_union)
+
+    def _check_members(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
+        """Compare collections without an order: equal members with each other, and then the rest."""
+        ours, theirs = list(value), list(restored)
+        try:
+            twins = {each: each for each in theirs}
+            pairs = [(each, twins[each]) for each in ours if each in twins]
+            ours, common = [each for each in ours if each not in twins], {each for each, _ in pairs}
+            theirs = [each for each in theirs if each not in common]
+        except TypeError:  # a list has members that cannot be hashed
+            pairs = []
+        for item, twin in pairs:
+            self.check(item, twin, shape, f"{path}[]", in_union)
+        for item in ours:
+            problem = Mismatch(f"{path}: the member {item!r:.60} would be lost. Use a list")
+            for twin in theirs:
+                try:
+                    self.check(item, twin, shape, f"{path}[]", in_union)
+                    break
+                except Mismatch as error:
+                    problem = error
+            else:
+                raise problem
+
+
+def _in_order(value: Mapping[Any, Any], restored: Mapping[Any, Any]) -> list[tuple[Any, Any]]:
+    """Return the entries of `value` in the order of their restored twins. pydantic reorders a TypedDict."""
+    if value.keys() == restored.keys():
+        own = {key: key for key in value}
+        return [(own[key], value[key]) for key in restored]
+    return list(value.items())
+
+
+def _loses_type(value: Any, restored: Any, in_union: bool) -> bool:
+    """Return whether a collection of another type is a loss. A tuple may become a list, as everywhere in JSON."""
+    if type(restored) is list:
+        return not isinstance(value, (list, tuple)) or (in_union and isinstance(value, tuple))
+    return hasattr(value, "_fields") and hasattr(restored, "_fields")
+
+
+def _is_same_scalar(value: Any, restored: Any) -> bool:
+    """Return whether values of different classes are interchangeable, such as 1 and 1.0, or Path and PurePath."""
+    if isinstance(value, enum.Enum) or isinstance(restored, enum.Enum):
+        return False
+    if is_scalar(type(restored)):
+        return is_scalar(type(value)) and _is_equal(value, restored)
+    return type(restored) in (bool, int, float, str) and isinstance(value, (int, float, str)) and value == restored
+
+
+def _is_equal(value: Any, restored: Any) -> bool:
+    if isinstance(value, (datetime, time)) and isinstance(restored, (datetime, time)):
+        return format_scalar(value) == format_scalar(restored)  # == fails across zones in a repeated hour
+    try:
+        if value is restored or value == restored:
+            return True
+        if type(value).__eq__ is object.__eq__:  # the class does not define equality
+            return type(value) is type(restored) and getattr(value, "__dict__", 0) == getattr(restored, "__dict__", 0)
+        return bool(value != value and restored != restored)  # NaN
+    except (ValueError, TypeError, ArithmeticError):  # an array, or a signalling NaN
+        return repr(value) == repr(restored)

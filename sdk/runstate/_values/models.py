@@ -1,0 +1,83 @@
+"""Convert pydantic 2 models and pydantic dataclasses. pydantic is imported only after one of them has been seen."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import json
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+_ERRORS_SHOWN = 3
+
+
+def is_model(kind: type) -> bool:
+    """Return whether pydantic validates and serializes this class."""
+    return hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__pydantic_complete__")
+
+
+def is_secret(kind: object) -> bool:
+    """Return whether a class is one that pydantic masks in JSON, such as SecretStr."""
+    return isinstance(kind, type) and hasattr(kind, "get_secret_value")
+
+
+def model_fields(kind: Any) -> Mapping[str, Any]:
+    """Return pydantic's description of each field, by attribute name."""
+    fields: Mapping[str, Any] = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+    return fields
+
+
+def generic_origin(kind: type) -> type:
+    """Return `Box` for the model class `Box[int]`, and any other class unchanged."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
+def complete(kind: Any, names: Mapping[str, Any]) -> None:
+    """Resolve a model's forward references. Raises NameError if one is undefined."""
+    if not getattr(kind, "__pydantic_complete__", True) and hasattr(kind, "model_rebuild"):
+        kind.model_rebuild(_types_namespace=dict(names))
+
+
+def lost_field(kind: Any) -> str | None:
+    """Describe a required field that the JSON form of every instance lacks, or return None."""
+    hooks = kind.__pydantic_decorators__
+    if hooks.model_serializers or hooks.model_validators or hooks.field_serializers:
+        return None  # these may supply the field
+    for name, field in model_fields(kind).items():
+        if field.is_required() and field.exclude:
+            return f"{kind.__name__}.{name} is required but excluded from JSON. Remove exclude=True or add a default"
+        custom = field.metadata or getattr(kind, "model_config", {}).get("json_encoders")
+        if field.is_required() and is_secret(field.annotation) and not custom:
+            return f"{kind.__name__}.{name} is a secret, which JSON masks. Pass the secret's name instead"
+    return None
+
+
+def dump_model(value: Any, by_alias: bool) -> Any:
+    """Return a model's JSON form, without computed fields."""
+    return _adapter(type(value)).dump_python(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
+
+
+def load_model(kind: type, data: Any) -> Any:
+    """Validate JSON data, in which fields have their aliases or their names. Raises ValueError with a short cause."""
+    try:
+        return _adapter(kind).validate_json(json.dumps(data), **_name_options())
+    except sys.modules["pydantic_core"].ValidationError as error:
+        causes = [f"{'.'.join(map(str, each['loc'])) or 'value'}: {each['msg']}" for each in error.errors()]
+        more = f"; and {len(causes) - _ERRORS_SHOWN} more" if len(causes) > _ERRORS_SHOWN else ""
+        raise ValueError("; ".join(causes[:_ERRORS_SHOWN]) + more) from error
+
+
+@functools.lru_cache(maxsize=1024)
+def _adapter(kind: type) -> Any:
+    from pydantic import TypeAdapter
+
+    return TypeAdapter(kind)
+
+
+@functools.cache
+def _name_options() -> dict[str, bool]:
+    from pydantic import TypeAdapter
+
+    supported = "by_name" in inspect.signature(TypeAdapter.validate_json).parameters  # from pydantic 2.11
+    return {"by_alias": True, "by_name": True} if supported else {}

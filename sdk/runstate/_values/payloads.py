@@ -1,0 +1,232 @@
+"""Keep inputs and results of more than 64 KiB in a payload store: a directory or a bucket that fsspec can reach.
+
+The cluster then holds a reference, `{"$runstate.payload": {"sha256": "<64 hex digits>", "bytes": <size>}}`. It contains
+no URL, so a producer cannot make a worker read from anywhere but the worker's own store. User data of the same shape is
+wrapped as `{"$runstate.payload": {"inline": <data>}}`.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import json
+import os
+import re
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from runstate._runtime.threads import run_in_thread
+from runstate._values.encoding import serialize
+from runstate.errors import ConfigError, NotFoundError, ResultTooLargeError, UnavailableError, ValidationError
+
+T = TypeVar("T")
+
+INLINE_BYTES = 65_536
+MARKER = "$runstate.payload"
+RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0)
+
+_SETTING = "runstate.configure(payload_store=...) or RUNSTATE_PAYLOAD_STORE"
+_PERMANENT = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, NotImplementedError)
+_checked: set[str] = set()
+
+
+def fits(data: Any) -> bool:
+    """Return whether JSON data can be sent without a store."""
+    return len(serialize(_escape(data))) <= INLINE_BYTES
+
+
+def is_reference(data: Any) -> bool:
+    """Return whether `unpack` has to read the store."""
+    body = _body(data)
+    return (
+        body.keys() == {"sha256", "bytes"}
+        and type(body["bytes"]) is int
+        and isinstance(body["sha256"], str)
+        and re.fullmatch("[0-9a-f]{64}", body["sha256"]) is not None
+    )
+
+
+def pack(store: str | None, data: Any, what: str) -> Any:
+    """Return what to send for JSON data: the data, or a reference after writing it to the store.
+
+    what: names the value in errors, such as "the result".
+
+    Raises:
+        ResultTooLargeError: The data exceeds 64 KiB and there is no store.
+        ConfigError: The store cannot be used.
+        UnavailableError: The store kept failing.
+    """
+    return _escape(data) if fits(data) else _write(_require(store, data, what), data, what)
+
+
+async def apack(store: str | None, data: Any, what: str) -> Any:
+    """Async version of `pack`."""
+    if fits(data):
+        return _escape(data)
+    url = _require(store, data, what)
+    return await run_in_thread(lambda: _write(url, data, what))
+
+
+def unpack(store: str | None, data: Any) -> Any:
+    """Return the JSON data that `pack` was given.
+
+    Raises:
+        ConfigError: The data is a reference, and there is no store or it cannot be used.
+        NotFoundError: The store does not have the object.
+        ValidationError: The object is corrupt.
+        UnavailableError: The store kept failing.
+    """
+    if is_reference(data):
+        return _read(store, data[MARKER]["sha256"], data[MARKER]["bytes"])
+    return data[MARKER]["inline"] if _is_escaped(data) else data
+
+
+async def aunpack(store: str | None, data: Any) -> Any:
+    """Async version of `unpack`."""
+    return await run_in_thread(lambda: unpack(store, data)) if is_reference(data) else unpack(store, data)
+
+
+def check_store(store: str | None) -> None:
+    """Write and delete a small object, unless that has already succeeded. Raises ConfigError or UnavailableError."""
+    if store is None or store in _checked:
+        return
+
+    def probe(files: Any, root: str) -> None:
+        path = f"{root}/check-{uuid.uuid4().hex}.tmp"
+        _put(files, path, b"{}")
+        with suppress(Exception):  # the SDK needs no permission to delete
+            files.rm_file(path)
+
+    _retry(store, "write to", probe)
+    _checked.add(store)
+
+
+async def acheck_store(store: str | None) -> None:
+    """Async version of `check_store`."""
+    if store is not None and store not in _checked:
+        await run_in_thread(lambda: check_store(store))
+
+
+def _body(data: Any) -> dict[str, Any]:
+    body = data.get(MARKER) if isinstance(data, dict) and len(data) == 1 else None
+    return body if isinstance(body, dict) else {}
+
+
+def _is_escaped(data: Any) -> bool:
+    return _body(data).keys() == {"inline"}
+
+
+def _escape(data: Any) -> Any:
+    return {MARKER: {"inline": data}} if is_reference(data) or _is_escaped(data) else data
+
+
+def _require(store: str | None, data: Any, what: str) -> str:
+    if store is None:
+        raise ResultTooLargeError(
+            f"failed to store {what}: its size of {len(serialize(_escape(data)))} bytes exceeds {INLINE_BYTES} bytes. "
+            f"Set a payload store with {_SETTING}, or store the value elsewhere and pass a reference."
+        )
+    return store
+
+
+def _write(store: str, data: Any, what: str) -> dict[str, Any]:
+    """Write the object even if it exists. That repairs a corrupt one, and restarts its age for expiry rules."""
+    content = serialize(data)
+    digest = hashlib.sha256(content).hexdigest()
+    _retry(store, f"write {what} to", lambda files, root: _put(files, f"{root}/{digest}.json", content))
+    return {MARKER: {"sha256": digest, "bytes": len(content)}}
+
+
+def _put(files: Any, path: str, content: bytes) -> None:
+    """Create an object so that readers see all of it or nothing."""
+    if files.async_impl:  # an object store, where an upload is atomic
+        files.pipe_file(path, content)
+        return
+    files.makedirs(path.rpartition("/")[0], exist_ok=True)
+    temporary = f"{path}.{uuid.uuid4().hex}.tmp"
+    try:
+        with files.open(temporary, "wb") as file:
+            file.write(content)
+            if getattr(files, "local_file", False):
+                file.flush()
+                os.fsync(file.fileno())
+        files.mv(temporary, path)
+    except Exception:
+        with suppress(Exception):
+            files.rm_file(temporary)
+        if not (files.exists(path) and files.cat_file(path) == content):  # some refuse to rename onto a file
+            raise
+
+
+def _read(store: str | None, digest: str, size: int) -> Any:
+    if store is None:
+        raise ConfigError(
+            f"failed to read a value of {size} bytes: it is in a payload store, and this process has none. "
+            f"Set the writer's store with {_SETTING}."
+        )
+
+    def get(files: Any, root: str) -> bytes | None:
+        try:
+            return bytes(files.cat_file(f"{root}/{digest}.json"))
+        except FileNotFoundError:
+            return None
+
+    content = _retry(store, "read from", get)
+    where = f"{digest}.json from payload_store={_redact(store)!r}"
+    if content is None:
+        raise NotFoundError(
+            f"failed to read {where}: it does not exist. Check that every process uses the same store, and that the "
+            "store keeps objects for as long as the cluster keeps results."
+        )
+    if len(content) == size and hashlib.sha256(content).hexdigest() == digest:
+        with suppress(ValueError):
+            return json.loads(content)
+    raise ValidationError(
+        f"failed to read {where}: it is corrupt, because its content does not match its hash and size. "
+        "Restore it from a backup, or run the work again."
+    )
+
+
+def _retry(store: str, action: str, operation: Callable[[Any, str], T]) -> T:
+    """Call `operation` with the store's file system and root path, retrying failures that may pass."""
+    failed, delays = f"failed to {action} payload_store={_redact(store)!r}", iter(RETRY_SECONDS)
+    while True:
+        try:
+            return operation(*_open(store, failed))
+        except ConfigError:
+            raise
+        except Exception as error:
+            cause = _redact(f"{type(error).__name__}: {error}")
+            if isinstance(error, _PERMANENT) or getattr(error, "errno", None) == errno.EROFS:
+                raise ConfigError(f"{failed}: {cause}. Check the location and its permissions.") from error
+            if (delay := next(delays, None)) is None:
+                raise UnavailableError(
+                    f"{failed}: {cause}. Check the store and its credentials, then retry."
+                ) from error
+        time.sleep(delay)
+
+
+def _open(store: str, failed: str) -> tuple[Any, str]:
+    """Return the file system and the root path. fsspec caches file systems for each process."""
+    try:
+        from fsspec.core import url_to_fs
+    except ImportError:
+        raise ConfigError(
+            f"{failed}: fsspec is not installed. Install it with: pip install 'runstate-cluster-sdk[payloads]'"
+        ) from None
+    try:
+        files, root = url_to_fs(store)
+    except (ImportError, ValueError, TypeError) as error:
+        raise ConfigError(
+            f"{failed}: {_redact(str(error))}. Use a directory, or a URL whose fsspec driver is installed, such as "
+            "s3://bucket/prefix with s3fs."
+        ) from error
+    return files, root.rstrip("/")
+
+
+def _redact(text: str) -> str:
+    """Remove the credentials from URLs."""
+    return re.sub(r"(://[^\s?]*)\?[^\s'\"]*", r"\1", re.sub(r"://[^/\s]*@", "://", text))
