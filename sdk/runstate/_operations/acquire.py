@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
 
+from runstate._operations import deadlocks
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import clock
@@ -59,6 +60,7 @@ class AcquireRequest:
         busy_code: The error code that means other clients hold the resource.
         locate: Maps a response to the lease's identity and the path under which `/renew` and `/release` are found.
         list_holders: Fetches the current leases, each as its identity and a row with `holder` and `holderSession`.
+        target: Names the resource for `deadlocks.waiting`.
     """
 
     label: str
@@ -67,6 +69,7 @@ class AcquireRequest:
     busy_code: str
     locate: Callable[[Mapping[str, Any]], tuple[str, Identity]]
     list_holders: Callable[[], Awaitable[list[tuple[Identity, Mapping[str, Any]]]]]
+    target: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -94,8 +97,9 @@ async def acquire(
     Raises:
         ConflictError: `wait` is false and the resource is in use. The code is `request.busy_code`.
         TimeoutError: `wait` is true and the resource was not granted within `timeout_ms`.
+        DeadlockError: `wait` is true and the resource is held by work that waits for the caller.
     """
-    space, session, time = space.pin(), space.session, asyncio.get_running_loop().time
+    space, session = space.pin(), space.session
     body = {
         **request.body,
         "holder": session.holder,
@@ -104,6 +108,14 @@ async def acquire(
     }
     if not wait:
         return await _acquire_once(space, request, body)
+    with deadlocks.waiting(space, request.target, timeout_ms / 1000):
+        return await _wait_and_acquire(space, request, body, timeout_ms)
+
+
+async def _wait_and_acquire(
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], timeout_ms: float
+) -> Acquisition:
+    time = asyncio.get_running_loop().time
     deadline = time() + timeout_ms / 1000
     while True:
         seconds = min(max(deadline - time(), 0.0), WAITER_TTL_SECONDS_MAX)
@@ -267,6 +279,7 @@ class LeaseView(HoldView):
     def __init__(self, acquisition: Acquisition) -> None:
         super().__init__(acquisition.lease)
         self._acquisition = acquisition
+        self._hold = deadlocks.holding(acquisition.lease)
         self.generation: int = acquisition.response["generation"]
 
     def token(self) -> str:
@@ -325,12 +338,14 @@ class AsyncLease(LeaseView):
 
     async def __aenter__(self: A) -> A:
         self._guard = LeaseGuard(self._lease)
+        self._hold.__enter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         assert self._guard is not None
+        self._hold.__exit__()
         loss = self._lease.lost_error() if self._guard.leave(kind) else None
         await run_async(release_quietly(self._acquisition), insist=True)
         if loss is not None:
@@ -357,11 +372,13 @@ class BlockingLease(LeaseView):
         run_sync(_abandon(self._acquisition))
 
     def __enter__(self: B) -> B:
+        self._hold.__enter__()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._hold.__exit__()
         loss = self._lease.lost_error() if kind is None and self._lease.is_lost else None
         run_sync(release_quietly(self._acquisition), insist=True)
         if loss is not None:

@@ -87,7 +87,10 @@ async def acquire_slots(
         return f"/grants/{response['grantId']}", (response["grantId"], response["generation"])
 
     body = {"scopeId": scope_id, "units": units}
-    request = AcquireRequest(f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", locate, list_holders)
+    target = {"permitId": path.rpartition("/")[2], "units": units}
+    request = AcquireRequest(
+        f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", locate, list_holders, target
+    )
     return await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
 
 

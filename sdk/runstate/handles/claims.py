@@ -45,9 +45,8 @@ def _claim_target(space: Space, scope_id: str, key: str) -> AcquireRequest:
     def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
         return f"/claims/{quote_segment(key)}", (response["claimId"], response["generation"])
 
-    return AcquireRequest(
-        f"claim {key!r}", "/claims", {"key": key, "scopeId": scope_id}, "CLAIM_HELD", locate, list_holders
-    )
+    body, target = {"key": key, "scopeId": scope_id}, {"scopeId": scope_id, "claimKey": key}
+    return AcquireRequest(f"claim {key!r}", "/claims", body, "CLAIM_HELD", locate, list_holders, target)
 
 
 class Busy(TypedDict):
@@ -108,6 +107,7 @@ class ClaimRef:
         Raises:
             ConflictError: The key has an owner and `wait` is false (code `CLAIM_HELD`).
             TimeoutError: The key did not become free within `timeout_ms`.
+            DeadlockError: The key's owner waits for this call, for example in an enclosing `with` block.
             StoppedError: The run has ended.
         """
         request = _claim_target(self._space, self.scope_id, self.key)

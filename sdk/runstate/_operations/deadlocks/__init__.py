@@ -1,0 +1,14 @@
+"""Detect work that waits on itself, and fail one of its waits with a DeadlockError.
+
+Code that holds a lease runs in `with holding(lease)`, and each wait on the private loop in `with waiting(...)`. A wait
+that lasts a second looks for the leases whose holders wait for it (`_runtime.awaiters`), and reports them to the
+cluster, which finds the cycles. Shorter waits and waits that block no lease send nothing.
+"""
+
+from runstate._operations.deadlocks.reports import observing
+from runstate._operations.deadlocks.waits import waiting
+from runstate._runtime import holds
+
+holding = holds.Hold
+
+__all__ = ["holding", "observing", "waiting"]

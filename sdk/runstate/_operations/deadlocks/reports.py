@@ -1,0 +1,185 @@
+"""Report the waits that block a lease to the cluster, for as long as there are any. For the private loop only."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any, Protocol
+
+from runstate._operations.deadlocks import local
+from runstate._runtime.loop import private_loop
+from runstate._runtime.reporting import report
+from runstate._session.lease import Lease
+from runstate._session.session import Space, all_sessions
+from runstate._transport.retrying import drop_none
+from runstate.errors import ConfigError, DeadlockError, RunstateError
+
+REPORT_SECONDS = (1.0, 5.0)  # initial and longest delay between reports; the cluster keeps one for 15 s
+SPACING_SECONDS = 0.2  # the shortest delay, when waits begin and end
+WAITS_MAX = 32  # per report. In a deadlock the other waits end, so that the oldest ones are those that matter.
+TIMEOUT_MS_MAX = 10**12
+
+logger = logging.getLogger("runstate")
+
+Observer = Callable[[frozenset[str]], object]
+
+
+class Wait(Protocol):
+    """See `waits.Wait`."""
+
+    id: int
+    target: Mapping[str, Any]
+    seconds: float
+    deadline: float
+
+    def blocked_leases(self) -> dict[Lease, bool]: ...
+
+    def fail(self, message: str, details: Mapping[str, Any]) -> None: ...
+
+
+_reporters: dict[Lease, Reporter] = {}
+_observers: dict[Lease, Observer] = {}
+
+
+@contextmanager
+def observing(lease: Lease, observer: Observer) -> Iterator[None]:
+    """Within the block, tell `observer` which queues have pending tasks that a delivery's waits depend on.
+
+    It is called on the private loop with the IDs of the queues after each report, and with none when the waits end.
+    """
+    _observers[lease] = observer
+    try:
+        yield
+    finally:
+        del _observers[lease]
+
+
+def reporter_for(lease: Lease, space: Space) -> Reporter | None:
+    """Return the lease's reporter, starting it if necessary. Returns None if the lease belongs to another space."""
+    try:
+        if lease.space_id != space.id or not _same_cluster(lease, space):
+            return None
+    except ConfigError:  # `configure` has removed the settings during the wait
+        return None
+    if lease not in _reporters:
+        _reporters[lease] = Reporter(lease, space.pin())
+        private_loop().spawn_daemon(_reporters[lease].run())
+    return _reporters[lease]
+
+
+def _same_cluster(lease: Lease, space: Space) -> bool:
+    """Return whether a client with the same endpoints holds the lease. Its token must go to no other cluster."""
+    if lease in _reporters and _reporters[lease].space.leases is space.leases:
+        return True
+    if space.leases.has(lease.identity):
+        return True
+    for session in all_sessions():
+        with suppress(ConfigError):
+            if session.config.endpoints == space.session.config.endpoints and session.leases.has(lease.identity):
+                return True
+    return False
+
+
+class Reporter:
+    """Reports the waits that block one lease, and fails the one that the cluster chooses."""
+
+    def __init__(self, lease: Lease, space: Space) -> None:
+        self._lease = lease
+        self.space = space
+        self._waits: dict[Wait, None] = {}  # an ordered set
+        self._changed = asyncio.Event()
+        self._checkpoint: str | None = None
+        self._warned = False
+
+    def add(self, wait: Wait) -> None:
+        """Include a wait in the reports, unless it already is."""
+        if wait not in self._waits:
+            self._waits[wait] = None
+            self._changed.set()
+
+    def remove(self, wait: Wait) -> None:
+        """Withdraw a wait that has ended."""
+        self._waits.pop(wait, None)
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Report until the lease ends or a report has withdrawn the last wait."""
+        pause, longest = REPORT_SECONDS
+        try:
+            while not (self._lease.ended or self._lease.is_lost):
+                self._changed.clear()
+                waits = self._current_waits()
+                again = await self._report(waits)
+                if not waits and not self._changed.is_set():
+                    return
+                await asyncio.sleep(SPACING_SECONDS)
+                with suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(self._changed.wait(), (again or pause) - SPACING_SECONDS)
+                pause = min(2 * pause, longest)
+        finally:
+            del _reporters[self._lease]
+            self._notify([])
+
+    def _current_waits(self) -> list[tuple[list[Wait], bool]]:
+        """Return the waits that block the lease now, and whether that is certain. Equal waits are grouped."""
+        groups: dict[tuple[Any, ...], list[Wait]] = {}
+        for wait in self._waits:
+            certain = wait.blocked_leases().get(self._lease)
+            if certain is not None:
+                groups.setdefault((certain, wait.seconds, *wait.target.items()), []).append(wait)
+                if len(groups) == WAITS_MAX:
+                    break
+        return [(group, key[0]) for key, group in groups.items()]
+
+    async def _report(self, waits: list[tuple[list[Wait], bool]]) -> float | None:
+        """Send one report and act on the response. Returns the delay that the cluster asks for, if any."""
+        # The checkpoint proves to the cluster that `waits` was observed after its previous response.
+        checkpoint, self._checkpoint = self._checkpoint, None
+        try:
+            if await self.space.feature_level() < 2:
+                await self._check_locally([group[0] for group, certain in waits if certain])
+                return None
+            rows = [_row(group[0], certain) for group, certain in waits]
+            body = {**local.proof(self._lease), "waits": rows, **drop_none(checkpoint=checkpoint)}
+            response = (await self.space.request("POST", "/waits/report", body)).body
+        except DeadlockError as error:
+            for group, _ in waits:
+                if str(group[0].id) == error.details["waitId"]:
+                    self._fail(group, error.message, {"cycle": error.details["cycle"]})
+            return None
+        except RunstateError as error:
+            logger.debug("failed to report the waits that block %s: %s", self._lease.label, error)
+            return None
+        self._checkpoint = response["checkpoint"]
+        self._notify(response["pendingIn"])
+        if "suspected" in response and not self._warned:
+            self._warned = True
+            report(f"possible deadlock: {response['suspected']}. The client cannot prove this, so the waits continue.")
+        return response["againMs"] / 1000 if "againMs" in response else None
+
+    async def _check_locally(self, waits: list[Wait]) -> None:
+        for wait in waits:
+            leases = [lease for lease, certain in wait.blocked_leases().items() if certain]
+            if (cycle := await local.find_cycle(self.space, self._lease, leases, wait.target)) is not None:
+                self._fail([wait], local.describe(cycle), {"cycle": cycle})
+
+    def _fail(self, waits: list[Wait], message: str, details: Mapping[str, Any]) -> None:
+        for wait in waits:
+            if wait in self._waits and wait.blocked_leases().get(self._lease):  # it may have ended during the request
+                self.remove(wait)
+                wait.fail(message, details)
+
+    def _notify(self, queue_ids: list[str]) -> None:
+        if (observer := _observers.get(self._lease)) is not None:
+            observer(frozenset(queue_ids))
+
+
+def _row(wait: Wait, certain: bool) -> dict[str, Any]:
+    row = {"id": str(wait.id), **wait.target, **({} if certain else {"suspected": True})}
+    if not math.isinf(wait.deadline):
+        left_ms = round((wait.deadline - asyncio.get_running_loop().time()) * 1000)
+        row["timeoutMs"] = min(max(left_ms, 0), TIMEOUT_MS_MAX)
+    return row

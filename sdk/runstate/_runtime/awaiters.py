@@ -1,0 +1,211 @@
+"""Find the leases whose holders wait for a caller, by following who waits for whom in this process.
+
+The search starts at the caller's task or thread, and follows futures and threads to the code that waits for them. A
+step is *certain* if only a cancellation or an exception could end that wait earlier. A timeout, or a wait for the first
+of several futures, makes it and all later steps uncertain.
+
+Python has no public API for this before 3.14, so the search reads private attributes of `asyncio` and
+`concurrent.futures`. Anything that it does not recognize ends the search, which can miss a deadlock but never invents
+one. It runs on the private loop. That is safe, because a certain waiter cannot move while the caller is blocked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import functools
+import gc
+import inspect
+import sys
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import dropwhile, islice
+from types import FrameType
+from typing import Any
+
+from runstate._runtime import holds
+
+SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
+BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
+_TIMEOUT_TYPES = ("Timeout", "CancelScope")  # of asyncio, async-timeout and AnyIO
+
+
+@dataclass(frozen=True)
+class _Stack:
+    """A thread's stack. If the thread runs an event loop, only the frames that wait for the loop count."""
+
+    thread: int | None
+    runs_loop: bool = False
+
+
+Step = tuple[Any, bool]  # a future, a thread or a stack that waits, and whether that is certain
+
+
+def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
+    """Return the leases whose holders wait for the caller, each with whether that is certain."""
+    found = dict.fromkeys(caller.leases, True)
+    steps: list[Step] = [(caller.task and caller.task(), True), (_Stack(caller.thread), True)]
+    seen: set[Step] = set()
+    while steps:
+        step = node, certain = steps.pop()
+        if node is None or step in seen:
+            continue
+        seen.add(step)
+        with suppress(AttributeError, LookupError, RuntimeError, ValueError):  # unknown internals, or changed meanwhile
+            if isinstance(node, _Stack):
+                frames = _stack_frames(node)
+                leases = [(lease, True) for frame in frames for lease in holds.leases_of(frame)]
+                waiters = [(each, True) for frame in frames for each in _completed_by(frame)]
+            else:
+                leases, unlimited = _task_leases(node) if isinstance(node, asyncio.Task) else ([], True)
+                waiters = [(each, sure and unlimited) for each, sure in _waiters_of(node)]
+            for lease, sure in leases:
+                found[lease] = found.get(lease, False) or (certain and sure)
+            steps += [(each, certain and sure) for each, sure in waiters]
+    return {lease: certain for lease, certain in found.items() if holds.is_held(lease)}
+
+
+# ---------------------------------------------------------------------- tasks and futures
+
+
+def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]:
+    """Return a task's leases, each with whether its block waits without a timeout, and whether the whole task does."""
+    chain = list(_coroutines(task.get_coro()))
+    found: list[tuple[Any, bool]] = []
+    unlimited = True
+    for index, (coroutine, frame) in reversed(list(enumerate(chain))):
+        if _is(frame, "asyncio.tasks", "wait_for") and frame.f_locals["timeout"] is not None:
+            # The SDK's own timeouts are reported with the wait.
+            unlimited = unlimited and index > 0 and _module(chain[index - 1][1]).startswith("runstate.")
+        leases, inside = holds.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
+        found += [(lease, unlimited and (inside is None or inside >= len(leases))) for lease in leases]
+        unlimited = unlimited and inside is None
+    return found, unlimited
+
+
+def _coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
+    """Iterate over a suspended coroutine and those that it awaits, with their frames."""
+    while awaitable is not None:
+        if type(awaitable).__name__ in ("async_generator_asend", "async_generator_athrow", "coroutine_wrapper"):
+            awaitable = gc.get_referents(awaitable)[0]
+        for kind, inner in (("cr", "cr_await"), ("ag", "ag_await"), ("gi", "gi_yieldfrom")):
+            if (frame := getattr(awaitable, f"{kind}_frame", None)) is not None:
+                yield awaitable, frame
+                awaitable = getattr(awaitable, inner)
+                break
+        else:
+            return
+
+
+def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
+    """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None without one.
+
+    The value stack of a suspended frame has the exit method of each open block, outermost first.
+    """
+    count = None
+    for value in gc.get_referents(coroutine if sys.version_info >= (3, 11) else frame):
+        manager = type(value.__self__ if inspect.ismethod(value) else value)
+        if manager.__name__ in _TIMEOUT_TYPES and hasattr(manager, "__aexit__") | hasattr(manager, "__exit__"):
+            count = 0
+        elif count is not None and inspect.ismethod(value) and manager.__module__.startswith("runstate."):
+            count += value.__name__ in ("__exit__", "__aexit__")
+    return count
+
+
+def _waiters_of(node: Any) -> Iterator[Step]:
+    """Iterate over what waits for a future or a thread."""
+    if asyncio.isfuture(node):
+        callbacks = [entry[0] for entry in getattr(node, "_callbacks", None) or ()]
+    else:
+        callbacks = list(getattr(node, "_done_callbacks", ()))
+        yield from _blocked_threads(int(time.monotonic() / SCAN_SECONDS)).get(node, ())
+    for callback in callbacks:
+        yield _woken_by(callback, node)
+
+
+def _woken_by(callback: Any, future: Any) -> Step:
+    """Return what a future's callback completes or resumes, or None in its place if the callback is unknown."""
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Task):
+        return (owner if getattr(owner, "_fut_waiter", None) is future else None), True
+    function = callback.func if isinstance(callback, functools.partial) else callback
+    if not (getattr(function, "__module__", None) or "").startswith("asyncio."):
+        return None, False
+    name = function.__qualname__.replace(".<locals>", "")
+    if name == "TaskGroup._on_task_done":
+        return getattr(owner, "_on_completed_fut", None), True
+    if name == "_release_waiter":  # `wait_for` before Python 3.12; `_task_leases` finds its timeout
+        return callback.args[0], True
+    if name == "_run_until_complete_cb":
+        return _Stack(future.get_loop()._thread_id, runs_loop=True), True
+    if name in ("gather._done_callback", "shield._inner_done_callback"):
+        return _closure(function)["outer"], True
+    if name == "_chain_future._call_set_state":
+        return _closure(function)["destination"], True
+    if name == "_wait._on_completion":
+        wait = _closure(function)
+        needed = wait["return_when"] != asyncio.FIRST_COMPLETED or wait["counter"] == 1
+        return wait["waiter"], needed and wait["timeout_handle"] is None
+    return None, False
+
+
+def _closure(function: Any) -> dict[str, Any]:
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: cell.cell_contents for name, cell in cells}
+
+
+# ---------------------------------------------------------------------- threads
+
+
+def _stack_frames(stack: _Stack) -> list[FrameType]:
+    frames = holds.stack(None if stack.thread is None else sys._current_frames().get(stack.thread))
+    if stack.runs_loop:
+        return list(dropwhile(lambda frame: not _is(frame, "asyncio.base_events", "run_until_complete"), frames))
+    return list(frames)
+
+
+def _completed_by(frame: FrameType) -> Iterator[Any]:
+    """Iterate over the futures and threads that end only after a frame returns."""
+    if _is(frame, "concurrent.futures.thread", "run") and hasattr(frame.f_locals["self"], "future"):
+        yield frame.f_locals["self"].future
+    elif _is(frame, "threading", "_bootstrap_inner"):
+        yield frame.f_locals["self"]
+    elif _is(frame, "runstate._runtime.threads", "run"):
+        yield _closure(frame.f_locals["settle"])["outcome"]
+    elif _is(frame, "runstate._runtime.sync_bridge", "run"):
+        yield frame.f_locals["outcome"]
+
+
+@functools.lru_cache(maxsize=1)
+def _blocked_threads(period: int) -> weakref.WeakKeyDictionary[Any, list[Step]]:
+    """Return the stacks that wait for each future or thread. All calls in one `period` share a scan."""
+    waiting: weakref.WeakKeyDictionary[Any, list[Step]] = weakref.WeakKeyDictionary()
+    for thread, top in sys._current_frames().items():
+        for frame in islice(holds.stack(top), BLOCKING_CALL_DEPTH):
+            with suppress(LookupError, RuntimeError):  # the thread is entering or leaving the call
+                for awaited, needed in _awaited_by(frame):
+                    certain = needed and frame.f_locals["timeout"] is None
+                    waiting.setdefault(awaited, []).append((_Stack(thread), certain))
+    return waiting
+
+
+def _awaited_by(frame: FrameType) -> list[tuple[Any, bool]]:
+    """Return the futures or thread that a blocking call waits for, each with whether it needs that one to end."""
+    if _is(frame, "threading", "join") or _is(frame, "concurrent.futures._base", "result", "exception"):
+        return [(frame.f_locals["self"], True)] if frame.f_locals["self"] is not None else []
+    if _is(frame, "concurrent.futures._base", "wait", "as_completed"):
+        pending = [future for future in list(frame.f_locals["fs"]) if not future.done()]
+        first = frame.f_locals.get("return_when", concurrent.futures.FIRST_COMPLETED)
+        return [(future, first != concurrent.futures.FIRST_COMPLETED or len(pending) == 1) for future in pending]
+    return []
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+def _is(frame: FrameType, module: str, *functions: str) -> bool:
+    return frame.f_code.co_name in functions and _module(frame) == module
