@@ -31,8 +31,9 @@ _MODULES = {
         "message_handlers",
         "receive_handlers",
     ),
-    "primitives.tasks": ("admission", "handlers", "subscriptions"),
+    "primitives.tasks": ("admission", "failure_handlers", "handlers", "subscriptions"),
     "primitives.groups": ("state", "handlers", "members", "notifications"),
+    "primitives.deletion": ("handlers",),
     "diagnostics": ("alerts", "explain", "history", "queue_stats", "run_overview", "waiters", "watch"),
 }
 

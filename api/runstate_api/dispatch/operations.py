@@ -25,6 +25,7 @@ import msgspec
 from runstate_api.core.limits import GRACE_SECONDS
 from runstate_api.core.replica import DiskExhausted, Unavailable
 from runstate_api.dispatch.proposals import WritePath
+from runstate_api.dispatch.released_clients import accept_earlier
 from runstate_api.dispatch.server_fields import ServerFields
 from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
@@ -142,6 +143,8 @@ class OperationEndpoint:
         if not writes.authorizer.is_known(call, declared):
             await writes.authorizer.require(call, declared)
         if declared.lookup is not None:
+            level = writes.replica.machine.feature_level
+            decoded = decoded._replace(arguments=accept_earlier(declared, call, decoded.arguments, level))
             found = await writes.look_up(declared, call, self._decode(decoded.arguments))
             if found is not None:
                 return found

@@ -39,6 +39,7 @@ _200_OR_201 = {
     "mailboxes.create",
     "messages.send",
     "permits.create",
+    "tasks.retry",
     "tasks.submit",
     "work-limits.create",
 }

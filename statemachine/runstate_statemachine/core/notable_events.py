@@ -28,10 +28,12 @@ DECISIONS = frozenset(
         "claim.revoked",
         "group.finalized",
         "once.exhausted",
+        "once.forgotten",
         "permit.resized",
         "scope.cancelled",
         "scope.completed",
         "scope.expired",
+        "task.resubmitted",
     }
 )
 LOSSES = frozenset(

@@ -123,12 +123,15 @@ class RecentEvents:
     def _lost_alert(self, holder: str, expiries: list[DecodedEvent]) -> Trouble:
         newest = expiries[0]
         lost = [self._lost_item(decoded) for decoded in expiries if decoded.at_ms >= newest.at_ms - LOST_MS]
-        names = ", ".join(f"{one.kind} {one.name!r}" for one in lost[:3]) + (" and more" if len(lost) > 3 else "")
+        names = ", ".join(f"{one.kind} {one.label or one.name!r}" for one in lost[:3]) + (
+            " and more" if len(lost) > 3 else ""
+        )
         successors = ", ".join(dict.fromkeys(repr(one.taken_by) for one in lost[:3] if isinstance(one.taken_by, str)))
         age = format_duration(self._view.read_now_ms - newest.at_ms)
+        healed = all(one.taken_by or one.kind == "grant" for one in lost)  # a grant's units are simply free again
         return Trouble(
             kind="LOST",
-            severity="bad",
+            severity="warn" if healed else "bad",
             id=holder,
             name=holder,
             message=f"{holder!r} stopped renewing its leases {age} ago and lost {names}"
@@ -141,7 +144,7 @@ class RecentEvents:
     def _lost_item(self, decoded: DecodedEvent) -> Lost:
         name = next((decoded.payload[field] for field in NAMES if field in decoded.payload), decoded.id)
         taken_by = self.takeovers.get((decoded.kind, decoded.id), msgspec.UNSET)
-        return Lost(decoded.kind, decoded.id, name, taken_by)
+        return Lost(decoded.kind, decoded.id, name, taken_by, decoded.payload.get("label", UNSET))
 
     @cached_property
     def _last_activity(self) -> dict[str, int]:
@@ -345,6 +348,8 @@ class QueueScanner:
 
     def _check_stalled(self, queue: Queue) -> Iterator[Finding]:
         view, now_ms = self._view, self._view.read_now_ms
+        if queue.paused:
+            return
         moved_at_ms = queue_activity.last_activity_ms(view, queue.id)
         if not view.rows(MESSAGES).total(STATE_COUNTS, (queue.id, READY)) or now_ms - moved_at_ms < NO_WORKER_MS:
             return
@@ -372,11 +377,12 @@ def _stuck_alert(queue: Queue, message: Message, length_ms: int, usual_ms: int) 
         severity="bad",
         id=message.task_id if message.task else message.id,
         name=name,
-        message=f"{holder!r} has been running {name!r} for {format_duration(length_ms)} "
+        message=f"{holder!r} has been running {message.display_name!r} for {format_duration(length_ms)} "
         f"(attempt {message.attempt} of {queue.max_attempts}). Attempts in queue {queue.name!r} typically take "
         f"{format_duration(usual_ms) if usual_ms >= SECOND_MS else 'less than a second'}.",
         since=optional_time(message.lease.since_ms),
         scope_id=message.scope_id,
+        label=message.display_name if message.task else UNSET,
         holder=holder,
         attempt=message.attempt,
         max_attempts=queue.max_attempts,

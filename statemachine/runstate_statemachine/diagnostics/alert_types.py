@@ -12,29 +12,30 @@ from runstate_statemachine.diagnostics.waiters import HeldBy
 from runstate_statemachine.schema.types import Response, time_text
 
 Kind: TypeAlias = Literal[
-    "DISK", "NODE", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
+    "DISK", "NODE", "FAILED", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
 ]
 SECOND_MS = 1_000
 MINUTE_MS = 60_000
 
 
 class Lost(Response, frozen=True):
-    """A resource whose lease expired. `takenBy` is the holder that has since taken it over."""
+    """A resource whose lease expired. `takenBy` is the holder that has since taken it over. A task has a `label`."""
 
     kind: str
     id: str
     name: str
     taken_by: str | UnsetType = UNSET
+    label: str | UnsetType = UNSET
 
 
 class Trouble(Response, frozen=True, kw_only=True):
     """An active alert.
 
-    `severity` is `bad` if work is lost or stuck, and otherwise `warn`.
+    `severity` is `bad` if work has failed, is stuck or was lost and not taken over, and otherwise `warn`.
     `id` identifies the affected task, message, waiter, queue, budget, quota, barrier or node; for LOST it is the
     holder.
     `message` describes the alert for people.
-    `since` is absent if the start time is unknown.
+    `since` is absent if the start time is unknown. For FAILED, it is when the task in `label` and `reason` failed.
     The other fields give the details in machine-readable form, and are present where they apply.
     """
 
@@ -45,6 +46,7 @@ class Trouble(Response, frozen=True, kw_only=True):
     message: str
     since: str | UnsetType = UNSET
     scope_id: str | UnsetType = UNSET
+    label: str | UnsetType = UNSET
     holder: str | UnsetType = UNSET
     attempt: int | UnsetType = UNSET
     max_attempts: int | UnsetType = UNSET

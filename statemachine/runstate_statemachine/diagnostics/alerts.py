@@ -1,13 +1,15 @@
 """The query that lists the active alerts of a space, for the console and the CLI.
 
-Alerts are computed from indexes on each request. They are sorted by kind in the order below, then oldest first. DISK
-and NODE do not come from the replicated state: the node that serves the request adds them
+Alerts are computed from indexes on each request. They are sorted by severity, then by kind in the order below, then
+oldest first. DISK and NODE do not come from the replicated state: the node that serves the request adds them
 (`runstate_api.endpoints.cluster_health`).
 
     DISK       New work is rejected because the cluster's disks are nearly full.
     NODE       A node is unreachable or is not a voter.
+    FAILED     A queue has failed tasks that can be retried.
     STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.
-    LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since.
+    LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since. It is only a
+               warning once other holders have taken the work over.
     STARVED    The first waiter of a pool or quota has waited 1 minute, or a queue has been blocked for 3.
     NO_WORKER  A queue has had work that can start for 30 seconds, but no poll and no running attempt.
     BUDGET     Over 90% of a budget is spent or reserved.
@@ -27,6 +29,7 @@ from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics import alert_rules
 from runstate_statemachine.diagnostics.alert_rules import QueueScanner, RecentEvents
 from runstate_statemachine.diagnostics.alert_types import Finding, Kind, Trouble
+from runstate_statemachine.diagnostics.failure_alerts import FailureScanner
 from runstate_statemachine.schema.types import Request, Response, time_text
 
 ALERTS_PER_KIND_MAX = 20
@@ -56,13 +59,16 @@ def list_alerts(view: View, request: ListAlerts) -> Attention:
 
     The list is empty if no problem is detected.
     """
-    recent, queues = RecentEvents(view), QueueScanner(view)
+    recent, queues, failures = RecentEvents(view), QueueScanner(view), FailureScanner(view)
     found: dict[str, list[Finding]] = {}
-    for finding in chain(queues.scan(), recent.lost_holders(), alert_rules.scan_resources(view, recent)):
+    for finding in chain(
+        failures.scan(), queues.scan(), recent.lost_holders(), alert_rules.scan_resources(view, recent)
+    ):
         found.setdefault(finding.kind, []).append(finding)
     alerts = [one.render() for kind in KINDS for one in nsmallest(ALERTS_PER_KIND_MAX, found.get(kind, ()), key=_age)]
+    alerts.sort(key=lambda alert: alert.severity != "bad")
     counts: dict[str, int] = {kind: len(found[kind]) for kind in KINDS if kind in found}
-    return Attention(time_text(view.read_now_ms), alerts, counts, queues.partial)
+    return Attention(time_text(view.read_now_ms), alerts, counts, queues.partial or failures.partial)
 
 
 def _age(found: Finding) -> tuple[bool, int, str]:

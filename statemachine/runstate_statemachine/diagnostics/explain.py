@@ -43,6 +43,7 @@ from runstate_statemachine.primitives.queues.records import (
     message_id_of,
     ready_order,
     subtree_partition,
+    task_id_of,
 )
 from runstate_statemachine.primitives.queues.resources import Shortage, ShortageCache
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
@@ -55,7 +56,7 @@ from runstate_statemachine.schema.types import Id, Request, Response, time_text
 
 LANES_MAX = 1_000  # dispatch lanes examined to compute a queue position
 
-Code: TypeAlias = Literal["LINE", "UNITS", "COOLDOWN", "OWNED", "TAKE", "MONEY", "SLOT", "DELAYED", "ENDED"]
+Code: TypeAlias = Literal["LINE", "UNITS", "COOLDOWN", "OWNED", "TAKE", "MONEY", "SLOT", "PAUSED", "DELAYED", "ENDED"]
 
 
 class Reason(Response, frozen=True):
@@ -70,12 +71,14 @@ class Reason(Response, frozen=True):
     TAKE: the resource is reserved for the waiter, or the task can start, but no client has taken it yet.
     MONEY: a budget has too little available for the task.
     SLOT: the task's work limit is full.
+    PAUSED: the task's queue is paused.
     DELAYED: the task is not ready yet.
     ENDED: the task has ended.
 
     `until` estimates when the reason will stop applying, and is absent if that is unknown. For quota UNITS, it is when
     the waiter will be served. For OWNED and pool UNITS, it is when the leases expire unless renewed. For TAKE, it is
-    when the reservation passes to the next waiter. `name` is the pool, quota, budget or work limit that blocks a task.
+    when the reservation passes to the next waiter. `name` is the pool, quota, budget, work limit or queue that blocks
+    a task.
     """
 
     code: Code
@@ -97,15 +100,24 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
         return before + 1, list(_ready_reasons(view, queue, message, before, could_start))
     if status.state == DELAYED:
         until = view.lease_text(message.due_ms)
-        return 0, [Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)]
+        return 0, [Reason("DELAYED", f"it is delayed and becomes ready at {until}", until), *_pause_reasons(queue)]
     if status.state == LEASED:
         assert message.lease is not None
         holder, until = message.lease.holder, view.lease_text(message.lease.deadline_ms)
         return 0, [Reason("OWNED", f"{holder!r} holds the lease until {until} unless renewed", until, holder=holder)]
-    return 0, [Reason("ENDED", f"its state is {status.state}" + (f" ({status.reason})" if status.reason else ""))]
+    text = f"its state is {status.state}" + (f" ({status.reason})" if status.reason else "")
+    if message.retried_as is not UNSET:
+        text += f"; it was retried as {task_id_of(message.retried_as)}"
+    return 0, [Reason("ENDED", text)]
+
+
+def _pause_reasons(queue: Queue) -> Iterator[Reason]:
+    if queue.paused:
+        yield Reason("PAUSED", f"queue {queue.name!r} is paused; resume it with `runstate resume`", name=queue.name)
 
 
 def _ready_reasons(view: View, queue: Queue, message: Message, before: int, could_start: int) -> Iterator[Reason]:
+    yield from _pause_reasons(queue)
     if message.inbox and before:
         text = f"{pluralize(before, 'job is', 'jobs are')} ahead of it in its run, and an INBOX delivers one at a time"
         yield Reason("LINE", text, ahead=before)
@@ -118,7 +130,7 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
         yield Reason(
             "LINE", f"{pluralize(could_start, 'ready job is', 'ready jobs are')} ahead of it", ahead=could_start
         )
-    elif not short:
+    elif not short and not queue.paused:
         yield Reason("TAKE", "it is ready, but no worker has polled for it")
 
 
@@ -177,6 +189,7 @@ class Explained(Response, frozen=True):
     `position` is 1 for the first in the queue, and 0 if it is not waiting.
     `reasons` is empty for a waiter that is no longer waiting.
     For a task or message, `holder` is the worker that holds it, or an empty string, and `units` is always 0.
+    `label` is present for a task.
     """
 
     id: str
@@ -189,6 +202,7 @@ class Explained(Response, frozen=True):
     state: str
     position: int
     reasons: list[Reason]
+    label: str | UnsetType = UNSET
 
 
 @query("ops.explain", "GET /ops/explain/{id}", permissions=READ, errors=(NOT_FOUND,))
@@ -247,6 +261,7 @@ def _explain_message(view: View, message: Message) -> Explained:
         state=public_state(status) if message.task else status.state,
         position=position,
         reasons=found,
+        label=message.display_name if message.task else UNSET,
     )
 
 

@@ -38,7 +38,7 @@ class Holding(Response, frozen=True, kw_only=True):
     `name` is the key or the pool name; for a message without a key it is the ID.
     `leaseSeconds` is the lease duration after each renewal. A holder with less than a sixth of it left is renewing
     late.
-    `units` is present for a pool grant, and `attempt` for a task or message.
+    `units` is present for a pool grant, `attempt` for a task or message, and `label` for a task.
     """
 
     kind: Literal["claim", "once", "permit", "task", "message"]
@@ -51,6 +51,7 @@ class Holding(Response, frozen=True, kw_only=True):
     lease_seconds: int
     units: int | UnsetType = UNSET
     attempt: int | UnsetType = UNSET
+    label: str | UnsetType = UNSET
 
 
 class HeldLease(NamedTuple):
@@ -63,6 +64,7 @@ class HeldLease(NamedTuple):
     scope_id: str
     units: int | UnsetType = UNSET
     attempt: int | UnsetType = UNSET
+    label: str | UnsetType = UNSET
 
 
 def _claim(_: View, claim: Claim) -> HeldLease:
@@ -81,7 +83,8 @@ def _grant(view: View, grant: Grant) -> HeldLease:
 def _message(_: View, message: Message) -> HeldLease:
     assert message.lease is not None, message
     kind, id_ = ("task", message.task_id) if message.task else ("message", message.id)
-    return HeldLease(message.lease, kind, id_, message.key or message.id, message.scope_id, UNSET, message.attempt)
+    name, label = message.key or message.id, message.display_name if message.task else UNSET
+    return HeldLease(message.lease, kind, id_, name, message.scope_id, UNSET, message.attempt, label)
 
 
 @dataclass(frozen=True)
@@ -198,4 +201,5 @@ def holding(view: View, held: HeldLease) -> Holding:
         lease_seconds=lease.seconds,
         units=held.units,
         attempt=held.attempt,
+        label=held.label,
     )

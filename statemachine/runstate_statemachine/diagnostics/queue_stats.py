@@ -20,7 +20,14 @@ from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, first_per_run
 from runstate_statemachine.primitives.queues.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import DISPATCH, LEASED_IN_QUEUE, PLAIN, Message, run_partition
+from runstate_statemachine.primitives.queues.records import (
+    DISPATCH,
+    FAILED_IN_QUEUE,
+    LEASED_IN_QUEUE,
+    PLAIN,
+    Message,
+    run_partition,
+)
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, Shortage, ShortageCache
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
@@ -101,9 +108,10 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
 def unpolled_since_ms(view: View, stats: QueueStats) -> int | None:
     """Return the wall time since which work could start but no worker has polled.
 
-    Return None if nothing can start or an attempt is running. `queues.activity` explains how polling is inferred.
+    Return None if the queue is paused, nothing can start or an attempt is running. `queues.activity` explains how
+    polling is inferred.
     """
-    if stats.counts.leased:
+    if stats.counts.leased or stats.queue.paused:
         return None
     since_ms = min((group.since_ms for group in stats.ready if not group.shortages), default=None)
     return None if since_ms is None else max(since_ms, queue_activity.last_activity_ms(view, stats.queue.id))
@@ -170,6 +178,8 @@ class Wanted(Response, frozen=True, kw_only=True):
 class QueueView(Response, frozen=True, kw_only=True):
     """Statistics of a queue.
 
+    `failed` counts the failed tasks that have not been retried, and `dead` the dead letters.
+    `paused` is true while the queue delivers nothing.
     `oldestReadyAt` is when the message at the front of the queue became ready.
     `longestSince` is when the longest running attempt started.
     `usualMs` is the median duration of recent successful attempts.
@@ -186,6 +196,8 @@ class QueueView(Response, frozen=True, kw_only=True):
     delayed: int
     leased: int
     dead: int
+    failed: int
+    paused: bool
     backlog_limit: int | None
     oldest_ready_at: str | UnsetType = UNSET
     longest_since: str | UnsetType = UNSET
@@ -247,6 +259,8 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         delayed=counts.delayed,
         leased=counts.leased,
         dead=counts.dead,
+        failed=view.rows(MESSAGES).count(FAILED_IN_QUEUE, queue.id),
+        paused=queue.paused,
         backlog_limit=queue.settings.backlog_limit,
         oldest_ready_at=_time(stats.since_ms),
         longest_since=_time(since_ms),
@@ -265,7 +279,7 @@ def _ready_group_view(view: View, queue: Queue, group: ReadyGroup) -> Wanted:
     limit = view.rows(work_limits.LIMITS).get(limit_id)
     return Wanted(
         count=group.count,
-        could=not group.shortages,
+        could=not group.shortages and not queue.paused,
         requirements=UNSET if needs == NO_REQUIREMENTS else requirements.requirements_view(view, needs),
         work_limit=UNSET if limit is None else limit.name,
         shortages=[_shortage_view(shortage) for shortage in group.shortages],

@@ -17,6 +17,7 @@ from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics.holders import HolderCollector, Position, Worker, position, walk
 from runstate_statemachine.diagnostics.waiters import AllowancePlace, ClaimPlace, PoolPlace, WaiterFilter, group_by_kind
 from runstate_statemachine.leasing.wait_queue import Waiter
+from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.tasks import counts as task_counts
 from runstate_statemachine.runs import handlers as run_handlers
 from runstate_statemachine.runs import state as runs
@@ -48,7 +49,8 @@ class RunView(Response, frozen=True):
     """The holders and waiters of a run and its descendants.
 
     `waiting` lists the waiters for pools, `waitingAllowances` those for quotas and `waitingClaims` those for claims.
-    `tasks` counts the tasks of the whole subtree by state, on every page.
+    `tasks` counts the tasks of the whole subtree by state, on every page. A task that a retry has replaced is not
+    counted. `onceKeys` counts the `once` keys of the run itself.
     """
 
     now: str
@@ -58,6 +60,7 @@ class RunView(Response, frozen=True):
     waiting_allowances: list[AllowancePlace]
     waiting_claims: list[ClaimPlace]
     tasks: dict[str, int]
+    once_keys: int
     next_cursor: str | None
 
 
@@ -110,6 +113,7 @@ def run(view: View, request: GetRunOverview) -> RunView:
         waiting_allowances=waiting.quotas,
         waiting_claims=waiting.claims,
         tasks=task_counts.counts(view, root),
+        once_keys=view.rows(once.ONCE).count(once.IN_RUN, root.id),
         next_cursor=cursor,
     )
 

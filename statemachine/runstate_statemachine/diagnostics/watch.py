@@ -18,6 +18,8 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from runstate_statemachine.core.context import View, last_number, numbers_lost
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.core.events import EVENTS, Event, events_after, events_before, floor
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import message_id_of
 from runstate_statemachine.runs.state import find, in_subtree
 from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
@@ -96,6 +98,13 @@ class Filter:
             return False
         return self._root is None or (event.scope_id is not None and self._in_subtree(event.scope_id, self._root))
 
+    def start(self) -> int:
+        """Return a position that every matching event follows. A task has no events before its ID was issued."""
+        if self._aggregate is None or self._aggregate[0] != "task":
+            return 0
+        task = self._view.rows(MESSAGES).get(message_id_of(self._aggregate[1]))
+        return task.number if task is not None and task.space == self._view.space else 0
+
     def _in_subtree(self, scope_id: str, root_id: str) -> bool:
         below = self._subtree_cache.get(scope_id)
         if below is None:
@@ -162,6 +171,7 @@ def _retained(view: View, cursor: str) -> int:
 
 def _read(view: View, after: int, limit: int, wanted: Filter) -> EventPage:
     found: list[EventView] = []
+    after = max(after, wanted.start())
     for examined, event in enumerate(events_after(view.store, view.space, after)):
         if len(found) == limit or examined == EXAMINED_MAX:
             return EventPage(events=found, next_cursor=cursor_of(after), more=True)
@@ -188,7 +198,7 @@ def list_retained(view: View, request: ListEvents) -> EventPage:
 
     The list starts after `cursor`, or at the oldest retained event. With `order=newest`, it runs backwards from
     `cursor` or from the newest event. Pass `nextCursor` as `cursor` to continue. The filters are the same as for `GET
-    /watch`.
+    /watch`. `aggregate=task:ID` gives the history of a task, with the error of each failed attempt.
     """
     wanted = Filter(view, request)
     if request.order == "newest":

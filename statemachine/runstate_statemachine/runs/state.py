@@ -72,6 +72,11 @@ class Run(Record, frozen=True):
     ended_at_ms: int | None = None
     ends_as: str = EXPIRED
 
+    @property
+    def belongs_to_group(self) -> bool:
+        """Whether this is the run of a task group. No other run completes at its deadline."""
+        return self.ends_as == COMPLETED
+
 
 class Teardown(Record, frozen=True):
     """The progress of the incremental walk that cleans up an ended run's subtree.

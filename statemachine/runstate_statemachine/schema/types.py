@@ -27,6 +27,7 @@ LeaseSeconds: TypeAlias = Annotated[int, Meta(ge=1, le=3600)]
 WaitMs: TypeAlias = Annotated[int, Meta(ge=0, description="How long to wait, in milliseconds. Capped at 30,000.")]
 Priority: TypeAlias = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]  # higher values go first
 DelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000)]  # time until the item is ready
+DelayMs: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000_000, description="Overrides `delaySeconds`.")]
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 Cursor: TypeAlias = Annotated[str, Meta(max_length=1024)]
 Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # requires a UTC offset
@@ -118,6 +119,7 @@ __all__ = [
     "WAIT_MS_MAX",
     "Currency",
     "Cursor",
+    "DelayMs",
     "DelaySeconds",
     "Exact",
     "Id",

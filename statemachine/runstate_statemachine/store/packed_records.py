@@ -87,7 +87,11 @@ def _optional_positions(record: type[Record]) -> list[int]:
 
 
 def _unset(values: Sequence[Any], optional: list[int]) -> list[Any]:
-    return [UNSET if value is None and position in optional else value for position, value in enumerate(values)]
+    found = list(values)
+    for position in optional:
+        if found[position] is None:
+            found[position] = UNSET
+    return found
 
 
 def _record_in(declared: Any) -> type[Record] | None:

@@ -33,9 +33,10 @@ from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import GROUP_FINALIZED_EVENTS
 from runstate_statemachine.primitives.queues.records import SUCCEEDED
-from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
+from runstate_statemachine.primitives.queues.requirements import Requirements
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import submission as task_submission
+from runstate_statemachine.primitives.tasks.labels import Label
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import (
@@ -49,6 +50,7 @@ from runstate_statemachine.schema.errors import (
     ApiError,
 )
 from runstate_statemachine.schema.types import (
+    DelayMs,
     DelaySeconds,
     Id,
     Key,
@@ -136,6 +138,8 @@ class SubmitToGroup(Request, frozen=True):
     work_limit: Name | None = None
     priority: Priority = 0
     delay_seconds: DelaySeconds = 0
+    delay_ms: DelayMs | None = None
+    label: Label | None = None
 
 
 class JoinGroup(Request, frozen=True):
@@ -225,7 +229,7 @@ def _validate_threshold(request: CreateGroup) -> None:
         "group.sealed",
         *dict.fromkeys((*backlog.SWEPT_EVENTS, *task_submission.ENDED_EVENTS)),
     ),
-    later_fields=LATER_FIELDS,
+    later_fields=task_submission.LATER_SUBMIT_FIELDS,
 )
 def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     """Submit a task as a member of an open group.
@@ -253,7 +257,8 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
             wanted=request.requirements,
             work_limit=request.work_limit,
             priority=request.priority,
-            delay_seconds=request.delay_seconds,
+            delay_ms=request.delay_seconds * 1000 if request.delay_ms is None else request.delay_ms,
+            label=request.label,
         )
         context.mark_created()
     task = lifecycle.catch_up(context, task)

@@ -1,10 +1,11 @@
-"""Operations and queries on `once` keys: acquire, renew, complete, fail, release and get.
+"""Operations and queries on `once` keys: acquire, renew, complete, fail, release, forget and get.
 
 The client that acquires an open key runs the work and reports a result or an error. Other clients see that the key is
 held, or get its outcome. A retried complete, fail or release with the same token and content returns the first
 response, until the key has a new holder. Any other request with a stale token fails with STALE_CLAIM.
 
-After a run ends, its keys cannot be acquired or renewed. They can still be completed, failed, released and read.
+After a run ends, its keys cannot be acquired, renewed or forgotten. They can still be completed, failed, released and
+read.
 """
 
 from __future__ import annotations
@@ -105,6 +106,15 @@ class ReleaseOnce(Request, frozen=True):
     token: Token
 
 
+class ForgetOnce(Request, frozen=True):
+    """Forget a key. With `failedOnly`, a key that has not failed permanently is left as it is."""
+
+    scope_id: Id
+    key: Key
+    fingerprint: Name | None = None
+    failed_only: bool = False
+
+
 class OnceAcquired(Response, frozen=True):
     """The outcome of acquiring a `once` key. `attempts` counts the failed attempts so far. `state` is one of:
 
@@ -147,6 +157,20 @@ class OnceDone(Response, frozen=True):
 class OnceTried(Response, frozen=True):
     state: Literal["OPEN", "FAILED"]
     attempts: int
+
+
+class OnceForgotten(Response, frozen=True):
+    """The outcome of forgetting a `once` key. Only FORGOTTEN changes anything. `state` is one of:
+
+    - FORGOTTEN: The key is open again. `generation` is that of its last holder.
+    - ABSENT: There is nothing to forget.
+    - HELD: A worker is running it. Wait for it to finish, then ask again.
+    - MISMATCH: The stored `fingerprint` differs from the one sent.
+    """
+
+    state: Literal["FORGOTTEN", "ABSENT", "HELD", "MISMATCH"]
+    generation: int | UnsetType = UNSET
+    fingerprint: str | UnsetType = UNSET
 
 
 @operation(
@@ -220,7 +244,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     events=("once.completed",),
 )
 def complete(context: Context, request: CompleteOnce) -> OnceDone:
-    """Store the result of a `once` key. The result cannot be changed afterwards."""
+    """Store the result of a `once` key. It stays until the key is forgotten."""
     once = _find(context, request)
     result = bytes(request.result)
     if once.state == DONE and once.lease.token == request.token and once.result == result:
@@ -269,6 +293,36 @@ def release(context: Context, request: ReleaseOnce) -> OnceTried:
         _require_current(context, once, request.token)
         once = once_state.release(context, once)
     return OnceTried("OPEN", once.attempts)
+
+
+@operation(
+    "once.forget",
+    "POST /once/forget",
+    since=2,
+    audited=True,
+    errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
+    events=("once.forgotten", "once.lapsed", "once.exhausted"),
+)
+def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
+    """Clear the result or the failed attempts of a `once` key, so that the next caller runs the work again.
+
+    The key keeps its fingerprint. Its next holder has a higher generation, and earlier tokens stay invalid. Send an
+    idempotency key, so that a retry of this request cannot clear the next result.
+    """
+    run = runs.require_active(context, request.scope_id)
+    once = context.rows(ONCE).get((run.id, request.key))
+    if once is None:
+        return OnceForgotten("ABSENT")
+    if request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
+        return OnceForgotten("MISMATCH", fingerprint=once.fingerprint)
+    now = once_state.effective_record(context, once)
+    if (request.failed_only and now.state != FAILED) or (now.state == OPEN and not now.attempts and not now.lapses):
+        return OnceForgotten("ABSENT")
+    if now.state == HELD:
+        return OnceForgotten("HELD")
+    if once.state == HELD:
+        once = once_state.expire(context, once)  # the sweep has not processed the expiry yet
+    return OnceForgotten("FORGOTTEN", once_state.forget(context, once).lease.generation)
 
 
 def _find(view: View, request: RenewOnce | CompleteOnce | FailOnce | ReleaseOnce) -> Once:

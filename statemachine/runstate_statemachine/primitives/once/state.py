@@ -1,4 +1,4 @@
-"""Records and transitions of `once` keys, each of which gets at most one result per run.
+"""Records and transitions of `once` keys, each of which gets at most one result until it is forgotten.
 
 A key is OPEN until a worker acquires it, and HELD while the worker runs it. It ends as DONE (with a result) or FAILED
 (with an error), exactly once, in `_finish`. A hold can also end without a result:
@@ -7,6 +7,9 @@ A key is OPEN until a worker acquires it, and HELD while the worker runs it. It 
 - An expired lease reopens the key and does not count as an attempt. The space's `maxLapses` consecutive expiries fail
   the key, so that work which crashes every worker is not retried forever.
 - A release reopens the key and counts as neither.
+
+`forget` reopens a key that is not held, as if it had never run. The record stays, so that it keeps its fingerprint and
+the next holder gets a higher generation.
 
 Records live as long as their run. If neither the run nor an ancestor has a deadline, a key that is not held is purged
 once it has been unused for the space's `resultDays`, and its generation raises the run's generation floor. Storage for
@@ -45,6 +48,7 @@ event_types(
     once_released="the holder released a `once` key without starting the work",
     once_completed="the result of a `once` key was stored",
     once_exhausted="a `once` key failed permanently; `reason` is `attempts` (failures) or `lapses` (expired leases)",
+    once_forgotten="the result or the failures of a `once` key were cleared; `previousState` is its state before",
 )
 
 
@@ -137,6 +141,18 @@ def release(context: Context, once: Once) -> Once:
     released = _reopen(context, once, handed_back=True, max_attempts=0)
     _emit(context, "once.released", released, attempts=released.attempts)
     return released
+
+
+def forget(context: Context, once: Once) -> Once:
+    """Clear the result, error and attempts of a key that is not held."""
+    assert once.state != HELD, once
+    lease = msgspec.structs.replace(once.lease, token="")  # matches no request, not even a retried one
+    forgotten = _reopen(
+        context, once, lease=lease, attempts=0, lapses=0, handed_back=True, max_attempts=0, result=None, last_error=None
+    )
+    facts = {"key": once.key, "generation": lease.generation, "state": OPEN, "previousState": once.state}
+    context.emit_payload("once.forgotten", ("once", once.key), once.scope_id, facts)
+    return forgotten
 
 
 def record_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:

@@ -213,8 +213,8 @@ class Causes(Response, frozen=True):
 class ManyChanged(Response, frozen=True):
     """The result of a bulk request.
 
-    `skipped` counts the messages that remain dead letters. `nextCursor` continues the operation, and is null after the
-    last batch.
+    `skipped` counts the dead letters or failed tasks that were left as they are. `nextCursor` continues the operation,
+    and is null after the last batch.
     """
 
     changed: int

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import leases
@@ -60,8 +61,7 @@ def deliver(
     assert message.state == READY, message
     agent_limit.require_capacity(context, holder, session)
     before = _previous_attempt(message)
-    generation = 1 if message.lease is None else message.lease.generation + 1
-    lease = leases.grant(context, message.id, generation, holder, session, seconds)
+    lease = leases.grant(context, message.id, message.last_lease_generation + 1, holder, session, seconds)
     leased = context.rows(MESSAGES).put(
         msgspec.structs.replace(
             message,
@@ -112,20 +112,27 @@ def complete(context: Context, message: Message, outcome: bytes | None, returned
 
 
 def fail(
-    context: Context, message: Message, *, retry: bool, error: str | None, delay_seconds: int | None, returned: bytes
+    context: Context,
+    message: Message,
+    *,
+    retry: bool,
+    error: str | None,
+    traceback: str | UnsetType,
+    delay_ms: int | None,
+    returned: bytes,
 ) -> Message:
     """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
     assert message.state == LEASED, message
     reason = f"handler_error: {error}" if error else ""
+    report: dict[str, Any] = {"error": error, "traceback": traceback, "returned": returned}
     if (pending := cancellation_reason(context, message)) is not None:
-        return lifecycle.finish(context, message, CANCELLED, pending, error=error, returned=returned)
+        return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]
     if not retry or message.attempt >= queue.max_attempts:
-        return lifecycle.give_up(
-            context, message, reason or (ATTEMPTS if retry else REJECTED), error=error, returned=returned
-        )
-    delay_ms = _retry_delay_ms(context, queue, message) if delay_seconds is None else delay_seconds * 1000
-    message = lifecycle.put_back(context, message, delay_ms, error=error, returned=returned)
+        return lifecycle.give_up(context, message, reason or (ATTEMPTS if retry else REJECTED), **report)
+    if delay_ms is None:
+        delay_ms = _retry_delay_ms(context, queue, message)
+    message = lifecycle.put_back(context, message, delay_ms, **report)
     facts: dict[str, Any] = {} if error is None else {"error": error}
     emit(context, RETRIED, message, delayMs=delay_ms, **facts)
     return message

@@ -20,6 +20,7 @@ from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -183,6 +184,11 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
     assert state in (TASK_FINAL_STATES if message.task else MESSAGE_FINAL_STATES), state
     if state in (CANCELLED, EXPIRED):
         changes.setdefault("returned", b"")  # a retry of an earlier nack must now fail with STALE_CLAIM
+    facts = {"reason": reason} if reason else {}
+    if changes.get("error") is not None and context.feature_level >= 2:
+        facts["error"] = changes["error"]
+    if state != FAILED or context.feature_level < 2:  # a failed task keeps both, for inspection and for a retry
+        changes |= {"payload": b"", "traceback": UNSET}
     _end_delivery(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)
@@ -191,7 +197,6 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
             message,
             state=state,
             reason=reason,
-            payload=b"",
             through="",
             grants=(),
             reservations=(),
@@ -201,7 +206,7 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
             **changes,
         )
     )
-    emit(context, state, ended, held=message.state == LEASED, **({"reason": reason} if reason else {}))
+    emit(context, state, ended, held=message.state == LEASED, **facts)
     if ended.task:
         for name in TASK_ENDED_ORDER:
             _TASK_ENDED_HOOKS[name](context, ended)
@@ -342,7 +347,7 @@ cleanup_hooks.register_run("messages", end=_cancel_pending, remove=_remove)
 # ---------------------------------------------------------------------- enqueueing
 
 
-def add(
+def build(
     context: Context,
     queue: Queue,
     scope: Run,
@@ -351,36 +356,41 @@ def add(
     key: str,
     payload: bytes,
     priority: int = 0,
-    delay_seconds: int = 0,
+    delay_ms: int = 0,
     deadline_ms: int | None = None,
     wanted: ResourceRequirements | None = None,
     limit_id: str = "",
+    label: str | UnsetType = UNSET,
 ) -> Message:
-    """Add a message or task to a queue. `key` is "" or a key that the run does not have yet."""
+    """Return the record of a new message or task, with a new ID. `add` stores it."""
     number = context.number()
-    ready_ms = context.lease_now_ms + delay_seconds * 1000
-    message = context.rows(MESSAGES).put(
-        Message(
-            id=id_of(number),
-            space=context.space,
-            mailbox_id=queue.id,
-            path=tuple(run.id for run in reversed(list(runs.lineage(context, scope)))),
-            number=number,
-            task=task,
-            key=key,
-            priority=priority,
-            ready_ms=ready_ms,
-            inbox=queue.mode == INBOX,
-            state=DELAYED if delay_seconds else READY,
-            payload=payload,
-            created_at_ms=context.wall_now_ms,
-            deadline_ms=deadline_ms,
-            needs=wanted,
-            limit_id=limit_id,
-            due_ms=ready_ms,
-        )
+    ready_ms = context.lease_now_ms + delay_ms
+    return Message(
+        id=id_of(number),
+        space=context.space,
+        mailbox_id=queue.id,
+        path=tuple(run.id for run in reversed(list(runs.lineage(context, scope)))),
+        number=number,
+        task=task,
+        key=key,
+        priority=priority,
+        ready_ms=ready_ms,
+        inbox=queue.mode == INBOX,
+        state=DELAYED if delay_ms else READY,
+        payload=payload,
+        created_at_ms=context.wall_now_ms,
+        deadline_ms=deadline_ms,
+        needs=wanted,
+        limit_id=limit_id,
+        due_ms=ready_ms,
+        label=label,
     )
-    emit(context, SENT, message)
+
+
+def add(context: Context, message: Message, **facts: Any) -> Message:
+    """Add a new record to its queue. Its key must be "" or unused in its run. `facts` go into the event."""
+    context.rows(MESSAGES).put(message)
+    emit(context, SENT, message, **facts)
     return message
 
 

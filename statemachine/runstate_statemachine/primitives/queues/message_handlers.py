@@ -44,6 +44,7 @@ from runstate_statemachine.schema.errors import (
     ApiError,
 )
 from runstate_statemachine.schema.types import (
+    DelayMs,
     DelaySeconds,
     Id,
     Key,
@@ -67,7 +68,7 @@ class MessageView(Response, frozen=True):
     """A message or task.
 
     `attempt` is the number of the current or last delivery. `payload` is present until the message reaches a final
-    state. `reason` says why it ended. `error` is the error reported for the last failed attempt.
+    state. `reason` says why it ended. `error` and `traceback` were reported for the last failed attempt.
     """
 
     id: str
@@ -87,6 +88,7 @@ class MessageView(Response, frozen=True):
     error: str | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     ended_at: str | UnsetType = UNSET
+    traceback: str | UnsetType = UNSET
 
 
 @query("messages.get", "GET /messages/{messageId}", errors=(NOT_FOUND,))
@@ -125,10 +127,12 @@ def message_view(view: View, message: Message) -> MessageView:
         error=UNSET if message.error is None else message.error,
         reason=now.reason or UNSET,
         ended_at=UNSET if message.ended_at_ms is None else time_text(message.ended_at_ms),
+        traceback=message.traceback,
     )
 
 
 ERROR_LENGTH_MAX = 4_096  # characters; longer errors are truncated
+TRACEBACK_BYTES_MAX = 8_192  # a longer traceback loses its start, because the end names the error
 
 # Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
@@ -162,6 +166,8 @@ class NackMessage(Request, frozen=True):
     retry: bool
     error: str | None = None
     delay_seconds: DelaySeconds | None = None
+    delay_ms: DelayMs | None = None
+    traceback: str | None = None
 
 
 class RenewMessage(Request, frozen=True):
@@ -215,7 +221,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
             lifecycle.extend_retention(context, found)
             return MessageSent(found.id, effective_status(context, found).state, created=False)
     backlog.require_capacity_in_run(context, queue, run, request.priority)
-    message = lifecycle.add(
+    message = lifecycle.build(
         context,
         queue,
         run,
@@ -223,9 +229,10 @@ def send(context: Context, request: SendMessage) -> MessageSent:
         key=request.work_key or "",
         payload=bytes(request.payload),
         priority=request.priority,
-        delay_seconds=request.delay_seconds,
+        delay_ms=request.delay_seconds * 1000,
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
     )
+    lifecycle.add(context, message)
     context.mark_created()
     return MessageSent(message.id, effective_status(context, message).state, created=True)
 
@@ -273,16 +280,22 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
         *RELEASE_EVENTS,
         *TASK_END_GROUP_EVENTS,
     ),
+    later_fields={"delay_ms": 2, "traceback": 2},
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
     """Report that processing a message or task failed.
 
-    With `retry: true`, the message is redelivered after `delaySeconds`, which defaults to the queue's backoff. With
-    `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead letter. `error`
-    is truncated to 4,096 characters.
+    With `retry: true`, the message is redelivered after `delayMs` or `delaySeconds`, by default after the queue's
+    backoff. With `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead
+    letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
-    digest = _digest("nack", request.retry, error, request.delay_seconds)
+    traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
+    delay_ms = request.delay_ms
+    later = (traceback, delay_ms) if traceback or delay_ms is not None else ()  # level 1 digests must not change
+    digest = _digest("nack", request.retry, error, request.delay_seconds, *later)
+    if delay_ms is None and request.delay_seconds is not None:
+        delay_ms = request.delay_seconds * 1000
     message = _find_by_token(context, request)
     if not _is_retry(context, message, digest):
         message = deliveries.fail(
@@ -290,7 +303,8 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             _require_leased(context, message),
             retry=request.retry,
             error=error,
-            delay_seconds=request.delay_seconds,
+            traceback=traceback or UNSET,
+            delay_ms=delay_ms,
             returned=digest,
         )
     return _settled_response(message)

@@ -9,7 +9,10 @@ The stored state can lag behind deadlines and ended runs, because the sweep does
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
+
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
@@ -17,7 +20,7 @@ from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.runs.state import NEVER_MS, RUNS
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
 from runstate_statemachine.store.dispatch_index import Placement
 from runstate_statemachine.store.tables import AgentLeases, Counts, Dispatch, Ordered, Sum, Unique
@@ -57,7 +60,7 @@ class Message(Record, frozen=True):
         priority: Higher priorities are delivered first.
         ready_ms: Lease time at which the message first becomes ready. It determines FIFO order.
         inbox: Whether the queue's mode is INBOX.
-        payload: JSON. Cleared when the message reaches a final state.
+        payload: JSON. Cleared when the message reaches a final state other than FAILED.
         deadline_ms: Wall time at which the message expires.
         needs: The task's own resource requirements, or None to use the queue's.
         limit_id: ID of the task's work limit, or "".
@@ -76,6 +79,13 @@ class Message(Record, frozen=True):
         forget_at_ms: Wall time at which the record is purged. None if the message is unsettled or is purged with its
             run.
         place: For a requeued message, a new number that sorts it after the existing messages. Otherwise 0.
+        label: A readable name for the task. This and the following fields are set only from feature level 2.
+        traceback: Traceback of the last failed attempt. Cleared with the payload.
+        generation: For a task that a retry created, its number among the tasks with this key. The first has none.
+        retry_of: For such a task, the message ID of the failed task.
+        lease_floor: For such a task, the last lease generation of the tasks that it replaces.
+        retried_as: Message ID of the task that replaces this one.
+        key_released: Whether that task took over the key, because it is in the same run.
     """
 
     id: str
@@ -108,6 +118,13 @@ class Message(Record, frozen=True):
     ended_at_ms: int | None = None
     forget_at_ms: int | None = None
     place: int = 0
+    label: str | UnsetType = UNSET
+    traceback: str | UnsetType = UNSET
+    generation: int | UnsetType = UNSET
+    retry_of: str | UnsetType = UNSET
+    lease_floor: int | UnsetType = UNSET
+    retried_as: str | UnsetType = UNSET
+    key_released: bool | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -118,6 +135,16 @@ class Message(Record, frozen=True):
         """The `tsk_…` form of the ID. Only valid for a task."""
         assert self.task, self
         return task_id_of(self.id)
+
+    @property
+    def display_name(self) -> str:
+        """The name to show to people: the label, or else the key, or else the ID."""
+        return self.label or self.key or self.id
+
+    @property
+    def last_lease_generation(self) -> int:
+        """The generation of the last lease on this message or on the tasks that it replaces, or 0."""
+        return (self.lease_floor or 0) if self.lease is None else self.lease.generation
 
 
 def id_of(number: int) -> str:
@@ -186,7 +213,29 @@ def _counted_bucket(message: Message) -> Placement | None:
 
 def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
     state = message.state
-    return tuple([(run, state) for run in message.path]) if message.task else ()
+    return tuple([(run, state) for run in message.path]) if message.task and message.retried_as is UNSET else ()
+
+
+def _runs_and_queue(task: Message) -> tuple[tuple[str, str | None], ...]:
+    if task.retried_as is not UNSET:
+        return ()
+    return tuple([(run, mailbox_id) for run in task.path for mailbox_id in (task.mailbox_id, None)])
+
+
+def _unique_key(message: Message) -> tuple[str, ...] | None:
+    """Return the value that must be unique: a task key in its run, or a work key in its run and queue."""
+    if not message.key or message.key_released:
+        return None
+    return (message.path[-1], message.key) if message.task else (message.path[-1], message.mailbox_id, message.key)
+
+
+def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
+    return Ordered(
+        group=lambda m: group(m) if m.retried_as is UNSET else None,
+        order=lambda m: m.number,
+        states=(FAILED,),
+        key=_key,
+    )
 
 
 def bucket_key(message: Message) -> str | tuple[ResourceRequirements | None, str]:
@@ -204,12 +253,7 @@ DISPATCH: Dispatch[Message] = Dispatch(
     lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, states=UNSETTLED
 )
 
-BY_KEY: Unique[Message] = Unique(
-    # A task key is unique in its run. A work key is unique in its run and queue.
-    by=lambda m: ((m.path[-1], m.key) if m.task else (m.path[-1], m.mailbox_id, m.key)) if m.key else None,
-    fixed=True,
-    many=True,
-)
+BY_KEY: Unique[Message] = Unique(by=_unique_key, many=True)
 IN_RUN: Ordered[Message] = Ordered(group=lambda m: m.path[-1], order=lambda m: m.number, fixed=True, key=_key)
 PENDING_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(READY, DELAYED), fixed=True, key=_key
@@ -242,10 +286,26 @@ LEASED_IN_QUEUE: Ordered[Message] = Ordered(
 HELD_BY: AgentLeases[Message] = AgentLeases(
     by=lambda m: None if m.lease is None else (m.space, m.lease.holder, m.lease.session), states=(LEASED,)
 )
-# Unsettled messages by (queue, run, state) and by (queue, state). Tasks by each run on their path and state.
+# Unsettled messages by (queue, run, state) and by (queue, state). Tasks by each run on their path and state,
+# without those that a retry has replaced.
 RUN_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
 STATE_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.state), states=UNSETTLED)
 TASK_COUNTS: Counts[Message] = Counts(groups=_runs_and_state)
+# Unsettled tasks by each pool, quota and budget in their own requirements.
+REQUIRED_BY: Counts[Message] = Counts(
+    groups=lambda m: () if m.needs is None else m.needs.ids(), states=UNSETTLED, fixed=True
+)
+# Failed tasks that have not been retried. They are counted by each run on their path, with their queue and with None.
+FAILED_IN_SPACE = _failures_by(lambda m: m.space)
+FAILED_IN_QUEUE = _failures_by(lambda m: m.mailbox_id)
+FAILED_IN_TREE = _failures_by(lambda m: m.path[0])
+FAILURE_COUNTS: Counts[Message] = Counts(groups=_runs_and_queue, states=(FAILED,))
+# Those that have their input. Sorted by run and deadline, so that a count can skip ended runs and passed deadlines.
+RETRY_CANDIDATES: Ordered[Message] = Ordered(
+    group=lambda m: m.mailbox_id if m.payload and m.retried_as is UNSET else None,
+    order=lambda m: (m.path[-1], NEVER_MS if m.deadline_ms is None else m.deadline_ms, m.number),
+    states=(FAILED,),
+)
 
 INDEXES = (
     DISPATCH,
@@ -263,13 +323,21 @@ INDEXES = (
     RUN_COUNTS,
     STATE_COUNTS,
     TASK_COUNTS,
+    REQUIRED_BY,
+    FAILED_IN_SPACE,
+    FAILED_IN_QUEUE,
+    FAILED_IN_TREE,
+    FAILURE_COUNTS,
+    RETRY_CANDIDATES,
 )
 
 
 def weight(message: Message) -> int:
     """Return the approximate size in bytes that counts against the space's storage limit."""
     size = 1_024 + len(message.key) + len(message.payload) + len(message.error or "")
-    size += len(message.outcome or b"") + 24 * len(message.path)
+    size += (
+        len(message.outcome or b"") + 24 * len(message.path) + len(message.label or "") + len(message.traceback or "")
+    )
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
@@ -299,13 +367,13 @@ event_types(
     message_discarded="a dead letter was discarded, or a message failed in a queue that keeps no dead letters",
     message_cancelled="a message was cancelled because its run ended",
     message_expired="a message's deadline passed",
-    task_submitted="a task was submitted",
+    task_submitted="a task was submitted; `retryOf` and `generation` are set if it replaces a failed task",
     task_started="a task was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
     "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
-    task_retried="a task was returned to its queue for redelivery, by a nack or a rollback",
+    task_retried="a task was returned to its queue for redelivery, by a nack (with its `error`) or a rollback",
     task_lapsed="a worker's lease on a task expired",
     task_succeeded="a worker completed a task",
-    task_failed="a task failed and will not be retried; `reason` says why",
+    task_failed="a task failed and gets no further attempt; `reason` says why, and `error` is that of the last nack",
     task_cancelled="a task was cancelled; `reason` says why",
     task_expired="a task's deadline passed",
 )
@@ -384,6 +452,12 @@ def _end_of_run(view: View, message: Message) -> tuple[str | None, int]:
     return end.cancels_as or runs.ENDED_REASON, runs.ended_at_ms(view, end) or 0
 
 
+def event_subject(task: Message) -> dict[str, Any]:
+    """Return the fields that identify a task in an event that does not concern an attempt."""
+    fields = {"mailboxId": task.mailbox_id, "taskKey": task.key}
+    return fields if task.label is UNSET else fields | {"label": task.label}
+
+
 def emit(context: Context, what: str, message: Message, *, held: bool = True, **facts: Any) -> None:
     """Emit a message or task event.
 
@@ -397,6 +471,8 @@ def emit(context: Context, what: str, message: Message, *, held: bool = True, **
     if message.task:
         type_, aggregate = TASK_EVENTS[what], ("task", message.task_id)
         payload["taskKey"] = message.key
+        if message.label is not UNSET:
+            payload["label"] = message.label
     else:
         type_, aggregate = MESSAGE_EVENTS[what], ("message", message.id)
         if message.key:

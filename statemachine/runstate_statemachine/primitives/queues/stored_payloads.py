@@ -1,6 +1,6 @@
 """Keep large payloads out of idempotency records: a stored delivery refers to its message instead.
 
-A message drops its payload when it ends. A retry of its delivery then gets 204, because no work is left to do.
+Once the message has reached a final state, a retry of its delivery gets 204, because no work is left to do.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.idempotency.state import StoredResponse
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import FAILED
 
 INLINE_BYTES_MAX = 1_024  # smaller payloads cost little more than the record itself
 
@@ -37,6 +38,6 @@ def recall(view: View, key: str, fingerprint: bytes) -> StoredResponse | None:
     if stored is None or stored.message_id is UNSET:
         return stored
     message = view.rows(MESSAGES).get(stored.message_id)
-    if message is None or not message.payload:
+    if message is None or not message.payload or message.state == FAILED:
         return msgspec.structs.replace(stored, status=204, body=b"")
     return msgspec.structs.replace(stored, body=stored.body.replace(_PLACEHOLDER, _FIELD + message.payload, 1))

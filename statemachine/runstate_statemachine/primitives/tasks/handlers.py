@@ -23,9 +23,10 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     message_id_of,
 )
-from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
+from runstate_statemachine.primitives.queues.requirements import Requirements
 from runstate_statemachine.primitives.tasks import submission as task_submission
 from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.tasks.labels import Label
 from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
@@ -42,6 +43,7 @@ from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
     NULL,
     Cursor,
+    DelayMs,
     DelaySeconds,
     Id,
     Key,
@@ -74,6 +76,8 @@ class SubmitTask(Request, frozen=True):
     work_limit: Name | None = None
     priority: Priority = 0
     delay_seconds: DelaySeconds = 0
+    delay_ms: DelayMs | None = None
+    label: Label | None = None
 
 
 class GetTask(Request, frozen=True):
@@ -128,13 +132,14 @@ class Tasks(Response, frozen=True):
     idempotent=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS),
-    later_fields=LATER_FIELDS,
+    later_fields=task_submission.LATER_SUBMIT_FIELDS,
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     """Submit a task, or return the existing task with the same key.
 
-    A `taskKey` identifies one task in its run, whatever that task's state. `requirements` default to those of the
-    queue. `workLimit` names a work limit of the run or an ancestor. `subscriberId` also subscribes to the task.
+    A `taskKey` identifies one task in its run, whatever that task's state, until a retry replaces it. `requirements`
+    default to those of the queue. `workLimit` names a work limit of the run or an ancestor. `subscriberId` also
+    subscribes to the task. `label` names the task for people, and defaults to a short preview of the input.
 
     Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
     required resource or the work limit does not exist.
@@ -154,7 +159,8 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
             wanted=request.requirements,
             work_limit=request.work_limit,
             priority=request.priority,
-            delay_seconds=request.delay_seconds,
+            delay_ms=request.delay_seconds * 1000 if request.delay_ms is None else request.delay_ms,
+            label=request.label,
         )
         context.mark_created()
     if request.subscriber_id is not None:
@@ -251,7 +257,7 @@ def get(view: View, request: GetTask) -> TaskView:
     task = lifecycle.find_task(view, request.task_id)
     state = state_of(view, task)
     over = state in TASK_FINAL_STATES or (request.started and state == RUNNING)
-    return task_view(view, task, TaskView if over else TaskAwaited)
+    return task_view(view, task, TaskView if over else TaskAwaited, detailed=True)
 
 
 @query("tasks.list", "GET /tasks", errors=(NOT_FOUND,))

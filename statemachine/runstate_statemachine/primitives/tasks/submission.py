@@ -6,15 +6,20 @@ that apply only to new tasks.
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import BY_KEY, Message
-from runstate_statemachine.primitives.queues.requirements import Requirements
+from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.state import Queue
+from runstate_statemachine.primitives.tasks import labels
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
+
+LATER_SUBMIT_FIELDS = {**LATER_FIELDS, "label": 2, "delay_ms": 2}
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
     "task.cancelled",
@@ -51,7 +56,8 @@ def submit(
     wanted: Requirements | None = None,
     work_limit: str | None = None,
     priority: int = 0,
-    delay_seconds: int = 0,
+    delay_ms: int = 0,
+    label: str | None = None,
 ) -> Message:
     """Create a task in an active run that does not have the key yet. If `wanted` is None, the queue's requirements
     apply.
@@ -61,7 +67,7 @@ def submit(
     needs = None if wanted is None else requirements.resolve(context, wanted)
     limit_id = "" if work_limit is None else work_limits.find_nearest(context, run, work_limit).id
     backlog.require_capacity_in_run(context, queue, run, priority)
-    task = lifecycle.add(
+    task = lifecycle.build(
         context,
         queue,
         run,
@@ -69,10 +75,12 @@ def submit(
         key=key,
         payload=payload,
         priority=priority,
-        delay_seconds=delay_seconds,
+        delay_ms=delay_ms,
         deadline_ms=deadline_ms,
         wanted=needs,
         limit_id=limit_id,
+        label=labels.choose(label, payload) if context.feature_level >= 2 else UNSET,
     )
+    lifecycle.add(context, task)
     dispatch.check_bucket_limit(context, queue, task.path[0])
     return task

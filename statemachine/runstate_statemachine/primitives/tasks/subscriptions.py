@@ -17,7 +17,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import UNSETTLED, Message
+from runstate_statemachine.primitives.queues.records import UNSETTLED, Message, event_subject
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import Record
@@ -95,8 +95,7 @@ def unsubscribe(context: Context, task: Message, subscriber_id: str) -> None:
 
 
 def _emit(context: Context, type_: str, task: Message, subscriber_id: str) -> None:
-    facts = {"mailboxId": task.mailbox_id, "taskKey": task.key, "subscriberId": subscriber_id}
-    context.emit(type_, ("task", task.task_id), task.scope_id, **facts)
+    context.emit(type_, ("task", task.task_id), task.scope_id, **event_subject(task), subscriberId=subscriber_id)
 
 
 def _schedule_cleanup(context: Context, task: Message) -> None:

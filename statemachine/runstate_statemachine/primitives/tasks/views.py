@@ -10,6 +10,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
+    FAILED,
     LEASED,
     SUCCEEDED,
     TASK_FINAL_STATES,
@@ -17,6 +18,7 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     MessageStatus,
     effective_status,
+    task_id_of,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.tasks import subscriptions
@@ -39,6 +41,13 @@ class TaskView(Response, frozen=True):
     `requirements` is absent if the queue's requirements apply.
     `subscribers` is the number of subscribers.
     `endedAt` is when the final state was recorded.
+
+    From feature level 2:
+    `label` names the task for people.
+    `generation` is 1, and one higher for each retry. `retryOf` is the failed task that this one replaces, and
+    `retriedAs` is the task that replaces this one.
+    `traceback` is that of the last failed attempt, and `input` is that of a FAILED task. Only `GET /tasks/{taskId}`
+    returns these two.
     """
 
     id: str
@@ -61,6 +70,12 @@ class TaskView(Response, frozen=True):
     outcome_reason: str | UnsetType = UNSET
     last_error: str | UnsetType = UNSET
     ended_at: str | UnsetType = UNSET
+    label: str | UnsetType = UNSET
+    generation: int | UnsetType = UNSET
+    retry_of: str | UnsetType = UNSET
+    retried_as: str | UnsetType = UNSET
+    traceback: str | UnsetType = UNSET
+    input: Raw | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -77,8 +92,16 @@ def public_state(status: MessageStatus) -> State:
     return TASK_STATE_NAMES.get(status.state, status.state)  # type: ignore[return-value]
 
 
-def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> TaskView:
-    """Return the API representation of a task."""
+def failure_text(task: Message) -> str:
+    """Return why the last attempt of a failed task failed. The stored error can be that of an earlier attempt."""
+    if not task.returned:
+        return "the lease expired: the worker crashed, hung or lost its connection"
+    return task.error or "the worker reported a failure without an error message"
+
+
+def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, detailed: bool = False) -> TaskView:
+    """Return the API representation of a task. `detailed` adds the traceback, and the input of a failed task."""
+    current = view.feature_level >= 2
     status = effective_status(view, task)
     running = task.lease if status.state == LEASED else None
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
@@ -105,4 +128,10 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView) -> Tas
         outcome_reason=status.reason if ended and status.reason else UNSET,
         last_error=UNSET if task.error is None else task.error,
         ended_at=UNSET if task.ended_at_ms is None else time_text(task.ended_at_ms),
+        label=task.display_name if current else UNSET,
+        generation=(task.generation or 1) if current else UNSET,
+        retry_of=UNSET if task.retry_of is UNSET else task_id_of(task.retry_of),
+        retried_as=UNSET if task.retried_as is UNSET else task_id_of(task.retried_as),
+        traceback=task.traceback if detailed else UNSET,
+        input=Raw(task.payload) if detailed and task.state == FAILED and task.payload else UNSET,
     )

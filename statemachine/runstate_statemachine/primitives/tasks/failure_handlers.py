@@ -1,0 +1,249 @@
+"""API operations that list failed tasks and retry them, individually or in bulk.
+
+A current failure is a FAILED task that has not been retried. Indexes list these by space, queue and run tree, and count
+them by run, so no request scans other tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, NamedTuple
+
+from msgspec import UNSET, Meta
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.dead_letters import BATCH_MAX, ManyChanged
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    FAILED_IN_QUEUE,
+    FAILED_IN_SPACE,
+    FAILED_IN_TREE,
+    FAILURE_COUNTS,
+    Message,
+)
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
+from runstate_statemachine.primitives.tasks.views import State, failure_text, state_of
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.errors import (
+    BACKLOG_FULL,
+    CONFLICT,
+    DEADLINE_EXCEEDED,
+    NOT_FOUND,
+    RESOURCE_EXHAUSTED,
+    SCOPE_CANCELLED,
+    VALIDATION_FAILED,
+    ApiError,
+)
+from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
+from runstate_statemachine.store.pagination import decode_cursor, encode_cursor, page
+from runstate_statemachine.store.tables import Ordered
+from runstate_statemachine.tenancy import spaces
+
+CHANGES_MAX = 750  # a bulk retry stops after this many record changes; freeing backlog capacity can make many
+
+RETRY_EVENTS = tuple(dict.fromkeys(("task.resubmitted", "task.submitted", *backlog.SWEPT_EVENTS, *ENDED_EVENTS)))
+
+
+class RetryTask(Request, frozen=True):
+    task_id: Id
+
+
+class ListFailedTasks(Request, frozen=True):
+    scope_id: Id | None = None
+    mailbox_id: Id | None = None
+    limit: Limit = LIST_LIMIT_DEFAULT
+    cursor: Cursor | None = None
+
+
+class RetryFailedTasks(Request, frozen=True):
+    """Request to retry up to `limit` failed tasks. `scopeId` includes the run's descendants."""
+
+    scope_id: Id | None = None
+    mailbox_id: Id | None = None
+    limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
+    cursor: Cursor | None = None
+
+
+class TaskRetried(Response, frozen=True):
+    """The task that replaces a failed one, and its current state. `created` is false if it already existed."""
+
+    task_id: str
+    state: State
+    generation: int
+    created: bool
+
+
+class FailedTask(Response, frozen=True):
+    """A failed task that has not been retried.
+
+    `queue` is the name of its queue. `runId` and `runName` identify the run in which a retry would start it, which
+    differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
+    why that attempt failed. `retryable` is false if a retry would fail with CONFLICT.
+    """
+
+    id: str
+    label: str
+    task_key: str
+    mailbox_id: str
+    queue: str
+    scope_id: str
+    run_id: str
+    run_name: str | None
+    generation: int
+    attempt: int
+    error: str
+    ended_at: str
+    retryable: bool
+
+
+class FailedTasks(Response, frozen=True):
+    """A page of failed tasks. `total` counts the matching tasks on all pages."""
+
+    tasks: list[FailedTask]
+    total: int
+    next_cursor: str | None
+
+
+class Selection(NamedTuple):
+    """The current failures that match a request: the index group to read, a filter for it, and their number."""
+
+    source: Ordered[Message]
+    group: str
+    matches: Callable[[Message], bool]
+    total: int
+
+
+def _select(view: View, request: ListFailedTasks | RetryFailedTasks) -> Selection:
+    rows, scope_id, mailbox_id = view.rows(MESSAGES), request.scope_id, request.mailbox_id
+    sources = [(FAILED_IN_SPACE, view.space)]
+    if mailbox_id is not None:
+        sources.append((FAILED_IN_QUEUE, queues.find(view, mailbox_id).id))
+    if scope_id is not None:
+        *_, root = runs.lineage(view, runs.find(view, scope_id))
+        sources.append((FAILED_IN_TREE, root.id))
+    index, group = min(sources, key=lambda source: rows.count(*source))
+    total = rows.count(index, group) if scope_id is None else rows.total(FAILURE_COUNTS, (scope_id, mailbox_id))
+
+    def matches(task: Message) -> bool:
+        return mailbox_id in (None, task.mailbox_id) and (scope_id is None or scope_id in task.path)
+
+    return Selection(index, group, matches, total)
+
+
+@query("tasks.list-failed", "GET /failed-tasks", errors=(NOT_FOUND,))
+def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
+    """List the failed tasks that have not been retried, in the order of their submission.
+
+    Filter by run (`scopeId`, with its descendants) and by queue (`mailboxId`). `GET /tasks/{taskId}` returns the input
+    and the traceback of each.
+    """
+    selected = _select(view, request)
+    rows = view.rows(MESSAGES)
+    found, cursor = page(rows, selected.source, selected.group, request.limit, request.cursor, selected.matches)
+    return FailedTasks([_failed_task_view(view, task) for task in found], selected.total, cursor)
+
+
+def _failed_task_view(view: View, task: Message) -> FailedTask:
+    assert task.ended_at_ms is not None, task
+    run = retries.destination(view, task.scope_id) or view.rows(RUNS)[task.scope_id]
+    return FailedTask(
+        id=task.task_id,
+        label=task.display_name,
+        task_key=task.key,
+        mailbox_id=task.mailbox_id,
+        queue=view.rows(QUEUES)[task.mailbox_id].name,
+        scope_id=task.scope_id,
+        run_id=run.id,
+        run_name=run.name,
+        generation=task.generation or 1,
+        attempt=task.attempt,
+        error=failure_text(task),
+        ended_at=time_text(task.ended_at_ms),
+        retryable=retries.obstacle(view, task) is None,
+    )
+
+
+@operation(
+    "tasks.retry",
+    "POST /tasks/{taskId}/retry",
+    since=2,
+    audited=True,
+    idempotent=True,
+    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
+    events=RETRY_EVENTS,
+)
+def retry(context: Context, request: RetryTask) -> TaskRetried:
+    """Retry a failed task as a new task with the same key, input, label, priority, deadline and requirements.
+
+    The new task has the next `generation`, starts with no attempts and takes over the key. The failed task stays FAILED
+    and names it in `retriedAs`. Retrying the same task again returns that successor. A required resource that has been
+    deleted is no longer required.
+
+    A task in a group's run is retried in the nearest ancestor that is not a group's run, and the group is unaffected.
+    If that run has a task with the key that is pending, running or succeeded, that task is the successor.
+
+    Fails with CONFLICT if the task is not FAILED, the run has ended, the task's deadline has passed, or the task
+    failed at feature level 1, which keeps no input.
+    """
+    successor, created = retries.retry(context, lifecycle.find_task(context, request.task_id))
+    if created:
+        context.mark_created()
+    return TaskRetried(successor.task_id, state_of(context, successor), successor.generation or 1, created)
+
+
+@operation(
+    "tasks.retry-many",
+    "POST /failed-tasks/retry",
+    since=2,
+    audited=True,
+    errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
+    events=RETRY_EVENTS,
+)
+def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
+    """Retry up to 100 failed tasks, and skip those that cannot be retried.
+
+    To continue, repeat the request with `cursor` set to `nextCursor`. The cursor covers only tasks submitted before the
+    first request, so the series ends even if the new tasks fail too. The batch stops early if a queue or the space
+    becomes full. Fails with BACKLOG_FULL or RESOURCE_EXHAUSTED if no task fits.
+    """
+    selected, store, rows = _select(context, request), context.store, context.rows(MESSAGES)
+    after, until = _bounds(context, request.cursor)
+    found, more = page(rows, selected.source, selected.group, request.limit, encode_cursor(after), selected.matches)
+    begun, changed, skipped = len(store.changes), 0, 0
+    for listed in found:
+        if listed.number > until:
+            break
+        if changed and (len(store.changes) - begun >= CHANGES_MAX or spaces.full_error(context) is not None):
+            return ManyChanged(changed, skipped, encode_cursor((after, until)))
+        marks = len(store.changes), len(store.events)
+        try:
+            if (task := rows[listed.id]).retried_as is UNSET:  # otherwise it was replaced along with an earlier task
+                retries.retry(context, task)
+            changed += 1
+        except ApiError as refusal:
+            store.undo(*marks)
+            if refusal.error is CONFLICT:
+                skipped += 1
+            elif changed:
+                return ManyChanged(changed, skipped, encode_cursor((after, until)))
+            else:
+                raise
+        after = listed.number
+    after = until if more is None else decode_cursor(more)
+    return ManyChanged(changed, skipped, encode_cursor((after, until)) if after < until else None)
+
+
+def _bounds(context: Context, cursor: str | None) -> tuple[int, int]:
+    """Return the task numbers after which and up to which a bulk retry continues. Raises VALIDATION_FAILED."""
+    match decode_cursor(cursor):
+        case None:
+            return 0, context.number()
+        case (int(after), int(until)):
+            return after, until
+    raise ApiError(VALIDATION_FAILED, "cursor: invalid; pass the nextCursor of the previous bulk retry")

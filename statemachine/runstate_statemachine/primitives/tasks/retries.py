@@ -1,0 +1,171 @@
+"""Retry a failed task as a new generation.
+
+A final state never changes, so a retry creates a new task with the same key and input. The failed task stays FAILED and
+names its successor. Each generation therefore has its own ID, tokens and result. Lease generations continue from those
+of the failed task, so a fencing check outside the cluster also rejects its workers.
+
+The new task goes into the failed task's run and takes over the key. A group's run ends when the group is finalized,
+which the failure itself may cause, so its tasks are retried in the nearest ancestor that is not a group's run. The
+group keeps its member and its outcome. That ancestor may already use the key:
+
+- A task that is unsettled or has succeeded becomes the successor, and nothing is created.
+- A task that ended in any other way is replaced as well.
+
+Subscriptions stay with the generation that was subscribed to.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec import UNSET
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    BY_KEY,
+    FAILED,
+    SUCCEEDED,
+    UNSETTLED,
+    Message,
+    event_subject,
+    task_id_of,
+)
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks.views import state_of
+from runstate_statemachine.primitives.work_limits.state import LIMITS
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import ACTIVE, RUNS, Run
+from runstate_statemachine.schema.errors import CONFLICT, ApiError
+
+event_types(task_resubmitted="a failed task was retried as a new generation; `retriedAs` is the task that replaces it")
+
+_SUBMIT_AGAIN = "submit its input again with another key or in a new run"
+
+
+def retry(context: Context, task: Message) -> tuple[Message, bool]:
+    """Retry a failed task. Return its successor, and whether this call created it.
+
+    Raises CONFLICT, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
+    """
+    if task.retried_as is not UNSET:
+        return _successor(context, task, task.retried_as), False
+    task = lifecycle.catch_up(context, task)
+    run = destination(context, task.scope_id)
+    holder = None if run is None else _key_holder(context, run, task)
+    if holder is not None and holder.mailbox_id == task.mailbox_id:
+        holder = lifecycle.catch_up(context, holder)
+    if (cause := obstacle(context, task)) is not None:
+        raise ApiError(CONFLICT, f"failed to retry task {task.task_id}: {cause}", state=state_of(context, task))
+    assert run is not None, task
+    if holder is not None and (holder.state in UNSETTLED or holder.state == SUCCEEDED):
+        lifecycle.extend_retention(context, holder)
+        _link(context, task, holder.id, run, holder.generation or 1)
+        return holder, False
+    return _create(context, run, task, [task] if holder is None else [holder, task]), True
+
+
+def _create(context: Context, run: Run, task: Message, replaced: list[Message]) -> Message:
+    """Add the next generation of a task to an active run, in place of the `replaced` tasks."""
+    queue = context.rows(QUEUES)[task.mailbox_id]
+    backlog.require_capacity_in_run(context, queue, run, task.priority)
+    generation = max(old.generation or 1 for old in replaced) + 1
+    successor = msgspec.structs.replace(
+        lifecycle.build(
+            context,
+            queue,
+            run,
+            task=True,
+            key=task.key,
+            payload=task.payload,
+            priority=task.priority,
+            deadline_ms=task.deadline_ms,
+            wanted=_requirements(context, task),
+            limit_id=_limit_id(context, task, run),
+            label=task.label,
+        ),
+        generation=generation,
+        retry_of=task.id,
+        lease_floor=max(old.last_lease_generation for old in replaced),
+    )
+    for old in replaced:  # first, because one of them holds the key
+        _link(context, old, successor.id, run, generation)
+    lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
+    dispatch.check_bucket_limit(context, queue, successor.path[0])
+    return successor
+
+
+def _link(context: Context, old: Message, successor_id: str, run: Run, generation: int) -> None:
+    """Record the successor of an ended task. `run` and `generation` are those of the successor."""
+    assert old.state not in UNSETTLED, old
+    assert old.retried_as is UNSET, old
+    released = old.scope_id == run.id or UNSET
+    context.rows(MESSAGES).put(msgspec.structs.replace(old, retried_as=successor_id, key_released=released))
+    facts = event_subject(old) | {"retriedAs": task_id_of(successor_id), "generation": generation}
+    context.emit_payload("task.resubmitted", ("task", old.task_id), old.scope_id, facts)
+
+
+def _successor(view: View, task: Message, successor_id: str) -> Message:
+    found = view.rows(MESSAGES).get(successor_id)
+    if found is None:
+        raise ApiError(
+            CONFLICT,
+            f"failed to retry task {task.task_id}: it was already retried as {task_id_of(successor_id)}, which is past "
+            "its retention period; submit its input again",
+        )
+    return found
+
+
+def _requirements(view: View, task: Message) -> ResourceRequirements | None:
+    """Return the task's requirements without deleted resources. If all were deleted, those of the queue apply."""
+    if task.needs is None:
+        return None
+    left = without_deleted(view, task.needs)
+    return None if left == NO_REQUIREMENTS != task.needs else left
+
+
+def _limit_id(view: View, task: Message, run: Run) -> str:
+    """Return the task's work limit if it also applies in the run. A limit of a group's run does not."""
+    limit = view.rows(LIMITS).get(task.limit_id)
+    return limit.id if limit is not None and runs.in_subtree(view, run.id, limit.scope_id) else ""
+
+
+# ---------------------------------------------------------------------- lookups
+
+
+def destination(view: View, scope_id: str) -> Run | None:
+    """Return the run in which the tasks of a run are retried, or None for a group without a parent run."""
+    lineage = runs.lineage(view, view.rows(RUNS)[scope_id])
+    return next((run for run in lineage if not run.belongs_to_group), None)
+
+
+def obstacle(view: View, task: Message) -> str | None:
+    """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
+    if task.state != FAILED:
+        return f"it is {state_of(view, task)}, and only a FAILED task can be retried"
+    if not task.payload:
+        return f"it failed before the cluster's feature level was raised, so its input was not kept; {_SUBMIT_AGAIN}"
+    run = destination(view, task.scope_id)
+    if run is None:
+        return "its task group has no parent run to retry it in; submit its input in an active run"
+    if (state := runs.effective(view, run)) != ACTIVE:
+        return f"run {run.name or run.id!r} is {state}; submit its input in an active run"
+    if task.deadline_ms is not None and task.deadline_ms <= view.wall_now_ms:
+        return f"its deadline has passed; {_SUBMIT_AGAIN}"
+    if key_is_taken(view, task):
+        return f"run {run.name or run.id!r} uses its key for a task in another queue; {_SUBMIT_AGAIN}"
+    return None
+
+
+def key_is_taken(view: View, task: Message) -> bool:
+    """Return whether the run in which the task would be retried uses its key in another queue."""
+    run = destination(view, task.scope_id)
+    holder = None if run is None else _key_holder(view, run, task)
+    return holder is not None and holder.mailbox_id != task.mailbox_id
+
+
+def _key_holder(view: View, run: Run, task: Message) -> Message | None:
+    """Return the other task that has this task's key in the run, if there is one."""
+    return None if run.id == task.scope_id else view.rows(MESSAGES).find(BY_KEY, (run.id, task.key))
