@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo, send_with_retries
+from runstate._operations.lookup import forget, get_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
@@ -64,12 +65,15 @@ async def void(space: Space, budget: Budget, reservation_id: str) -> None:
     await send_with_retries(lambda: _void(space, budget, reservation_id), failure)
 
 
-async def _void(space: Space, budget: Budget, reservation_id: str) -> None:
+async def _void(space: Space, budget: Budget, reservation_id: str) -> bool:
+    """Void a reservation, and return whether the budget has it."""
     body = {"reservationId": reservation_id, "workKey": f"void:{reservation_id}"}
     try:
         await space.request("POST", f"/budgets/{budget['id']}/void", body)
     except (ConflictError, NotFoundError) as error:
         logger.debug("the reservation has already ended: %s", error)
+        return isinstance(error, ConflictError)
+    return True
 
 
 class Charge:
@@ -90,8 +94,9 @@ class Charge:
         amount = min(total, MINOR_MAX * money.minor_unit(self.budget["scale"])) - self._charged
         held, self._reservation_ids = self._reservation_ids, []
         if amount <= 0:
-            for reservation_id in held:
-                await void(self._space, self.budget, reservation_id)
+            if held:
+                failure = f"budget {self.budget['name']!r}: failed to release reservation {', '.join(held)}"
+                await send_with_retries(lambda: self._release(held), failure)
             return
         self._charged += amount
         failure = f"budget {self.budget['name']!r}: failed to charge {money.text(amount)} {self.budget['currency']}"
@@ -123,11 +128,26 @@ class Charge:
         try:
             held.append(await self._reserve_nothing(self._scope_id))
         except (StoppedError, NotFoundError):  # an ended run accepts no reservation
+            if await self._follow_name():
+                await self._charge_any(held, amount)
+                return
             run = {"name": "late-charge", "deadline": await self._space.timestamp_after(SETTLE_SECONDS)}
             scope_id = (await self._space.request("POST", "/scopes", run)).body["id"]
             held.append(await self._reserve_nothing(scope_id))
             await self._space.request("POST", f"/scopes/{scope_id}/complete", {})
         await self._charge(held[-1], amount)
+
+    async def _follow_name(self) -> bool:
+        """Look the budget up again, and return whether a new one has replaced it. Raises NotFoundError."""
+        stale = self.budget
+        forget(self._space, stale)
+        self.budget = await get_by_name(self._space, "budgets", stale["name"])
+        return bool(self.budget["id"] != stale["id"])
+
+    async def _release(self, held: list[str]) -> None:
+        found = [await _void(self._space, self.budget, reservation_id) for reservation_id in held]
+        if not any(found) and await self._follow_name():
+            await self._release(held)
 
     async def _reserve_nothing(self, scope_id: str) -> str:
         return str((await reserve(self._space, self.budget, scope_id, 0, None))["reservationId"])

@@ -1,38 +1,71 @@
-"""Look up quotas, pools, budgets and queues by name. Each result is cached per client."""
+"""Look up quotas, pools, budgets and queues by name. Each result is cached per client. For the private loop only.
+
+A quota, pool or budget can be deleted, and its name can then belong to a new ID. Requests for a cached ID therefore go
+through `with_current`, which costs nothing until one fails.
+"""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
 
 from runstate._session.session import Space
 from runstate._transport.retrying import quote_segment
+from runstate.errors import NotFoundError
+
+T = TypeVar("T")
+
+Resource = Mapping[str, Any]  # the server's JSON, with the ID, name and settings
 
 
-async def get_by_name(
-    space: Space, kind: str, name: str, settings: Mapping[str, Any] | None = None
-) -> Mapping[str, Any]:
-    """Return the server's description of a named resource. For the private loop only.
+async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
+    """Create a resource with these settings, or check that the existing one has them. Bypasses the cache.
 
     Args:
         space: The space.
         kind: The collection in the HTTP path, such as `permits`.
         name: The name of the resource.
-        settings: If given, create the resource with these settings, or check that the existing one has them.
+        settings: The request fields. Without any, a quota, pool or budget is only looked up.
 
     Raises:
         NotFoundError: The resource does not exist, and no settings were given.
         ConflictError: It exists with other settings, which `details["differs"]` lists.
     """
-    body = dict(settings or {})
+    return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", settings)).body
 
-    async def fetch() -> Mapping[str, Any]:
-        return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", body)).body
 
-    cache_key = (space.id, kind, name, json.dumps(body, sort_keys=True))
-    return await space.session.cache.get(cache_key, fetch)
+async def get_by_name(space: Space, kind: str, name: str) -> Resource:
+    """Return a cached resource, whose changeable settings may be outdated. Raises NotFoundError."""
+    return await space.session.cache.get((space.id, kind, name, "{}"), lambda: put_by_name(space, kind, name, {}))
+
+
+def forget(space: Space, resource: Resource) -> None:
+    """Remove every cached lookup and declaration of a resource."""
+    space.session.cache.discard(lambda value: isinstance(value, Mapping) and value.get("id") == resource["id"])
+
+
+async def with_current(
+    space: Space, resolve: Callable[[], Awaitable[Resource]], use: Callable[[Resource], Awaitable[T]]
+) -> T:
+    """Call `use` with the cached resource that `resolve` returns, and again with its successor if it was deleted.
+
+    If there is no successor, `resolve` raises NotFoundError.
+    """
+    resource = await resolve()
+    while True:
+        try:
+            return await use(resource)
+        except NotFoundError:
+            forget(space, resource)
+            stale, resource = resource, await resolve()
+            if resource["id"] == stale["id"]:  # something else was not found, such as the run
+                raise
+
+
+async def with_named(space: Space, kind: str, name: str, use: Callable[[Resource], Awaitable[T]]) -> T:
+    """Call `use` with the resource that has this name now. See `with_current`."""
+    return await with_current(space, lambda: get_by_name(space, kind, name), use)
 
 
 @dataclass(frozen=True)
@@ -44,9 +77,15 @@ class ResourceRef:
     id: str | None = None
 
     async def path(self, space: Space) -> str:
-        """Return the path relative to the space. For the private loop only. Raises NotFoundError."""
+        """Return the path relative to the space. Raises NotFoundError."""
         id_ = self.id if self.name is None or self.id else (await get_by_name(space, self.kind, self.name))["id"]
         return f"/{self.kind}/{quote_segment(str(id_))}"
+
+    async def use(self, space: Space, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
+        """Call `call` with a reference that has an ID. A reference by name follows the name to a new resource."""
+        if self.name is None or self.id:
+            return await call(self)
+        return await with_named(space, self.kind, self.name, lambda found: call(replace(self, id=found["id"])))
 
     def __str__(self) -> str:
         return str(self.id) if self.name is None else repr(self.name)

@@ -1,4 +1,4 @@
-"""Cache values that never change, with one fetch per key however many callers need it at once.
+"""Cache values that rarely change, with one fetch per key however many callers need it at once.
 
 Cancelling one caller does not cancel the fetch for the others. Failures are not cached.
 """
@@ -31,6 +31,10 @@ class SingleFlightCache:
             in_flight.add_done_callback(lambda task: self._on_done(key, task))
         value = await asyncio.shield(in_flight)
         return value
+
+    def discard(self, is_stale: Callable[[Any], bool]) -> None:
+        """Remove the values that `is_stale` selects, so that they are fetched again."""
+        self._values = {key: value for key, value in self._values.items() if not is_stale(value)}
 
     def _on_done(self, key: Hashable, task: asyncio.Task[Any]) -> None:
         if self._in_flight.get(key) is task:

@@ -17,13 +17,12 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations import budgets
-from runstate._operations.lookup import get_by_name
+from runstate._operations import budgets, resource_settings
+from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_named
 from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate._transport.retrying import quote_segment
 from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
 from runstate.units import Amount, check_count, to_minor
@@ -104,11 +103,17 @@ def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
 
 
 async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:
-    return cast(BudgetSettings, (await space.request("PUT", f"/budgets/by-name/{quote_segment(name)}", settings)).body)
+    return cast(BudgetSettings, await put_by_name(space, "budgets", name, settings))
+
+
+async def _update(space: Space, name: str, limit: Amount) -> BudgetSettings:
+    budget = await resource_settings.find(space, "budgets", name)
+    minor = budget_settings(budget["currency"], budget["scale"], limit)["limitMinor"]
+    return cast(BudgetSettings, await resource_settings.patch(space, "budgets", budget, {"limitMinor": minor}))
 
 
 class BudgetsAPI:
-    """Declares the budgets of a space. Available as `rs.budgets`."""
+    """Creates, updates and deletes the budgets of a space. Available as `rs.budgets`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -129,6 +134,31 @@ class BudgetsAPI:
         """
         return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit)))
 
+    async def update(self, name: str, *, limit: Amount) -> BudgetSettings:
+        """Change a budget's limit for all workers at once, and return its settings.
+
+        Spending is kept, and the currency and scale cannot be changed.
+        Requires feature level 2 and the `resource_config` permission.
+
+        Args:
+            name: The budget's name.
+            limit: The new limit in major units, as in `ensure`.
+
+        Raises:
+            ConflictError: The limit is below the amount that is spent or reserved.
+            NotFoundError: The budget does not exist.
+        """
+        return await run_async(_update(self._space, name, limit))
+
+    async def delete(self, name: str) -> None:
+        """Delete a budget and its record of spending. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            ConflictError: The budget has an active reservation, or a queue or an unfinished job requires it.
+            NotFoundError: The budget does not exist.
+        """
+        await run_async(resource_settings.delete(self._space, "budgets", name))
+
 
 class BlockingBudgetsAPI:
     """Blocking version of `BudgetsAPI`."""
@@ -139,6 +169,14 @@ class BlockingBudgetsAPI:
     def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
         """Create a budget if it does not exist, and return its settings. See `BudgetsAPI.ensure`."""
         return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit)))
+
+    def update(self, name: str, *, limit: Amount) -> BudgetSettings:
+        """Change a budget's limit, and return its settings. See `BudgetsAPI.update`."""
+        return run_sync(_update(self._space, name, limit))
+
+    def delete(self, name: str) -> None:
+        """Delete a budget and its record of spending. See `BudgetsAPI.delete`."""
+        run_sync(resource_settings.delete(self._space, "budgets", name))
 
 
 _ReserveResult = tuple[Mapping[str, Any], Mapping[str, Any]]  # the budget and the reserve response
@@ -154,19 +192,22 @@ class _Budget:
 
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> _ReserveResult:
         by = timestamps.to_rfc3339(settle_by, "settle_by")
-        budget = await get_by_name(self._space, "budgets", self.name)
-        exact = money.parse(amount, "amount")
-        return budget, await budgets.reserve(self._space, budget, self.scope_id, exact, by)
+
+        async def reserve(budget: Resource) -> _ReserveResult:
+            return budget, await budgets.reserve(self._space, budget, self.scope_id, money.parse(amount, "amount"), by)
+
+        return await with_named(self._space, "budgets", self.name, reserve)
 
     def _void_abandoned(self, reserved: _ReserveResult) -> None:
         budget, response = reserved
         private_loop().spawn(budgets.void(self._space, budget, response["reservationId"]))
 
     async def _status(self) -> BudgetStatus:
-        budget = await get_by_name(self._space, "budgets", self.name)
-        status = (await self._space.request("GET", f"/budgets/{budget['id']}")).body
-        status["reservations"] = [money.with_exact(row, budget["scale"]) for row in status["reservations"]]
-        return cast(BudgetStatus, money.with_exact(status, budget["scale"]))
+        space = self._space
+        reply = await with_named(space, "budgets", self.name, lambda one: space.request("GET", f"/budgets/{one['id']}"))
+        status = reply.body
+        status["reservations"] = [money.with_exact(row, status["scale"]) for row in status["reservations"]]
+        return cast(BudgetStatus, money.with_exact(status, status["scale"]))
 
     async def _reservation(self, reservation_id: str) -> _ReserveResult:
         status = await self._status()

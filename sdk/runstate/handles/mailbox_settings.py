@@ -1,12 +1,14 @@
-"""Declare the queues of a space. `runstate.handles.mailboxes` sends and receives through them."""
+"""Create, update and pause the queues of a space. `runstate.handles.mailboxes` sends and receives through them."""
 
 from __future__ import annotations
 
 from typing import Any, Literal, TypedDict, cast
 
+from runstate._operations import resource_settings
+from runstate._operations.lookup import Resource, put_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConflictError
 from runstate.handles.requirements import TaskRequirements
 
@@ -23,6 +25,7 @@ class MailboxSettings(TypedDict):
         retryDelaySeconds: The delay before the second attempt.
         deadLetter: Whether messages that fail permanently are kept as dead letters.
         requirements: The requirements of tasks that specify none of their own.
+        paused: Whether delivery is paused.
     """
 
     id: str
@@ -34,6 +37,7 @@ class MailboxSettings(TypedDict):
     deadLetter: bool
     requirements: TaskRequirements | None
     createdAt: str
+    paused: bool
 
 
 class MailboxStatus(MailboxSettings):
@@ -52,9 +56,17 @@ class MailboxStatus(MailboxSettings):
     dead: int
 
 
+def queue_settings(response: Resource) -> MailboxSettings:
+    """Return a response with `paused`, which the cluster omits if it is false."""
+    return cast(MailboxSettings, {**response, "paused": response.get("paused", False)})
+
+
+async def _update(space: Space, name: str, **settings: Any) -> MailboxSettings:
+    return queue_settings(await resource_settings.update(space, "mailboxes", name, **settings))
+
+
 async def _ensure(space: Space, name: str, mode: str | None, **settings: Any) -> MailboxSettings:
-    reply = await space.request("PUT", f"/mailboxes/by-name/{quote_segment(name)}", drop_none(mode=mode, **settings))
-    found = cast(MailboxSettings, reply.body)
+    found = queue_settings(await put_by_name(space, "mailboxes", name, drop_none(mode=mode, **settings)))
     if mode is not None and found["mode"] != mode.upper():
         text = (
             f"queue {name!r} already exists with mode={found['mode']!r}, not {mode!r}. "
@@ -65,7 +77,7 @@ async def _ensure(space: Space, name: str, mode: str | None, **settings: Any) ->
 
 
 class MailboxesAPI:
-    """Declares the queues of a space. Available as `rs.mailboxes`."""
+    """Creates, updates and pauses the queues of a space. Available as `rs.mailboxes`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -111,6 +123,50 @@ class MailboxesAPI:
         )
         return await run_async(call)
 
+    async def update(
+        self,
+        name: str,
+        *,
+        backlog_limit: int | None = None,
+        max_attempts: int | None = None,
+        retry_delay_seconds: int | None = None,
+        dead_letter: bool | None = None,
+        requirements: TaskRequirements | None = None,
+    ) -> MailboxSettings:
+        """Change the given settings of a queue, and return its settings. They also apply to queued work.
+
+        The arguments are those of `ensure`. `requirements` are replaced as a whole, and `{}` removes them. The mode
+        cannot be changed. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            NotFoundError: The queue or a required resource does not exist.
+        """
+        call = _update(
+            self._space,
+            name,
+            backlogLimit=backlog_limit,
+            maxAttempts=max_attempts,
+            retryDelaySeconds=retry_delay_seconds,
+            deadLetter=dead_letter,
+            requirements=requirements,
+        )
+        return await run_async(call)
+
+    async def pause(self, name: str) -> MailboxSettings:
+        """Stop delivering from a queue in all runs, and return its settings.
+
+        The queue still accepts work, and running jobs can finish. Deadlines and the timeouts of waiting callers still
+        apply. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            NotFoundError: The queue does not exist.
+        """
+        return queue_settings(await run_async(resource_settings.set_paused(self._space, name, paused=True)))
+
+    async def resume(self, name: str) -> MailboxSettings:
+        """Resume a paused queue, and return its settings. The requirements and errors are those of `pause`."""
+        return queue_settings(await run_async(resource_settings.set_paused(self._space, name, paused=False)))
+
 
 class BlockingMailboxesAPI:
     """Blocking version of `MailboxesAPI`."""
@@ -141,3 +197,33 @@ class BlockingMailboxesAPI:
             requirements=requirements,
         )
         return run_sync(call)
+
+    def update(
+        self,
+        name: str,
+        *,
+        backlog_limit: int | None = None,
+        max_attempts: int | None = None,
+        retry_delay_seconds: int | None = None,
+        dead_letter: bool | None = None,
+        requirements: TaskRequirements | None = None,
+    ) -> MailboxSettings:
+        """Change the given settings of a queue, and return its settings. See `MailboxesAPI.update`."""
+        call = _update(
+            self._space,
+            name,
+            backlogLimit=backlog_limit,
+            maxAttempts=max_attempts,
+            retryDelaySeconds=retry_delay_seconds,
+            deadLetter=dead_letter,
+            requirements=requirements,
+        )
+        return run_sync(call)
+
+    def pause(self, name: str) -> MailboxSettings:
+        """Stop delivering from a queue in all runs, and return its settings. See `MailboxesAPI.pause`."""
+        return queue_settings(run_sync(resource_settings.set_paused(self._space, name, paused=True)))
+
+    def resume(self, name: str) -> MailboxSettings:
+        """Resume a paused queue, and return its settings. See `MailboxesAPI.resume`."""
+        return queue_settings(run_sync(resource_settings.set_paused(self._space, name, paused=False)))

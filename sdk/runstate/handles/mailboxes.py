@@ -33,7 +33,7 @@ from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
 from runstate.handles.consumer import OnError, consume, handle, handle_in_thread, return_abandoned
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
-from runstate.handles.mailbox_settings import MailboxStatus
+from runstate.handles.mailbox_settings import MailboxStatus, queue_settings
 from runstate.handles.requirements import TaskRequirements
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 
@@ -97,7 +97,7 @@ class _Mailbox:
 
     async def _fetch_status(self) -> MailboxStatus:
         path = f"/mailboxes/{quote_segment(await self._resolve_id())}"
-        return cast(MailboxStatus, (await self._space.request("GET", path)).body)
+        return cast(MailboxStatus, queue_settings((await self._space.request("GET", path)).body))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.scope_id, self._name, self._id)

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Literal, TypedDict, TypeVar, cast, overload
 
+from runstate._operations import resource_settings
 from runstate._operations.acquire import LEASE_SECONDS, Acquisition, AsyncLease, BlockingLease, release_in_background
 from runstate._operations.lease_guard import ContextStack, invoke, is_async
 from runstate._operations.lookup import ResourceRef
@@ -49,8 +50,27 @@ class BlockingAcquired(TypedDict):
     lease: BlockingPoolLease
 
 
+async def _update(space: Space, name: str, capacity: int) -> PoolSettings:
+    return cast(PoolSettings, await resource_settings.update(space, "permits", name, units=capacity))
+
+
+async def _acquire(
+    space: Space, scope_id: str, pool: ResourceRef, units: int, lease_seconds: int, wait: bool, timeout_ms: float
+) -> Acquisition:
+    return await pool.use(
+        space,
+        lambda found: acquire_slots(
+            space, scope_id, found, units, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms
+        ),
+    )
+
+
+async def _status(space: Space, pool: ResourceRef) -> PoolStatus:
+    return await pool.use(space, lambda found: pool_status(space, found))
+
+
 class PoolsAPI:
-    """Declares the pools of a space. Available as `rs.pools`."""
+    """Creates, updates and deletes the pools of a space. Available as `rs.pools`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -67,6 +87,25 @@ class PoolsAPI:
             AuthError: The pool does not exist, and the API key lacks the `resource_config` permission.
         """
         return await run_async(ensure_pool(self._space, name, capacity))
+
+    async def update(self, name: str, *, capacity: int) -> PoolSettings:
+        """Change the number of slots for all workers at once, and return the pool's settings.
+
+        Current holders keep their slots. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            NotFoundError: The pool does not exist.
+        """
+        return await run_async(_update(self._space, name, capacity))
+
+    async def delete(self, name: str) -> None:
+        """Delete a pool. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            ConflictError: A client holds or waits for slots, or a queue or an unfinished job requires the pool.
+            NotFoundError: The pool does not exist.
+        """
+        await run_async(resource_settings.delete(self._space, "permits", name))
 
 
 class PoolLease(AsyncLease):
@@ -119,15 +158,7 @@ class PoolRef:
             NotFoundError: The pool does not exist.
             StoppedError: The run has ended.
         """
-        call = acquire_slots(
-            self._space,
-            self.scope_id,
-            self._pool,
-            units,
-            lease_seconds=lease_seconds,
-            wait=wait,
-            timeout_ms=timeout_ms,
-        )
+        call = _acquire(self._space, self.scope_id, self._pool, units, lease_seconds, wait, timeout_ms)
         return PoolLease(await run_async(call, release_in_background))
 
     async def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> Acquired | Full:
@@ -191,7 +222,7 @@ class PoolRef:
 
     async def status(self) -> PoolStatus:
         """Return the pool's capacity, usage and current holders."""
-        return await run_async(pool_status(self._space, self._pool))
+        return await run_async(_status(self._space, self._pool))
 
     async def __aenter__(self) -> PoolLease:
         return await self._entered.push(await self.acquire()).__aenter__()
@@ -214,6 +245,14 @@ class BlockingPoolsAPI:
     def ensure(self, name: str, *, capacity: int) -> PoolSettings:
         """Create a pool if it does not exist, and return its settings. See `PoolsAPI.ensure`."""
         return run_sync(ensure_pool(self._space, name, capacity))
+
+    def update(self, name: str, *, capacity: int) -> PoolSettings:
+        """Change the number of slots, and return the pool's settings. See `PoolsAPI.update`."""
+        return run_sync(_update(self._space, name, capacity))
+
+    def delete(self, name: str) -> None:
+        """Delete a pool. See `PoolsAPI.delete`."""
+        run_sync(resource_settings.delete(self._space, "permits", name))
 
 
 class BlockingPoolLease(BlockingLease):
@@ -243,15 +282,7 @@ class BlockingPoolRef:
         timeout_ms: float = TIMEOUT_MS,
     ) -> BlockingPoolLease:
         """Acquire slots. See `PoolRef.acquire`."""
-        call = acquire_slots(
-            self._space,
-            self.scope_id,
-            self._pool,
-            units,
-            lease_seconds=lease_seconds,
-            wait=wait,
-            timeout_ms=timeout_ms,
-        )
+        call = _acquire(self._space, self.scope_id, self._pool, units, lease_seconds, wait, timeout_ms)
         return BlockingPoolLease(run_sync(call, release_in_background))
 
     def try_acquire(self, *, units: int = 1, lease_seconds: int = LEASE_SECONDS) -> BlockingAcquired | Full:
@@ -290,7 +321,7 @@ class BlockingPoolRef:
 
     def status(self) -> PoolStatus:
         """Return the pool's capacity, usage and current holders. See `PoolRef.status`."""
-        return run_sync(pool_status(self._space, self._pool))
+        return run_sync(_status(self._space, self._pool))
 
     def __enter__(self) -> BlockingPoolLease:
         return self._entered.push(self.acquire()).__enter__()

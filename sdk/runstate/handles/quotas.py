@@ -11,15 +11,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any, Literal, TypedDict, cast
+from collections.abc import Awaitable, Callable
+from typing import Any, Literal, TypedDict, TypeVar, cast
 
-from runstate._operations.lookup import ResourceRef
+from runstate._operations import resource_settings
+from runstate._operations.lookup import ResourceRef, put_by_name
 from runstate._operations.quotas import Consumption, quota_wait_queue, take_now, wait_and_take
 from runstate._operations.wait_queue import WaitQueue
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.retrying import drop_none
 from runstate.errors import RateLimitError, RunstateError, TimeoutError
+
+T = TypeVar("T")
 
 TIMEOUT_MS = 30_000
 
@@ -87,7 +91,12 @@ class Exhausted(TypedDict):
 
 async def _ensure(space: Space, name: str, units: int, seconds: int, mode: Mode | None) -> QuotaSettings:
     body = drop_none(unitsLimit=units, windowSeconds=seconds, mode=mode)
-    return cast(QuotaSettings, (await space.request("PUT", f"/allowances/by-name/{quote_segment(name)}", body)).body)
+    return cast(QuotaSettings, await put_by_name(space, "allowances", name, body))
+
+
+async def _update(space: Space, name: str, units: int | None, seconds: int | None, mode: Mode | None) -> QuotaSettings:
+    fields = {"unitsLimit": units, "windowSeconds": seconds, "mode": mode}
+    return cast(QuotaSettings, await resource_settings.update(space, "allowances", name, **fields))
 
 
 class _Quota:
@@ -98,9 +107,17 @@ class _Quota:
         self._quota = quota
         self.scope_id = scope_id
 
-    async def _wait_queue(self) -> WaitQueue:
-        path = await self._quota.path(self._space)
-        return quota_wait_queue(self._space, f"quota {self._quota}", path, self.scope_id)
+    @property
+    def _label(self) -> str:
+        return f"quota {self._quota}"
+
+    async def _use(self, call: Callable[[WaitQueue], Awaitable[T]]) -> T:
+        """Call `call` with the wait queue of the quota that this handle refers to now."""
+
+        async def with_queue(quota: ResourceRef) -> T:
+            return await call(quota_wait_queue(self._space, self._label, await quota.path(self._space), self.scope_id))
+
+        return await self._quota.use(self._space, with_queue)
 
     async def _take(self, units: int, wait: bool, timeout_ms: float) -> Consumption:
         time = asyncio.get_running_loop().time
@@ -108,15 +125,14 @@ class _Quota:
         tried = await self._try_take(units)
         if tried["kind"] == "consumed":
             return tried["consumption"]
-        wait_queue = await self._wait_queue()
         if not wait:
-            text = f"{wait_queue.label}: units={units} is not available now; retry later or pass wait=True"
+            text = f"{self._label}: units={units} is not available now; retry later or pass wait=True"
             raise TimeoutError(text, code="WAIT_TIMEOUT")
-        consumption_id = await wait_and_take(wait_queue, units, (until - time()) * 1000)
+        consumption_id = await self._use(lambda queue: wait_and_take(queue, units, (until - time()) * 1000))
         try:
             found = await self._status()
         except RunstateError as error:  # the units were taken, so the call must succeed
-            logger.info("%s: took the units, but failed to read how many remain: %s", wait_queue.label, error)
+            logger.info("%s: took the units, but failed to read how many remain: %s", self._label, error)
             return {"consumptionId": consumption_id, "units": units, "windowStart": "", "remaining": 0}
         return {
             "consumptionId": consumption_id,
@@ -127,26 +143,26 @@ class _Quota:
 
     async def _try_take(self, units: int) -> Consumed | Exhausted:
         try:
-            return {"kind": "consumed", "consumption": await take_now(await self._wait_queue(), units)}
+            return {"kind": "consumed", "consumption": await self._use(lambda queue: take_now(queue, units))}
         except RateLimitError as error:
             if error.code not in ("ALLOWANCE_EXHAUSTED", "ALLOWANCE_COOLDOWN"):
                 raise
             return {"kind": "exhausted"}
 
     async def _cool_down(self, seconds: int, reason: str | None) -> Cooldown:
-        path = await self._quota.path(self._space)
-        reply = await self._space.request("POST", f"{path}/cooldown", drop_none(seconds=seconds, reason=reason))
+        body = drop_none(seconds=seconds, reason=reason)
+        reply = await self._use(lambda queue: self._space.request("POST", f"{queue.path}/cooldown", body))
         return cast(Cooldown, reply.body)
 
     async def _status(self) -> QuotaStatus:
-        return cast(QuotaStatus, (await self._space.request("GET", await self._quota.path(self._space))).body)
+        return cast(QuotaStatus, (await self._use(lambda queue: self._space.request("GET", queue.path))).body)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.scope_id, self._quota)
 
 
 class QuotasAPI:
-    """Declares the quotas of a space. Available as `rs.quotas`."""
+    """Creates, updates and deletes the quotas of a space. Available as `rs.quotas`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -168,6 +184,33 @@ class QuotasAPI:
             AuthError: The quota does not exist, and the API key lacks the `resource_config` permission.
         """
         return await run_async(_ensure(self._space, name, units_per_window, window_seconds, mode))
+
+    async def update(
+        self,
+        name: str,
+        *,
+        units_per_window: int | None = None,
+        window_seconds: int | None = None,
+        mode: Mode | None = None,
+    ) -> QuotaSettings:
+        """Change the given settings of a quota for all workers at once, and return its settings.
+
+        The arguments are those of `ensure`. Units that were already taken still count.
+        Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            NotFoundError: The quota does not exist.
+        """
+        return await run_async(_update(self._space, name, units_per_window, window_seconds, mode))
+
+    async def delete(self, name: str) -> None:
+        """Delete a quota. Requires feature level 2 and the `resource_config` permission.
+
+        Raises:
+            ConflictError: A client waits for the quota, or a queue or an unfinished job requires it.
+            NotFoundError: The quota does not exist.
+        """
+        await run_async(resource_settings.delete(self._space, "allowances", name))
 
 
 class AllowanceRef(_Quota):
@@ -225,6 +268,21 @@ class BlockingQuotasAPI:
     ) -> QuotaSettings:
         """Create a quota if it does not exist, and return its settings. See `QuotasAPI.ensure`."""
         return run_sync(_ensure(self._space, name, units_per_window, window_seconds, mode))
+
+    def update(
+        self,
+        name: str,
+        *,
+        units_per_window: int | None = None,
+        window_seconds: int | None = None,
+        mode: Mode | None = None,
+    ) -> QuotaSettings:
+        """Change the given settings of a quota, and return its settings. See `QuotasAPI.update`."""
+        return run_sync(_update(self._space, name, units_per_window, window_seconds, mode))
+
+    def delete(self, name: str) -> None:
+        """Delete a quota. See `QuotasAPI.delete`."""
+        run_sync(resource_settings.delete(self._space, "allowances", name))
 
 
 class BlockingAllowanceRef(_Quota):

@@ -1,40 +1,177 @@
-"""Declare a verb's quota, pool, budget or queue, and report conflicts using the verb's argument names."""
+"""Declare a verb's quota, pool, budget or queue, and explain differences in the verb's own arguments and units.
+
+A declaration creates the resource or checks its settings. If an update has replaced the declared values, the program
+keeps running under the cluster's, with one warning. Values that the resource never had are a conflict. Everything here
+runs on the private loop.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import json
+import os
+import shlex
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
-from runstate._operations.lookup import get_by_name
+from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
+from runstate._operations.resource_settings import NOUNS, patch, reworded
+from runstate._runtime import money
+from runstate._runtime.reporting import report
 from runstate._session.session import Space
 from runstate.errors import ConflictError
 
-# For each URL segment: the resource's name in messages, and the argument that sets each request field.
-_TERMS = {
-    "allowances": ("limit", {"unitsLimit": "max=", "windowSeconds": "per="}),
-    "permits": ("pool", {"units": "max="}),
-    "budgets": ("budget", {"limitMinor": "limit=", "currency": "currency=", "scale": "scale="}),
-    "mailboxes": ("queue", {"maxAttempts": "attempts=", "requirements": "slots=, limit= or budget="}),
-}
+T = TypeVar("T")
+
+_SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budgets", "mailboxes": "queues"}
+_IMMUTABLE = ("currency", "scale")
+_WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
+
+_warned: set[tuple[object, ...]] = set()
 
 
-async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Create or look up a resource like `get_by_name`. Runs on the private loop.
+async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
+    """Like `declare_now`, but send only a client's first declaration of these settings."""
+    key = (space.id, kind, name, json.dumps(settings, sort_keys=True))
+    return await space.session.cache.get(key, lambda: declare_now(space, kind, name, settings))
 
-    The cluster's conflict message gives the values and the remedy in HTTP field names. This adds the arguments that
-    the user typed.
+
+async def with_declared(
+    space: Space, kind: str, name: str, settings: Mapping[str, Any], use: Callable[[Resource], Awaitable[T]]
+) -> T:
+    """Declare a resource and call `use` with it. If it has been deleted, declare it again and repeat the call."""
+    return await with_current(space, lambda: declare(space, kind, name, settings), use)
+
+
+async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
+    """Create or look up a resource, and return its current settings.
+
+    If an update has replaced declared values, the result lists their request fields under `replaced`.
+
+    Raises:
+        NotFoundError: The resource does not exist, and `settings` is empty.
+        ConflictError: The resource exists and never had these settings.
     """
     try:
-        return await get_by_name(space, kind, name, settings)
+        return await put_by_name(space, kind, name, settings)
     except ConflictError as error:
-        noun, arguments = _TERMS[kind]
-        differing = [arguments[field] for field in error.details.get("differs", ()) if field in arguments]
-        if not differing:
+        if "differs" not in error.details:
             raise
-        raise ConflictError(
-            f"failed to declare {noun} {name!r} with this {' and '.join(differing)}: {error}",
-            code=error.code,
-            status=error.status,
-            request_id=error.request_id,
-            details=error.details,
-        ) from None
+        conflict = error
+    earlier = conflict.details.get("earlier")  # only at feature level 2, which `acceptEarlier` needs
+    found = await put_by_name(space, kind, name, {**settings, "acceptEarlier": True} if earlier else {})
+    difference = await _compare(space, kind, found, settings)
+    if not difference.arguments:  # another process has just set these values
+        return await put_by_name(space, kind, name, settings)
+    if not earlier:
+        raise reworded(conflict, difference.conflict())
+    key = (os.getpid(), space.session.config.base_url, space.id, found["id"])
+    if key not in _warned:
+        _warned.add(key)
+        report(difference.warning())
+    return {**found, "replaced": conflict.details["differs"]}
+
+
+async def declare_or_update(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
+    """Create a resource, or give the existing one these settings. Concurrent calls with equal settings change it once.
+
+    Raises:
+        NotFoundError: The resource does not exist, and `settings` is empty.
+        ConflictError: An immutable setting differs, or a budget's limit would not cover its spending.
+    """
+    try:
+        return await put_by_name(space, kind, name, settings)
+    except ConflictError as error:
+        if "differs" not in error.details:
+            raise
+        conflict = error
+    found = await put_by_name(space, kind, name, {})
+    if any(field in settings and settings[field] != found[field] for field in _IMMUTABLE):
+        raise reworded(conflict, (await _compare(space, kind, found, settings)).conflict())
+    return await patch(space, kind, found, {field: settings[field] for field in settings if field not in _IMMUTABLE})
+
+
+@dataclass(frozen=True)
+class _Difference:
+    """The current and the declared settings of a resource, both as arguments of its verb."""
+
+    kind: str
+    name: str
+    current: Mapping[str, Any]
+    declared: Mapping[str, Any]
+
+    @property
+    def arguments(self) -> list[str]:
+        """The names of the declared arguments that differ."""
+        return [argument for argument, value in self.declared.items() if value != self.current[argument]]
+
+    def warning(self) -> str:
+        return (
+            f"{NOUNS[self.kind]} {self.name!r} was updated to {self._format(self.current)}, but this program declares "
+            f"{self._format(self.declared)}. The updated settings apply. Change the program to match them."
+        )
+
+    def conflict(self) -> str:
+        return (
+            f"{NOUNS[self.kind]} {self.name!r} already exists with {self._format(self.current)}, "
+            f"not {self._format(self.declared)}. {self._remedy()}"
+        )
+
+    def _format(self, values: Mapping[str, Any]) -> str:
+        return " and ".join(f"{argument}={values[argument]!r}" for argument in self.arguments)
+
+    def _remedy(self) -> str:
+        name = shlex.quote(self.name)
+        if any(argument in _IMMUTABLE for argument in self.arguments):
+            return (
+                "A budget's currency and scale cannot be changed. Declare the existing values, use another name, or "
+                f"delete the budget and its record of spending with `runstate limits delete {name} --kind budget`."
+            )
+        call = f"`runstate.setup({_SETUP_ARGUMENTS[self.kind]}={ {self.name: dict(self.declared)}!r}, update=True)`"
+        if self.kind == "mailboxes":
+            return f"To change it, call {call}."
+        flags = " ".join(f"--{argument} {self.declared[argument]}" for argument in self.arguments)
+        return f"To change it, call {call} or run `runstate limits set {name} {flags}`."
+
+
+async def _compare(space: Space, kind: str, found: Resource, settings: Mapping[str, Any]) -> _Difference:
+    return _Difference(kind, found["name"], await _as_arguments(space, found), await _as_arguments(space, settings))
+
+
+async def _as_arguments(space: Space, fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert the settings in a request or response to the arguments of a verb."""
+    if "unitsLimit" in fields:
+        seconds = fields["windowSeconds"]
+        return {"max": fields["unitsLimit"], "per": _WINDOWS.get(seconds, f"{seconds}s")}
+    if "units" in fields:
+        return {"max": fields["units"]}
+    if "limitMinor" in fields:
+        limit = int(fields["limitMinor"]) * money.minor_unit(fields["scale"])
+        return {"limit": _amount(limit), "currency": fields["currency"], "scale": fields["scale"]}
+    arguments = {"attempts": fields["maxAttempts"]} if "maxAttempts" in fields else {}
+    if "requirements" in fields:
+        needs = fields["requirements"] or {}
+        arguments["slots"] = _only([_units(needed) for needed in needs.get("pools", ())])
+        arguments["limit"] = _only([_units(needed) for needed in needs.get("quotas", ())])
+        arguments["budget"] = _only([await _reserve(space, needed) for needed in needs.get("budgets", ())])
+    return arguments
+
+
+def _amount(amount: int) -> int | str:
+    text = money.text(amount)
+    return int(text) if text.isdigit() else text
+
+
+def _units(needed: Mapping[str, Any]) -> str | dict[str, Any]:
+    return str(needed["name"]) if needed["units"] == 1 else dict(needed)
+
+
+async def _reserve(space: Space, needed: Mapping[str, Any]) -> dict[str, Any]:
+    scale = (await get_by_name(space, "budgets", needed["name"]))["scale"]
+    reserve = money.parse(money.with_exact(needed, scale)["reserve"], "reserve")
+    return {"name": needed["name"], "reserve": _amount(reserve)}
+
+
+def _only(values: list[Any]) -> Any:
+    """Return None, the only value, or the whole list if another client declared several."""
+    return values if len(values) > 1 else next(iter(values), None)

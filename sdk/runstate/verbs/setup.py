@@ -1,19 +1,28 @@
-"""The `setup` verb: declare a space's quotas, pools and budgets in one place."""
+"""The `setup` verb: declare or update a space's quotas, pools, budgets and queues in one place."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from runstate._runtime.loop import run_async, run_sync
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
-from runstate.units import Amount, Per
+from runstate.units import Amount, Per, check_count
 from runstate.verbs.budget import declared_budget_settings
 from runstate.verbs.capacity import pool_settings, quota_settings
-from runstate.verbs.declarations import declare
+from runstate.verbs.declarations import declare_now, declare_or_update
+from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Verbs
+
+T = TypeVar("T")
+
+ATTEMPTS_MAX = 100  # as in `queue`
+REQUIREMENTS = ("slots", "limit", "budget")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by resource name
 
@@ -40,58 +49,121 @@ KINDS: Mapping[str, tuple[str, Callable[..., dict[str, Any]]]] = {
 }
 
 
-def _parse_declarations(groups: Mapping[str, Settings | None]) -> list[tuple[str, str, dict[str, Any]]]:
-    """Return the URL segment, name and request fields of each resource. Raises a ConfigError that names it."""
-    declarations = []
-    for group, resources in groups.items():
-        kind, read = KINDS[group]
-        for name, settings in (resources or {}).items():
-            check_name(name, group)
-            try:
-                declarations.append((kind, name, read(**settings)))
-            except (TypeError, ConfigError) as error:
-                raise ConfigError(f"{group}[{name!r}]: {error}") from error
-    return declarations
+@dataclass(frozen=True)
+class _QueueSettings:
+    """One entry of `queues=`. `requirements` is None if the entry does not mention them."""
+
+    attempts: int | None
+    requirements: JobRequirements | None
+
+    async def to_wire(self, space: Space) -> dict[str, Any]:
+        needs = None if self.requirements is None else await self.requirements.to_wire(space) or {}
+        return drop_none(maxAttempts=self.attempts, requirements=needs)
+
+
+def queues(attempts: int | None = None, **required: Any) -> _QueueSettings:
+    """Validate one entry of `queues=`."""
+    if unknown := [key for key in required if key not in REQUIREMENTS]:
+        raise ConfigError(
+            f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit or budget"
+        )
+    return _QueueSettings(
+        None if attempts is None else check_count(attempts, "attempts", 1, ATTEMPTS_MAX),
+        JobRequirements.from_arguments(*map(required.get, REQUIREMENTS)) if required else None,
+    )
+
+
+def _parse(group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
+    """Return the validated settings of each resource. Raises a ConfigError that names it."""
+    if resources is not None and not isinstance(resources, Mapping):
+        raise ConfigError(f"{group}: must be a dict that maps each name to its settings, not {resources!r:.80}")
+    parsed = {}
+    for name, settings in (resources or {}).items():
+        check_name(name, group)
+        if not isinstance(settings, Mapping):
+            raise ConfigError(f"{group}[{name!r}]: must be a dict of settings, not {settings!r:.80}")
+        try:
+            parsed[name] = read(**settings)
+        except (TypeError, ConfigError) as error:
+            raise ConfigError(f"{group}[{name!r}]: {error}") from error
+    return parsed
+
+
+async def _set_up(space: Space, groups: Mapping[str, Settings | None], update: bool) -> None:
+    resources = [
+        (kind, name, settings)
+        for group, (kind, read) in KINDS.items()
+        for name, settings in _parse(group, groups[group], read).items()
+    ]
+    wanted_queues = _parse("queues", groups["queues"], queues)
+    declare = declare_or_update if update else declare_now
+
+    async def declare_queue(name: str) -> None:
+        await declare(space, "mailboxes", name, await wanted_queues[name].to_wire(space))
+
+    await _finish_all([declare(space, *resource) for resource in resources])
+    await _finish_all([declare_queue(name) for name in wanted_queues])  # they may require those resources
+
+
+async def _finish_all(calls: list[Awaitable[object]]) -> None:
+    """Raise the first error only once all calls have ended, so that nothing changes after `setup` has returned."""
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
 
 
 class SetupVerbs(Verbs):
     """Mixin that adds `setup` to `Runstate`."""
 
     def setup(
-        self, *, limits: Settings | None = None, slots: Settings | None = None, budgets: Settings | None = None
+        self,
+        *,
+        limits: Settings | None = None,
+        slots: Settings | None = None,
+        budgets: Settings | None = None,
+        queues: Settings | None = None,
+        update: bool = False,
     ) -> None:
-        """Create the quotas, pools and budgets that do not exist, and check the settings of those that do.
+        """Create the quotas, pools, budgets and queues that do not exist, and check or update those that do.
 
-        An existing resource is never changed, and no units or money are consumed. Empty settings (`{}`) only check that
-        the resource exists.
+        No units or money are consumed. Empty settings (`{}`) only check that a quota, pool or budget exists. Many
+        processes can make the same call at once. If one resource fails, the others may still have been changed.
 
         Args:
             limits: Maps each quota's name to its `max` and `per`, as in `limit`.
             slots: Maps each pool's name to its `max`, as in `slots`.
             budgets: Maps each budget's name to its `limit`, `currency` and `scale`, as in `budget`.
+            queues: Maps each queue's name to its `attempts`, `slots`, `limit` and `budget`, as in `queue`. The last
+                three are set together: if any is given, even as `None`, the queue requires only those given.
+            update: Whether to change existing resources to these settings, for all workers at once. Code that declares
+                the earlier settings keeps running, with one warning. A change requires feature level 2.
 
         Raises:
-            ConfigError: A setting is invalid. No request was sent.
-            ConflictError: A resource exists with different settings.
-            NotFoundError: A resource with empty settings does not exist.
+            ConfigError: A setting is invalid, and no request was sent. Or a change needs feature level 2.
+            ConflictError: Without `update`, a resource exists and never had these settings. With `update`, a budget's
+                currency or scale differs, or its limit would not cover what is spent and reserved.
+            NotFoundError: A resource that has empty settings, or that a queue requires, does not exist.
 
         Example:
             runstate.setup(
                 limits={"search": {"max": 60, "per": "minute"}},
                 slots={"browser": {"max": 5}},
                 budgets={"llm": {"limit": 50, "currency": "USD"}},
+                update=True,
             )
         """
-        run_sync(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
+        groups = {"limits": limits, "slots": slots, "budgets": budgets, "queues": queues}
+        run_sync(_set_up(self._run.space, groups, update))
 
     async def asetup(
-        self, *, limits: Settings | None = None, slots: Settings | None = None, budgets: Settings | None = None
+        self,
+        *,
+        limits: Settings | None = None,
+        slots: Settings | None = None,
+        budgets: Settings | None = None,
+        queues: Settings | None = None,
+        update: bool = False,
     ) -> None:
         """Async version of `setup`."""
-        await run_async(self._declare({"limits": limits, "slots": slots, "budgets": budgets}))
-
-    async def _declare(self, groups: Mapping[str, Settings | None]) -> None:
-        space = self._run.space
-        await asyncio.gather(
-            *[declare(space, kind, name, settings) for kind, name, settings in _parse_declarations(groups)]
-        )
+        groups = {"limits": limits, "slots": slots, "budgets": budgets, "queues": queues}
+        await run_async(_set_up(self._run.space, groups, update))

@@ -242,7 +242,7 @@ def test_setup_checks_everything_before_it_sends_anything(shared_space: Space, c
     assert row(shared_space, node, "allowances", name)["windowSeconds"] == 60
     assert row(shared_space, node, "permits", name)["units"] == 5
     assert row(shared_space, node, "budgets", name)["currency"] == "EUR"
-    with pytest.raises(RunstateError, match="units") as caught:
+    with pytest.raises(RunstateError, match="max=5, not max=6") as caught:
         client.setup(slots={name: {"max": 6}})
     assert caught.value.details["differs"] == ["units"]
 

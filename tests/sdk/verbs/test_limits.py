@@ -88,10 +88,9 @@ def test_what_does_not_fit(client: Runstate, quota: str) -> None:
     with pytest.raises(ConfigError, match="expected a function"):
         client.limit(quota, 3)  # type: ignore[call-overload]
     client.limit(quota, len, max=3, per="day")("")
-    with pytest.raises(ConflictError, match="unitsLimit is 3, not 4") as caught:
+    with pytest.raises(ConflictError, match="max=3 and per='day', not max=4 and per='hour'") as caught:
         client.limit(quota, len, max=4, per="hour")("")
     assert sorted(caught.value.details["differs"]) == ["unitsLimit", "windowSeconds"]
-    assert str(caught.value).startswith(f"failed to declare limit {quota!r} with this max= and per=: ")
     assert (caught.value.code, caught.value.status) == ("CONFLICT", 409)
     with pytest.raises(ValidationError, match="units"):
         client.take(quota, units=4)

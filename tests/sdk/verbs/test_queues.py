@@ -225,7 +225,7 @@ def test_settings_that_do_not_fit(worker: Runstate, producer: Runstate, name: st
     worker.queue(name, len, attempts=2)
     with serving(worker):
         assert producer.queue(name)("abc") == 3
-        with pytest.raises(ConflictError, match=r"failed to declare queue .* with this attempts=") as caught:
+        with pytest.raises(ConflictError, match="attempts=2, not attempts=3") as caught:
             producer.queue(name, attempts=3)("abc")
         assert caught.value.details["differs"]
     with pytest.raises(ConfigError, match="key="):

@@ -146,7 +146,7 @@ def test_what_does_not_fit(client: Runstate, pool: str) -> None:
         pass
     with client.slots(pool, max=2):
         pass
-    with pytest.raises(ConflictError, match="units is 2, not 3") as caught, client.slots(pool, max=3):
+    with pytest.raises(ConflictError, match="max=2, not max=3") as caught, client.slots(pool, max=3):
         pass
     assert caught.value.details["differs"] == ["units"]
     with pytest.raises(ValidationError, match=r"units: must be at most 2, .* not 3"), client.slots(pool, units=3):
