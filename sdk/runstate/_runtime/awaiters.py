@@ -41,13 +41,13 @@ class _Stack:
     runs_loop: bool = False
 
 
-Step = tuple[Any, bool]  # a future, a thread or a stack that waits, and whether that is certain
+Step = tuple[Any, bool]  # a caller, future, thread or stack that waits, and whether that is certain
 
 
 def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
     """Return the leases whose holders wait for the caller, each with whether that is certain."""
-    found = dict.fromkeys(caller.leases, True)
-    steps: list[Step] = [(caller.task and caller.task(), True), (_Stack(caller.thread), True)]
+    found: dict[Any, bool] = {}
+    steps: list[Step] = [(caller, True)]
     seen: set[Step] = set()
     while steps:
         step = node, certain = steps.pop()
@@ -55,7 +55,10 @@ def blocked_leases(caller: holds.Caller) -> dict[Any, bool]:
             continue
         seen.add(step)
         with suppress(AttributeError, LookupError, RuntimeError, ValueError):  # unknown internals, or changed meanwhile
-            if isinstance(node, _Stack):
+            if isinstance(node, holds.Caller):
+                leases = [(lease, True) for lease in node.leases]
+                waiters: list[Step] = [(node.task and node.task(), True), (_Stack(node.thread), True)]
+            elif isinstance(node, _Stack):
                 frames = _stack_frames(node)
                 leases = [(lease, True) for frame in frames for lease in holds.leases_of(frame)]
                 waiters = [(each, True) for frame in frames for each in _completed_by(frame)]
@@ -128,6 +131,8 @@ def _waiters_of(node: Any) -> Iterator[Step]:
 
 def _woken_by(callback: Any, future: Any) -> Step:
     """Return what a future's callback completes or resumes, or None in its place if the callback is unknown."""
+    if isinstance(callback, holds.Caller):
+        return callback, True
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.Task):
         return (owner if getattr(owner, "_fut_waiter", None) is future else None), True
@@ -175,8 +180,6 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
         yield frame.f_locals["self"]
     elif _is(frame, "runstate._runtime.threads", "run"):
         yield _closure(frame.f_locals["settle"])["outcome"]
-    elif _is(frame, "runstate._runtime.sync_bridge", "run"):
-        yield frame.f_locals["outcome"]
 
 
 @functools.lru_cache(maxsize=1)

@@ -89,9 +89,11 @@ def stack(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Caller:
-    """The code that waits for a call on the private loop.
+    """The code that waits for a call in another thread.
+
+    Add it to a future as a done callback to record that it waits for that future, without a timeout.
 
     Attributes:
         thread: The identifier of the thread, if the call blocks it.
@@ -102,6 +104,9 @@ class Caller:
     thread: int | None
     leases: tuple[Any, ...]
     task: weakref.ref[asyncio.Task[Any]] | None
+
+    def __call__(self, future: object) -> None:
+        """Do nothing: the callback only marks the future."""
 
 
 CALLER: ContextVar[Caller | None] = ContextVar("runstate_caller", default=None)
@@ -115,20 +120,22 @@ def call_context(*, blocking: bool) -> Context:
     """
     context = copy_context()
     if _held:
-        context.run(CALLER.set, _current_caller(blocking))
+        context.run(CALLER.set, current_caller(blocking=blocking))
     return context
 
 
-def _current_caller(blocking: bool) -> Caller:
+def current_caller(*, blocking: bool) -> Caller:
+    """Describe the calling code. `blocking` is whether it is about to block its thread, instead of awaiting."""
     try:
         task = asyncio.current_task()
     except RuntimeError:  # no loop runs here
         task = None
+    reference = None if task is None else weakref.ref(task)
     if not blocking:
-        return Caller(None, (), task and weakref.ref(task))
+        return Caller(None, (), reference)
     frames = [frame for frame in stack(sys._getframe(1)) if id(frame) in _by_frame]
     leases = tuple(lease for frame in frames for lease in leases_of(frame))
-    # Under gevent, the loop of another greenlet can appear to run here.
-    root = None if task is None else getattr(task.get_coro(), "cr_frame", None)
-    inside = task is not None and any(frame is root for frame in stack(sys._getframe(1)))
-    return Caller(threading.get_ident(), leases, weakref.ref(task) if task and inside else None)
+    if task is not None:  # under gevent, the task of another greenlet can appear to run here
+        root = getattr(task.get_coro(), "cr_frame", None)
+        reference = reference if any(frame is root for frame in stack(sys._getframe(1))) else None
+    return Caller(threading.get_ident(), leases, reference)
