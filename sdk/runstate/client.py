@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar, overload
+from datetime import datetime
+from typing import Any, ParamSpec, TypeVar, overload
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -19,14 +20,15 @@ from runstate.verbs import context as contexts
 from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
-from runstate.verbs.once import once
+from runstate.verbs.once import OnceFunction, once
 from runstate.verbs.queue_decorators import WorkVerbs
 from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
 
-F = TypeVar("F", bound=Callable[..., Any])
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
@@ -92,30 +94,29 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
 
     # ------------------------------------------------------------------ runs
 
-    def run(self, name: str, *, deadline: Duration | None = None) -> Runstate:
+    def run(self, name: str, *, deadline: Duration | datetime | None = None) -> Runstate:
         """Return a client for the run with this name.
 
         The run is joined, or created, on first use. The new client shares this client's connections.
 
         Args:
             name: The name of the run, 1 to 256 characters.
-            deadline: How long after its creation the run ends, in seconds or as a string such as `"2h"`. It has no
-                effect if the run already exists. By default, there is no deadline.
+            deadline: When the run ends: a duration from its creation such as `"2h"`, or a `datetime` or timestamp with
+                a time zone. It has no effect if the run already exists. By default, there is no deadline.
 
         Raises:
             ConfigError: The name or deadline is invalid.
         """
         return self._in(Run(self._space, name, deadline))
 
-    def child(self, name: str | None = None, *, deadline: Duration | None = None) -> Runstate:
+    def child(self, name: str | None = None, *, deadline: Duration | datetime | None = None) -> Runstate:
         """Return a client for a new child of this client's run.
 
         The child is created on first use, and ends when its parent ends.
 
         Args:
             name: A label for display. Other processes cannot join the child by this name.
-            deadline: How long after its creation the child ends, in seconds or as a string such as `"10m"`. By default,
-                it has no deadline of its own.
+            deadline: When the child ends, in the same forms as for `run`. By default, it has no deadline of its own.
 
         Raises:
             ConfigError: The name or deadline is invalid.
@@ -162,13 +163,13 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
     @overload
     def once(
         self,
-        fn: F,
+        fn: Callable[P, R],
         *,
         name: str | None = ...,
         key: Callable[..., str] | None = ...,
         attempts: int | None = ...,
         lease: Duration | None = ...,
-    ) -> F: ...
+    ) -> OnceFunction[P, R]: ...
 
     @overload
     def once(
@@ -179,7 +180,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         key: Callable[..., str] | None = ...,
         attempts: int | None = ...,
         lease: Duration | None = ...,
-    ) -> Callable[[F], F]: ...
+    ) -> Callable[[Callable[P, R]], OnceFunction[P, R]]: ...
 
     def once(
         self,
@@ -195,8 +196,9 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         Concurrent callers wait for the one that runs the function. If that process dies, another caller runs the
         function again, so make its side effects idempotent.
 
-        The result must be JSON-serializable and at most 64 KiB. Every caller receives it after a JSON round trip.
-        Arguments must be JSON values, tuples, dataclasses or pydantic models, unless you pass `key`.
+        Results are stored as JSON and restored from the return annotation. Without a payload store, a result is limited
+        to 64 KiB. A result that cannot be stored fails the call permanently, and so does `NonRetryableError`.
+        `fn.forget(...)` deletes a result or failure.
 
         Args:
             fn: A sync or async function. Omit it to get a decorator.
@@ -210,12 +212,12 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
                 Defaults to 30 seconds, and is clamped to between 5 seconds and 10 minutes.
 
         Returns:
-            The wrapped function, or a decorator if `fn` is omitted.
+            The wrapped function, which also has `forget` and `aforget`, or a decorator if `fn` is omitted.
 
         Raises:
             ConfigError: An option is invalid, or a call's argument or result has an unsupported type.
             OnceFailedError: All attempts have failed. Earlier failures raise the function's own exception.
-            ResultTooLargeError: The result exceeds 64 KiB.
+            ResultTooLargeError: The result exceeds 64 KiB, and no payload store is configured.
             LeaseLostError: The lease was lost while the function ran.
             StoppedError: The run has ended.
 

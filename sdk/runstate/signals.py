@@ -7,10 +7,15 @@ block on `wait()` or register a callback.
 from __future__ import annotations
 
 import asyncio
+import inspect
+import itertools
 import logging
-import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
+from datetime import timedelta
 from typing import Any
+
+from runstate._native import new_latch
+from runstate.units import Duration, parse_duration
 
 logger = logging.getLogger("runstate")
 
@@ -45,31 +50,30 @@ class Signal:
         """
         raise NotImplementedError
 
-    def wait(self, timeout: float | None = None) -> Any:
-        """Wait until the signal is set.
+    def wait(self, timeout: Duration | None = None) -> Any:
+        """Wait until the signal is set: `if signal.wait(0.5)` in synchronous code, `await signal.wait()` in async code.
 
         Args:
-            timeout: The maximum wait in seconds. By default, there is no limit.
+            timeout: The maximum wait, in seconds or as a string such as `"2m"`. By default, there is no limit.
 
         Returns:
-            Whether the signal is set. In a thread with a running event loop, the result is an awaitable instead: write
-                `await signal.wait()`.
-
-        Warning:
-            An awaitable is always truthy. In synchronous code that may run inside an event loop, as in a notebook, use
-                `is_set()` instead of `if signal.wait(...)`.
+            Whether the signal is set. In a thread with a running event loop, as in a notebook, the wait starts only
+                when the result is awaited or tested for truth, so do not discard it.
         """
+        seconds = parse_duration(timeout, "timeout") if isinstance(timeout, (str, timedelta)) else timeout
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return self._wait_blocking(timeout)
-        return self._wait_async(timeout)
+            return self._wait_blocking(seconds)
+        return _Wait(self, seconds)
 
     def _wait_blocking(self, timeout: float | None) -> bool:
-        event = threading.Event()
-        remove = self.add_callback(event.set)
+        if self.is_set():
+            return True
+        latch = new_latch()
+        remove = self.add_callback(latch.open)
         try:
-            return event.wait(timeout)
+            return latch.wait(timeout)
         finally:
             remove()
 
@@ -93,6 +97,39 @@ class Signal:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {'set' if self.is_set() else 'not set'}>"
+
+
+class _Wait(Coroutine[Any, Any, bool]):
+    """The result of `Signal.wait` inside an event loop, where the caller can be async or synchronous code.
+
+    It is a coroutine, so that it can also become a task. Testing its truth blocks instead, as synchronous code expects.
+    """
+
+    def __init__(self, signal: Signal, timeout: float | None) -> None:
+        self._signal = signal
+        self._timeout = timeout
+        self._coroutine = signal._wait_async(timeout)
+        self._outcome: bool | None = None
+
+    def __bool__(self) -> bool:
+        if self._outcome is None:
+            if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
+                return self._signal.is_set()
+            self._coroutine.close()
+            self._outcome = self._signal._wait_blocking(self._timeout)
+        return self._outcome
+
+    def __await__(self) -> Generator[Any, None, bool]:
+        return self._coroutine.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
 
 
 class Flag(Signal):
@@ -157,10 +194,10 @@ class AnyOf(Signal):
         return next((part.reason for part in self._parts if part.is_set()), None)
 
     def add_callback(self, callback: Callback) -> Removal:
-        first = threading.Lock()
+        calls = itertools.count()
 
         def once() -> None:
-            if first.acquire(blocking=False):
+            if next(calls) == 0:
                 callback()
 
         removals = [part.add_callback(once) for part in self._parts]

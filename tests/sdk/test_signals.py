@@ -96,3 +96,29 @@ def test_a_second_ctrl_c_is_raised_at_once() -> None:
 
     with pytest.raises(KeyboardInterrupt):
         run_coroutine(work())
+
+
+def test_synchronous_code_inside_a_loop_gets_the_real_outcome_of_a_wait() -> None:
+    async def notebook_cell() -> None:
+        flag = Flag()
+        assert not flag.wait("10ms")
+        threading.Timer(0.05, flag.set).start()
+        assert flag.wait(20)
+        assert flag.is_set()
+
+    asyncio.run(notebook_cell())
+
+
+def test_a_wait_can_be_awaited_made_a_task_and_cancelled() -> None:
+    async def main() -> None:
+        flag = Flag()
+        assert await flag.wait(0.01) is False
+        waiting, cancelled = asyncio.create_task(flag.wait()), asyncio.create_task(flag.wait())
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await cancelled
+        flag.set()
+        assert await asyncio.gather(waiting, asyncio.wait_for(flag.wait(), 20)) == [True, True]
+
+    asyncio.run(main())

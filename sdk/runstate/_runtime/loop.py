@@ -18,10 +18,12 @@ import asyncio
 import atexit
 import logging
 import os
-import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
+from runstate import _native
+from runstate._runtime import holds
+from runstate._runtime.threads import run_in_thread
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
 
@@ -34,20 +36,45 @@ EXIT_SECONDS = 3.0  # time for background requests to finish at process exit
 CANCEL_SECONDS = 1.0  # how long Ctrl-C waits for a cancelled call to end
 
 
+class _EventLoop(asyncio.SelectorEventLoop):
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
+        """Resolve host names without the default thread pool under gevent, which cannot join it at exit."""
+        if executor is None and _native.uses_gevent():
+            return self.create_task(run_in_thread(lambda: func(*args)))
+        return super().run_in_executor(executor, func, *args)
+
+
 class PrivateLoop:
     """The private event loop, with its thread and background tasks."""
 
+    loop: asyncio.AbstractEventLoop
+    thread_id: int
+
     def __init__(self) -> None:
-        # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
-        self.loop = asyncio.SelectorEventLoop()
         self._background: set[asyncio.Task[Any]] = set()
         self._daemons: set[asyncio.Task[Any]] = set()
-        self.thread = threading.Thread(target=self._run, name="runstate", daemon=True)
-        self.thread.start()
+        self._failure: Exception | None = None
+        self._on_stopped: Callable[[], None] = lambda: None
+        started = _native.Latch()  # blocks other greenlets too, so that none starts a second loop
+        _native.start_thread(lambda: self._run(started), "runstate")
+        started.wait()
+        if self._failure is not None:
+            raise self._failure
 
-    def _run(self) -> None:
+    def _run(self, started: _native.Latch) -> None:
+        try:
+            # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
+            # Create the loop in this thread, because gevent ties its sockets to the thread that creates them.
+            self.loop, self.thread_id = _EventLoop(), _native.thread_id()
+        except Exception as error:  # for example, no file descriptor is free
+            self._failure = error
+            return
+        finally:
+            started.open()
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
+        self.loop.close()
+        self._on_stopped()
 
     def spawn(self, call: Call[Any]) -> None:
         """Run `call` in the background and log a failure. Shutdown waits for it. Call this on the private loop."""
@@ -74,10 +101,10 @@ class PrivateLoop:
 
     def close(self) -> None:
         """Drain the background tasks, cancel all other tasks and stop the thread."""
+        stopped = _native.Latch()
+        self._on_stopped = stopped.open
         call_in(self.loop, self.loop.create_task, self._shut_down())
-        self.thread.join(EXIT_SECONDS + 1.0)
-        if not self.thread.is_alive():
-            self.loop.close()
+        stopped.wait(EXIT_SECONDS + 1.0)
 
     async def _shut_down(self) -> None:
         await self.drain(EXIT_SECONDS)
@@ -96,7 +123,7 @@ def _log_failure(task: asyncio.Task[Any]) -> None:
         logger.warning("a background request failed: %s", error)
 
 
-_lock = threading.Lock()
+_lock = _native.Lock()
 _instance: PrivateLoop | None = None
 _closers: list[Callable[[], Call[None]]] = []
 # Loops inherited through fork. Keep them referenced: closing one would alter the selector that the parent still uses.
@@ -134,7 +161,7 @@ def _shut_down() -> None:
 
 def _reset_after_fork() -> None:
     global _instance, _lock
-    _lock = threading.Lock()
+    _lock = _native.Lock()
     _inherited.append(_instance)
     _instance = None
 
@@ -152,7 +179,7 @@ class _CrossThreadCall(Generic[T]):
     ) -> None:
         """`notify` runs on the private loop to wake the caller, and returns False if the caller's loop is closed."""
         self._private = private_loop()
-        if threading.current_thread() is self._private.thread:
+        if _native.thread_id() == self._private.thread_id:
             _detach_or_close(call, insist)
             raise RuntimeError(
                 "cannot call the client from its background thread, such as in a signal callback, because the thread "
@@ -165,9 +192,9 @@ class _CrossThreadCall(Generic[T]):
         self.ended = self._abandoned = False
         self._task: asyncio.Task[T] | None = None
 
-    def begin(self) -> None:
+    def begin(self, *, blocking: bool) -> None:
         """Schedule the call. Ctrl-C often lands here, so call this inside the `try` block that calls `abandon`."""
-        self._private.loop.call_soon_threadsafe(self._begin)
+        self._private.loop.call_soon_threadsafe(self._begin, context=holds.call_context(blocking=blocking))
 
     def _begin(self) -> asyncio.Task[T]:
         task = self._task = self._private.loop.create_task(self._call)
@@ -244,7 +271,7 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
 
     pending = _CrossThreadCall(call, undelivered, insist, lambda: call_in(loop, notify))
     try:
-        pending.begin()
+        pending.begin(blocking=False)
         await asyncio.shield(done)
         return pending.result()
     except BaseException as error:
@@ -256,20 +283,19 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
 
 def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
     """Run a coroutine on the private loop, and block until it ends. The arguments are those of `run_async`."""
-    done = threading.Lock()  # held until the call ends; unlike an Event, safe against Ctrl-C at any point
-    done.acquire()
+    done = _native.new_latch()
 
     def notify() -> bool:
-        done.release()
+        done.open()
         return True
 
     pending = _CrossThreadCall(call, undelivered, insist, notify)
     try:
-        pending.begin()
-        done.acquire()
+        pending.begin(blocking=True)
+        done.wait()
         return pending.result()
     except BaseException:
         pending.abandon()
         if not (insist or pending.ended):
-            done.acquire(timeout=CANCEL_SECONDS)
+            done.wait(CANCEL_SECONDS)
         raise

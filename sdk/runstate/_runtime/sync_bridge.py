@@ -1,7 +1,8 @@
 """Run a user's coroutines, such as job handlers and result checks, from synchronous code.
 
 A coroutine runs in a new event loop in the calling thread. If that thread already runs a loop, as in a notebook, the
-coroutine gets its own thread. Unlike `asyncio.run`, this does not change the thread's current event loop.
+coroutine gets its own thread. It also does under gevent, where every greenlet of the calling thread would see the loop.
+Unlike `asyncio.run`, this does not change the thread's current event loop.
 
 A function can look synchronous and still return an awaitable, as a lambda around a coroutine function does. Its work
 has not started when it returns, so synchronous callers pass the value to `resolve_awaitable`.
@@ -13,12 +14,16 @@ import asyncio
 import inspect
 import signal as signals
 import threading
-from collections.abc import Awaitable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from typing import Any, TypeVar
 
-from runstate.signals import call_in
+from runstate._native import greenlet_starter, start_thread, uses_gevent
+from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
+from runstate.signals import Flag, call_in
 
 T = TypeVar("T")
 
@@ -34,27 +39,36 @@ def in_a_loop() -> bool:
 
 def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion and return its result. Ctrl-C cancels it, and is raised once it has ended."""
+    if uses_gevent():
+        return _run_elsewhere(call, partial(GreenletCallerLoop, greenlet_starter()))
+    if in_a_loop():
+        return _run_elsewhere(call, asyncio.new_event_loop)
     loop = asyncio.new_event_loop()
-    task = loop.create_task(call)
-    if not in_a_loop():
-        return _run(loop, task)
+    return _run(loop, loop.create_task(call))
+
+
+def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> T:
+    """Run a coroutine in a new thread, and wait for it. If the wait is interrupted, cancel it and wait again."""
     outcome: Future[T] = Future()
+    context, interrupted = copy_context(), Flag()
 
     def run() -> None:
         try:
+            loop = new_loop()
+            task = context.run(loop.create_task, call)
+            interrupted.add_callback(lambda: call_in(loop, task.cancel))
             outcome.set_result(_run(loop, task))
         except BaseException as error:
             outcome.set_exception(error)
 
-    thread = threading.Thread(target=run, daemon=True)
-    thread.start()
+    start_thread(run, "runstate-loop")
     try:
-        return outcome.result()
+        wait_until_done(outcome)
     except BaseException:
-        if not outcome.done():
-            call_in(loop, task.cancel)
-            thread.join()
+        interrupted.set()
+        wait_until_done(outcome)
         raise
+    return outcome.result()
 
 
 def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
@@ -79,7 +93,7 @@ def _interruptible(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> 
     immediately.
     """
     before = signals.getsignal(signals.SIGINT)
-    if not callable(before) or threading.current_thread() is not threading.main_thread():
+    if not callable(before) or uses_gevent() or threading.current_thread() is not threading.main_thread():
         yield
         return
     interrupts: list[KeyboardInterrupt] = []
@@ -124,7 +138,11 @@ def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None)
     if not inspect.isawaitable(value):
         return value
     call = _as_coroutine(value)
-    return run_coroutine(call) if loop is None else asyncio.run_coroutine_threadsafe(call, loop).result()
+    if loop is None:
+        return run_coroutine(call)
+    outcome = asyncio.run_coroutine_threadsafe(call, loop)
+    wait_until_done(outcome)
+    return outcome.result()
 
 
 async def _as_coroutine(value: Awaitable[T]) -> T:

@@ -2,19 +2,32 @@
 
 A thread pool would limit concurrency, and deadlock when running functions wait for one that is still queued. The
 threads are daemons, so that a function that never returns cannot block process exit.
+
+Under gevent, a blocking call such as `serve` runs its event loop in another OS thread. The user's functions then run as
+greenlets in the caller's thread, because gevent's sockets and other objects belong to the thread that created them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
+import functools
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, TypeVar
 
+from runstate._native import greenlet_starter, new_latch, start_thread, uses_gevent
 from runstate.signals import call_in
 
 T = TypeVar("T")
+
+
+class GreenletCallerLoop(asyncio.SelectorEventLoop):
+    """An event loop that runs on behalf of a greenlet. `start_greenlet` starts another in that greenlet's thread."""
+
+    def __init__(self, start_greenlet: Callable[[Callable[[], object]], None]) -> None:
+        super().__init__()
+        self.start_greenlet = start_greenlet
 
 
 async def run_in_thread(call: Callable[[], T]) -> T:
@@ -37,8 +50,47 @@ async def run_in_thread(call: Callable[[], T]) -> T:
         else:
             call_in(loop, settle, value, None)
 
-    threading.Thread(target=run, name="runstate-work", daemon=True).start()
+    if isinstance(loop, GreenletCallerLoop):
+        loop.start_greenlet(run)
+    else:
+        start_thread(run, "runstate-work")
     value, error = await outcome
     if error is not None:
         raise error
     return value  # type: ignore[no-any-return]
+
+
+def wait_until_done(future: Future[Any]) -> None:
+    """Wait for a future that another OS thread completes. Under gevent, other greenlets run in the meantime."""
+    if uses_gevent():
+        done = new_latch()
+        future.add_done_callback(lambda _: done.open())
+        done.wait()
+    else:
+        future.exception()
+
+
+def bind_to_caller(callback: T) -> T:
+    """Make a callback run in this thread even if `run_coroutine` calls it from another, as it does under gevent.
+
+    Without gevent, or if `callback` is not callable, return it unchanged.
+    """
+    if not callable(callback) or not uses_gevent():
+        return callback
+    start_greenlet = greenlet_starter()
+
+    @functools.wraps(callback)
+    def bound(*arguments: Any) -> Any:
+        outcome, context = Future[Any](), copy_context()
+
+        def call() -> None:
+            try:
+                outcome.set_result(context.run(callback, *arguments))
+            except BaseException as error:
+                outcome.set_exception(error)
+
+        start_greenlet(call)
+        wait_until_done(outcome)
+        return outcome.result()
+
+    return bound  # type: ignore[return-value]

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import os
 import secrets
-import threading
 import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
+from runstate import _native
 from runstate._runtime import loop, tracing
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease_renewer import LeaseRenewer
@@ -50,7 +50,7 @@ class Session:
         weakref.finalize(self, _on_collected, self._transports, self._all_leases).atexit = False
 
     def _reset(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = _native.Lock()
         self._config: Config | None = None
         self._transport: Transport | None = None
         self._leases: LeaseRenewer | None = None

@@ -29,8 +29,8 @@ async def where() -> threading.Thread:
 
 
 def test_both_ways_lead_to_one_thread() -> None:
-    home = private_loop().thread
-    assert run_sync(where()) is home
+    home = run_sync(where())
+    assert home.ident == private_loop().thread_id
     assert asyncio.run(run_async(where())) is home
     assert home.daemon
 
@@ -65,7 +65,7 @@ def test_a_blocking_call_inside_a_running_loop_works_and_one_on_the_private_loop
     async def blocking() -> threading.Thread:
         return run_sync(where())
 
-    assert asyncio.run(blocking()) is private_loop().thread
+    assert asyncio.run(blocking()).ident == private_loop().thread_id
     with pytest.raises(RuntimeError, match="wait for itself"):
         run_sync(blocking())
 
@@ -309,7 +309,7 @@ def test_a_forked_process_has_a_loop_of_its_own() -> None:
     assert os.read(reading, 100) == b"runstate"
     os.close(reading)
     assert child == 0
-    assert run_sync(where()) is parents.thread
+    assert run_sync(where()).ident == parents.thread_id
 
 
 def forked(work: Any) -> int:
