@@ -2,8 +2,10 @@
 
 A key is `name:` followed by the first 32 hex digits of the SHA-256 of the arguments as canonical JSON. Canonical JSON
 is the output of JavaScript's `JSON.stringify`, without whitespace and with object keys sorted by UTF-16 code unit. An
-integer that a double cannot represent is written with all its digits. For arguments that have no JSON form, the caller
-supplies the key.
+integer that a double cannot represent is written with all its digits.
+
+Python values that JSON lacks are written as `tag(...)`, such as `uuid("...")`. That is not valid JSON, so it cannot
+collide with a JSON argument. For arguments of any other type, the caller supplies the key.
 
 `runstate._runtime.fingerprints` distinguishes different calls that have the same key.
 """
@@ -11,12 +13,18 @@ supplies the key.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import hashlib
 import json
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import PurePath, PureWindowsPath
 from typing import Any
+from uuid import UUID
 
 from runstate.errors import ConfigError
 
@@ -26,6 +34,7 @@ KEY_CHARACTERS = 255  # limit on the string that a `key=` function returns
 _REMEDY = "pass key= to identify the call"
 _EXACT_MAX = 2**53
 _NESTING = 900  # close to the depth that Python's own JSON encoder supports
+_TAG_DEPTH = 8  # a tagged value counts as this many levels, because it takes more stack frames
 _SURROGATES = {code: f"\\u{code:04x}" for code in range(0xD800, 0xE000)}
 
 
@@ -44,7 +53,7 @@ def work_key(
         kwargs: The keyword arguments. If there are any, they are hashed as one more argument, an object.
 
     Raises:
-        ConfigError: An argument has no JSON form, or `custom` did not return a string of 1 to 255 characters.
+        ConfigError: An argument has an unsupported type, or `custom` did not return a string of 1 to 255 characters.
     """
     named = dict(kwargs or {})
     if custom is not None:
@@ -56,7 +65,7 @@ def work_key(
 
 
 def hash_args(args: Sequence[Any]) -> str:
-    """Return the 32-digit hex hash of a list of arguments. Raises ConfigError if one has no JSON form."""
+    """Return the 32-digit hex hash of a list of arguments. Raises ConfigError if one has an unsupported type."""
     return hashlib.sha256(canonical_json(list(args)).encode()).hexdigest()[:32]
 
 
@@ -70,10 +79,10 @@ def check_name(name: object, what: str) -> str:
 def canonical_json(value: Any) -> str:
     """Serialize a value as canonical JSON.
 
-    Tuples become arrays. Dataclasses and pydantic models become objects.
+    Tuples become arrays. Dataclasses and pydantic models become objects. Other supported values are tagged.
 
     Raises:
-        ConfigError: Part of the value has no JSON form. The message gives its path, such as `$[0].when`.
+        ConfigError: Part of the value has an unsupported type. The message gives its path, such as `$[0].when`.
     """
     return "".join(_encode(value, "$", 0))
 
@@ -100,28 +109,81 @@ def _encode(value: Any, path: str, depth: int) -> Iterator[str]:
                 yield from _encode(item, f"{path}[{index}]", depth + 1)
             yield "]"
         case _:
-            yield from _object(_fields(value, path), path, depth)
+            fields = _fields(value)
+            if fields is None:
+                yield _tagged(value, path, depth)
+            elif all(isinstance(name, str) for name in fields):
+                yield from _object(fields, path, depth)
+            else:
+                yield _unordered("dict", fields.items(), path, depth)
 
 
-def _fields(value: Any, path: str) -> Mapping[Any, Any]:
+def _fields(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, dict):
         return value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
     dump = getattr(value, "model_dump", None)
     if hasattr(type(value), "model_fields") and callable(dump) and not isinstance(value, type):
-        dumped = dump()
-        if isinstance(dumped, dict):
-            return dumped
-    raise ConfigError(f"{path}: cannot compute a key from an argument of type {type(value).__name__}; {_REMEDY}")
+        try:
+            dumped = dump()
+        except TypeError:  # pydantic cannot put the dicts of models into a set
+            return dict(value)
+        return dumped if isinstance(dumped, dict) else {"root": dumped}
+    return None
+
+
+def _tagged(value: Any, path: str, depth: int) -> str:
+    """Write a value that JSON lacks. These forms are part of stored keys, so they cannot change."""
+    content: object
+    match value:
+        case set() | frozenset():
+            return _unordered("set", value, path, depth)
+        case deque():
+            tag, content = "deque", list(value)
+        case enum.Enum():
+            tag, content = "enum", [type(value).__name__, value.value if isinstance(value, enum.Flag) else value.name]
+        case datetime():  # with its UTC offset, because a function may depend on the local time
+            tag, content = "datetime", value.isoformat()
+        case date():
+            tag, content = "date", value.isoformat()
+        case time():
+            tag, content = "time", value.isoformat()
+        case timedelta():
+            tag, content = "timedelta", [value.days, value.seconds, value.microseconds]
+        case UUID():
+            tag, content = "uuid", str(value)
+        case Decimal():
+            tag, content = "decimal", _decimal(value)
+        case PurePath():
+            tag, content = "windows-path" if isinstance(value, PureWindowsPath) else "path", str(value)
+        case bytes() | bytearray():
+            tag, content = "bytes", value.hex()
+        case _ if isinstance(value, getattr(sys.modules.get("pydantic.networks"), "AnyUrl", ())):
+            tag, content = "url", str(value)
+        case _:
+            example = "for a method, key=lambda self, url: url" if path == "$[0]" else "such as key=lambda db, url: url"
+            raise ConfigError(
+                f"{path}: cannot compute a key from an argument of type {type(value).__name__}; {_REMEDY} ({example}). "
+                "It takes the same arguments and returns a string that covers everything the result depends on"
+            )
+    return f"{tag}({''.join(_encode(content, path, depth + _TAG_DEPTH))})"
+
+
+def _unordered(tag: str, members: Iterable[Any], path: str, depth: int) -> str:
+    return f"{tag}({','.join(sorted(''.join(_encode(each, f'{path}[]', depth + _TAG_DEPTH)) for each in members))})"
+
+
+def _decimal(value: Decimal) -> str:
+    """Write equal decimals alike. `Decimal.normalize` would round to the context's precision."""
+    sign, digits, exponent = value.as_tuple()
+    if not isinstance(exponent, int):
+        return str(value)
+    significant = "".join(map(str, digits)).rstrip("0")
+    return f"{'-' * sign}{significant}e{exponent + len(digits) - len(significant)}" if significant else "0"
 
 
 def _object(fields: Mapping[Any, Any], path: str, depth: int) -> Iterator[str]:
-    for name in fields:
-        if not isinstance(name, str):
-            raise ConfigError(
-                f"{path}: cannot compute a key from a dict with the non-string key {name!r:.80}; {_REMEDY}"
-            )
     yield "{"
     for index, name in enumerate(sorted(fields, key=_code_units)):
         yield f",{_text(name)}:" if index else f"{_text(name)}:"

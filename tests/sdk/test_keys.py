@@ -26,7 +26,7 @@ VALUES: list[Any] = [
     {"\uffff": 1, "\U00010000": 2, "\ue000": 3, "a": 4}, {"\U0001f600": 2, "\udc00": 3},
     {"": 0, "0": 1, "10": 2, "9": 3},
     float("inf"), float("-inf"), float("nan"),
-    {1: 2}, {None: 1}, {"a": {2: 3}}, b"bytes", {1, 2}, 1j, [object],
+    1j, [object],
 ]  # fmt: skip
 
 
@@ -99,10 +99,8 @@ def test_a_named_key_is_a_text_with_a_bound(wrong: object) -> None:
 
 
 def test_what_is_no_json_is_refused_by_its_place() -> None:
-    with pytest.raises(ConfigError, match=r"\$\[0\]\.a: .* of type set"):
-        canonical_json([{"a": {1}}])
-    with pytest.raises(ConfigError, match="non-string key"):
-        canonical_json({1: 2})
+    with pytest.raises(ConfigError, match=r"\$\[0\]\.a: .* of type complex"):
+        canonical_json([{"a": 1j}])
 
 
 def test_objects_are_their_fields() -> None:

@@ -8,11 +8,16 @@ whether it is the same work, and otherwise uses its own key.
 
 from __future__ import annotations
 
+import enum
 import hashlib
+from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from runstate._runtime.definitions import Definition, full_name, record_fields
+from runstate.errors import ConfigError
+from runstate.keys import canonical_json
 
 _FORMAT = "py1"
 _KEY_CHARACTERS = 512
@@ -23,6 +28,10 @@ class Fingerprint(NamedTuple):
 
     call: the name, and what JSON loses of the arguments. The other fields are digests of the `Definition`. They are
     empty under an explicit `name=`, which shares with any function.
+
+    If the arguments hold enums or other values that JSON lacks, `state` continues with two more digests, separated by
+    commas: of those values, and of their classes. Each is compared only if both calls have it, so a result that was
+    stored without them is still found.
     """
 
     call: str
@@ -47,6 +56,9 @@ class Fingerprint(NamedTuple):
         """Return whether two calls with the same key are the same work."""
         if self.call != other.call:
             return False
+        typed = zip(self.state.split(",")[1:], other.state.split(",")[1:], strict=False)
+        if any(ours != theirs for ours, theirs in typed):
+            return False
         if not self.function or not other.function:
             return True
         ours, theirs = self.imports.split(","), other.imports.split(",")
@@ -56,7 +68,7 @@ class Fingerprint(NamedTuple):
         """Describe a matching call that may be different work nevertheless, or return None."""
         if not self.function or not other.function:
             return None
-        if self.code == other.code and self.state != other.state:
+        if self.code == other.code and self.state.partition(",")[0] != other.state.partition(",")[0]:
             return "the same closure or method bound to other values, as under a decorator without functools.wraps"
         if self.code != other.code and self.directory != other.directory:
             return "a function with a different body, in a file of the same name in another directory"
@@ -84,48 +96,77 @@ def fingerprint(
     definition: None under an explicit `name=`. args, kwargs: the arguments that the key was computed from.
     receiver: the class of `self`, where a `key=` function may have left it out.
     """
-    details, classes = _records([*args, dict(kwargs)])
-    call = _digest([name, bool(kwargs), details], 16)
+    records, typed = _records([*args, dict(kwargs)])
+    call = _digest([name, bool(kwargs), records.details], 16)
+    values = f",{_digest(typed.details, 16)}" if typed.details else ""
     if definition is None:
-        return Fingerprint(call)
+        return Fingerprint(call, state=values)
+    classes = f",{_digest([*map(full_name, typed.classes)])}" if values else ""
     return Fingerprint(
         call,
-        _digest([definition.name, *map(full_name, classes)], 16),
+        _digest([definition.name, *map(full_name, records.classes)], 16),
         ",".join(map(_digest, definition.imports)),
         _digest(definition.directory),
         _digest(definition.code),
-        _digest([definition.state, None if receiver is None else full_name(receiver)]),
+        _digest([definition.state, None if receiver is None else full_name(receiver)]) + values + classes,
     )
 
 
-def _records(arguments: list[Any]) -> tuple[list[object], list[type]]:
+class _Findings(NamedTuple):
+    details: list[object]
+    classes: list[type]
+
+
+def _records(arguments: list[Any]) -> tuple[_Findings, _Findings]:
     """Return the positions, class names and contents of the records among the arguments, and their classes.
 
     The contents matter because `model_dump`, from which the key is computed, omits some fields, such as a subclass's.
+    The second result has the same for values that JSON lacks, and for everything inside them.
     """
-    details: list[object] = []
-    classes: list[type] = []
-    pending: list[tuple[Any, str, bool, tuple[int, ...]]] = [(arguments, "", False, ())]
+    records, typed = _Findings([], []), _Findings([], [])
+    pending: list[tuple[Any, str, bool, dict[int, Any], _Findings]] = [(arguments, "", False, {}, records)]
     while pending:
-        value, path, in_record, parents = pending.pop()
+        value, path, in_record, parents, found = pending.pop()
+        if isinstance(value, enum.Enum):  # the key of an IntEnum or a StrEnum is only its value
+            typed.details.append([path, "enum", type(value).__name__])
+            typed.classes.append(type(value))
         if value is None or isinstance(value, (str, int, float)):
             if in_record:
-                details.append([path, _plain(value)])
+                found.details.append([path, _plain(value)])
             continue
         if id(value) in parents:  # a field that is excluded from the key may refer back to its parent
             continue
         fields: Mapping[Any, Any] | None = record_fields(value)
+        members: list[Any] = []
         if fields is not None:
-            details.append([path, "class", type(value).__name__])
-            classes.append(type(value))
+            found.details.append([path, "class", type(value).__name__])
+            found.classes.append(type(value))
             in_record = True
         elif isinstance(value, dict):
             fields = {_plain(name): item for name, item in value.items() if isinstance(name, (str, int))}
+            members = [(name, item) for name, item in value.items() if not isinstance(name, (str, int))]
+            members += [name for name in value if isinstance(name, enum.Enum)]
+        elif isinstance(value, (list, tuple, deque)):
+            fields, found = dict(enumerate(value)), typed if isinstance(value, deque) else found
+        elif isinstance(value, (set, frozenset)):
+            fields, members = {}, list(value)
         else:
-            fields = dict(enumerate(value)) if isinstance(value, (list, tuple)) else {}
-        parents = (*parents, id(value))
-        pending += [(fields[name], f"{path}/{name!a}", in_record, parents) for name in sorted(fields, key=ascii)]
-    return details, classes
+            fields = {}
+            if in_record and (text := _key_text(value)):
+                typed.details.append([path, text])
+        parents = {**parents, id(value): value}  # keeps temporary pairs alive, so that their IDs are not reused
+        pending += [(fields[name], f"{path}/{name!a}", in_record, parents, found) for name in sorted(fields, key=ascii)]
+        if members:
+            ordered = enumerate(sorted(members, key=lambda member: (_key_text(member), type(member).__name__)))
+            pending += [(member, f"{path}/#{index}", in_record, parents, typed) for index, member in ordered]
+    return records, typed
+
+
+def _key_text(value: Any) -> str:
+    """Return a value as keys write it, or "" if they cannot."""
+    with suppress(ConfigError):
+        return canonical_json(value)
+    return ""
 
 
 def _plain(value: str | float | None) -> object:
