@@ -56,7 +56,7 @@ class Scope:
 
     def __getitem__(self, name: str) -> Any:
         # The names of `typing` are often imported only under TYPE_CHECKING.
-        for names in (self.local, self.module, vars(builtins), vars(typing)):
+        for names in (self.local, self.module, vars(builtins), vars(typing), {"typing": typing}):
             if name in names:
                 return names[name]
         return _Undefined(name, (), {})

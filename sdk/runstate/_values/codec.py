@@ -126,8 +126,7 @@ class Codec:
         try:
             self._compare(value, restored)
         except Mismatch as problem:
-            if self._shape.validates:
-                self._warn(f"{self._subject} changes on its way through JSON: {problem}.")
+            self._warn(f"{self._subject} changes on its way through JSON: {problem}.")
 
     def _restore(self, data: Any) -> Any:
         try:

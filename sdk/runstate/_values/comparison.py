@@ -9,9 +9,8 @@ from collections.abc import Mapping
 from datetime import datetime, time
 from typing import Any
 
-from runstate._runtime.definitions import record_fields
 from runstate._values import shapes
-from runstate._values.models import generic_origin, is_model, is_secret, model_fields
+from runstate._values.models import field_values, generic_origin, is_model, is_secret, model_fields
 from runstate._values.scalars import format_scalar, is_scalar
 from runstate._values.shapes import ANY, Mismatch, Shape
 
@@ -69,13 +68,15 @@ class Comparison:
                 f"{change}, because members of the union have the same JSON form. "
                 "Remove one of them, or use classes that differ in a Literal field"
             )
+        if isinstance(value, str) and isinstance(restored, (bytes, bytearray)):
+            raise Mismatch(f"{change}, decoded as Base64. Pass bytes, or annotate it as str")
         if type(restored) in _JSON and restored is not None and type(value) not in _JSON:
             self.untyped = self.untyped or (path, type(value))
         elif type(value) not in (*_JSON, tuple) or type(restored) in _JSON:
             raise Mismatch(f"{change}. Name {type(value).__name__} in the annotation, or convert the value")
 
     def _check_record(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
-        ours, theirs = record_fields(value) or {}, record_fields(restored) or {}
+        ours, theirs = field_values(value), field_values(restored)
         declared = model_fields(type(value))
         for name, item in sorted(ours.items(), key=lambda field: not is_secret(type(field[1]))):
             if getattr(declared.get(name), "exclude", False) and not _is_equal(item, theirs.get(name)):
@@ -159,7 +160,7 @@ def _is_equal(value: Any, restored: Any) -> bool:
     try:
         if value is restored or value == restored:
             return True
-        if type(value).__eq__ is object.__eq__:  # the class does not define equality
+        if not any("__eq__" in vars(base) for base in type(value).__mro__[:-1]):
             return type(value) is type(restored) and getattr(value, "__dict__", 0) == getattr(restored, "__dict__", 0)
         return bool(value != value and restored != restored)  # NaN
     except (ValueError, TypeError, ArithmeticError):  # an array, or a signalling NaN

@@ -11,7 +11,6 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._runtime.definitions import record_fields
 from runstate._values import models
 from runstate._values.annotations import Scope, compile_annotation
 from runstate._values.comparison import Comparison, SecretMismatch
@@ -114,7 +113,7 @@ class Encoder:
 
 
 def _check_model(value: Any, data: Any, path: str) -> None:
-    kind = type(value)
+    kind: Any = type(value)
     try:
         restored = models.load_model(kind, data)
     except Exception as error:
@@ -154,7 +153,7 @@ def _order(data: Any) -> tuple[bool, Any]:
 def _sort_sets(value: Any, data: Any) -> None:
     """Sort the arrays in a model's JSON form that stand for sets. pydantic writes them in iteration order."""
     if models.is_model(type(value)):
-        fields, declared = record_fields(value) or {}, models.model_fields(type(value))
+        fields, declared = models.field_values(value), models.model_fields(type(value))
         if getattr(value, "__pydantic_root_model__", False):
             _sort_sets(value.root, data)
         elif isinstance(data, dict):
@@ -162,7 +161,7 @@ def _sort_sets(value: Any, data: Any) -> None:
                 alias = getattr(declared.get(name), "serialization_alias", None)
                 _sort_sets(item, data.get(alias if alias in data else name))
     elif isinstance(data, dict):
-        entries = value if isinstance(value, Mapping) else record_fields(value) or {}
+        entries = value if isinstance(value, Mapping) else models.field_values(value)
         if entries.keys() == data.keys():
             for name, item in entries.items():
                 _sort_sets(item, data[name])

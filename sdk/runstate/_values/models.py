@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 import json
@@ -14,6 +15,8 @@ _ERRORS_SHOWN = 3
 
 def is_model(kind: type) -> bool:
     """Return whether pydantic validates and serializes this class."""
+    if (kind.__module__, kind.__name__) == ("pydantic.main", "BaseModel"):
+        return False
     return hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__pydantic_complete__")
 
 
@@ -26,6 +29,16 @@ def model_fields(kind: Any) -> Mapping[str, Any]:
     """Return pydantic's description of each field, by attribute name."""
     fields: Mapping[str, Any] = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
     return fields
+
+
+def field_values(value: Any) -> dict[str, Any]:
+    """Return the fields of a model or a dataclass. An extra field may have the name of a method, such as `copy`."""
+    kind = type(value)
+    if dataclasses.is_dataclass(kind):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(kind)}
+    if not is_model(kind):
+        return {}
+    return {**{name: vars(value).get(name) for name in model_fields(kind)}, **(value.model_extra or {})}
 
 
 def generic_origin(kind: type) -> type:
@@ -55,10 +68,11 @@ def lost_field(kind: Any) -> str | None:
 
 def dump_model(value: Any, by_alias: bool) -> Any:
     """Return a model's JSON form, without computed fields."""
-    return _adapter(type(value)).dump_python(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
+    kind: Any = type(value)
+    return _adapter(kind).dump_python(value, mode="json", by_alias=by_alias, round_trip=True, warnings=False)
 
 
-def load_model(kind: type, data: Any) -> Any:
+def load_model(kind: Any, data: Any) -> Any:
     """Validate JSON data, in which fields have their aliases or their names. Raises ValueError with a short cause."""
     try:
         return _adapter(kind).validate_json(json.dumps(data), **_name_options())

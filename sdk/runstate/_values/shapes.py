@@ -50,7 +50,7 @@ class Loader:
 
 
 class Shape:
-    """The shape of `Any`, and the base class of the others.
+    """The base class of shapes, which passes data through.
 
     kind: the class of restored values.
     """
@@ -95,7 +95,12 @@ class Shape:
         return data
 
 
-ANY = Shape()
+class _Anything(Shape):
+    def __reduce__(self) -> str:
+        return "ANY"
+
+
+ANY: Shape = _Anything()
 
 
 @dataclass(eq=False)
@@ -195,7 +200,10 @@ class Items(Shape):
 
     def load(self, data: Any, path: str, loader: Loader) -> Any:
         items = enumerate(_expect(data, (list,), path))
-        return self.kind([loader.load(self.item, item, f"{path}[{index}]") for index, item in items])
+        value = self.kind([loader.load(self.item, item, f"{path}[{index}]") for index, item in items])
+        if len(value) != len(data) and not self.validates:
+            raise Mismatch(f"{path}: a list with duplicates is not a set")
+        return value
 
 
 @dataclass(eq=False)
@@ -345,10 +353,10 @@ class Union(Shape):
             return None
         if len(self.options) == 1:
             return loader.load(self.options[0], data, path)
-        accepted, problems = [], []
+        accepted = []
         # Outside another union, a second pass tolerates JSON types that differ from the annotations of fields.
         for each in dict.fromkeys([Loader(loader.is_form, choosing=True), loader]):
-            problems = []
+            problems: list[str] = []
             for member in sorted(self.options, key=lambda member: member.restores):
                 if not each.choosing and not member.validates:
                     continue
@@ -386,6 +394,8 @@ def key_text(data: Any) -> str:
 def _may_hold(member: Shape, data: Any) -> bool:
     """Return whether `data` can be meant for a member that never rejects data."""
     member = resolve(member)
+    if isinstance(member, Constants):
+        return type(data) in map(type, member.values)
     return not member.validates and isinstance(data, list if isinstance(member, (Items, Row)) else member.kind)
 
 
