@@ -78,7 +78,9 @@ from runstate.units import from_minor as minor_to_decimal
 from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.jobs import Job
+from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues import Queue
+from runstate.verbs.retries import Backoff
 from runstate.verbs.watching import RunEvent, RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -125,6 +127,7 @@ __all__ = [
     "AsyncRunstate",
     "AuthError",
     "AuthenticationError",
+    "Backoff",
     "BarrierCancelledError",
     "BarrierHandle",
     "BarriersAPI",
@@ -170,6 +173,7 @@ __all__ = [
     "NonRetryableError",
     "NotFoundError",
     "OnceFailedError",
+    "OnceFunction",
     "OperationsExhaustedError",
     "Per",
     "PoolLease",

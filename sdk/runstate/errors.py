@@ -183,7 +183,7 @@ class ValidationError(RunstateError):
 
 
 class ResultTooLargeError(ValidationError):
-    """An input or result exceeds 64 KiB. Store it elsewhere and pass a reference."""
+    """An input or result exceeds 64 KiB. Configure a `payload_store`, or store it elsewhere and pass a reference."""
 
 
 class AuthError(RunstateError):
@@ -305,8 +305,8 @@ class NonRetryableError(RunstateError):
 class OnceFailedError(RunstateError):
     """A `once` function used all its attempts.
 
-    The message is the function's last error. A failed key cannot be reset. To run the work again, use a new run or a
-    different `name=`.
+    The message is the function's last error. To run the work again, call the function's `forget` method with the same
+    arguments.
 
     Attributes:
         attempts: The number of failed attempts.
@@ -325,9 +325,19 @@ class TaskFailedError(RunstateError):
     Attributes:
         job_id: The ID of the failed job, or None.
         reason: Why it failed.
+        job: The `Job`, whose `retry` method runs it again, or None.
+        input: The job's input. None if the cluster has not kept it.
+        label: A short, readable form of the input, or None.
+        attempts: The number of attempts that the job used.
+        traceback: The worker's traceback of the last error, or None.
     """
 
     _code = "TASK_FAILED"
+    job: Any = None
+    input: Any = None
+    label: str | None = None
+    attempts: int = 0
+    traceback: str | None = None
 
     def __init__(self, message: str, *, job_id: str | None = None, reason: str | None = None) -> None:
         super().__init__(message)
@@ -375,6 +385,10 @@ def passes(error: RunstateError) -> bool:
         or isinstance(error, InternalError)
         or (isinstance(error, UnavailableError) and error.status > 0)
     )
+
+
+class RecordedFailure(Exception):
+    """The `__cause__` of a failure that was read from the cluster, so that tracebacks show its details and remedy."""
 
 
 def is_runstate_error(error: object) -> bool:

@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from runstate._operations.background_retry import send_with_retries
 from runstate._runtime.loop import private_loop
+from runstate._runtime.reporting import user_frames
 from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
@@ -20,8 +24,13 @@ from runstate.errors import LeaseLostError, NotFoundError, RunstateError, Unavai
 
 RETRY_SECONDS = 1.0
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
+ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
+TRACEBACK_CHARACTERS = 8_192  # and the end of a traceback
 
 logger = logging.getLogger("runstate")
+
+# The delivery whose handler is running in this context. Set by the consumer.
+HANDLING: ContextVar[LeasedMessage | None] = ContextVar("runstate_handling", default=None)
 
 
 async def mailbox_id(space: Space, name: str) -> str:
@@ -45,19 +54,41 @@ class LeasedMessage:
         message: The message as `recv` returns it. An admitted task also has `grants`, `consumptions` and
             `reservations`.
         lease: The lease of the delivery.
+        queue_id: The ID of its queue.
+        state: A task's state after the reported outcome, or None before that.
+        on_slot_change: Called from any thread when `occupies_slot` may have changed.
     """
 
-    def __init__(self, space: Space, key: str, lease: Lease, message: Mapping[str, Any]) -> None:
+    def __init__(self, space: Space, key: str, lease: Lease, message: Mapping[str, Any], queue_id: str) -> None:
         """`key` is the idempotency key of the receive request, by which the delivery can be withdrawn."""
         self.space = space
         self.message = message
         self.lease = lease  # ends when an outcome is reported, and in a forked child
+        self.queue_id = queue_id
+        self.state: str | None = None
+        self.on_slot_change: Callable[[], object] = lambda: None
+        self._slot_vacated_for: set[object] = set()
         self._key = key
         self._renewing = False
         self._interrupted = False
+        self._returned = False
         # A consumer cancels its tasks only at shutdown. Elsewhere, a cancellation may just be a timeout.
         self.from_consumer = False
         self._finishing = asyncio.Lock()
+
+    @property
+    def occupies_slot(self) -> bool:
+        """Whether the handler counts against its consumer's concurrency."""
+        return not self._slot_vacated_for
+
+    def vacate_slot(self, reason: object, vacated: bool = True) -> None:
+        """Let the consumer start another handler while any reason applies. Thread-safe."""
+        (self._slot_vacated_for.add if vacated else self._slot_vacated_for.discard)(reason)
+        self.on_slot_change()
+
+    def on_blocked(self, queue_ids: frozenset[str]) -> None:
+        """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
+        self.vacate_slot("blocked", self.queue_id in queue_ids)
 
     async def start_renewing(self) -> None:
         """Start automatic renewal as the work begins. Raises LeaseLostError if the lease is already lost."""
@@ -82,7 +113,8 @@ class LeasedMessage:
                 return
             self.space.leases.untrack(self.lease)  # ignore the response to a renewal in flight
             try:
-                await self.space.request("POST", f"{self._path}/{how}", {"token": self._token, **drop_none(**fields)})
+                body = {"token": self._token, **drop_none(**fields)}
+                self.state = (await self.space.request("POST", f"{self._path}/{how}", body)).body.get("state")
             except LeaseLostError as error:
                 self._end(error)
                 raise self.lease.lost_error() from error
@@ -122,16 +154,24 @@ class LeasedMessage:
         """Record that the worker is shutting down, so that `give_up` uses no attempt."""
         self._interrupted = True
 
-    async def give_up(self, error: BaseException) -> None:
-        """Return the message after its work ended with `error`. Failures are retried in the background or logged."""
+    async def give_up(self, error: BaseException, **retry: Any) -> None:
+        """Return the message after its work ended with `error`. Failures are retried in the background or logged.
+
+        `retry` holds further fields of the nack, such as its delay. Only the first call has an effect.
+        """
+        if self._returned:
+            return
         if not self._renewing:
             await self.withdraw()
             return
-        lost, failed = self.lease.is_lost, isinstance(error, Exception)
-        self._renewing = False
+        # A worker that ends the lease itself, at a timeout, still holds it on the cluster.
+        lost, failed = self.lease.is_lost and self.lease.signal.reason is not error, isinstance(error, Exception)
+        self._renewing, self._returned = False, True
         if not failed:  # cancelled; a handler thread may still be running, and must see the loss
             self.lease.lose(LeaseLostError("its work was cancelled, so it was returned to its queue"))
-        fields = {"retry": True, "error": format_error(error) if failed else None}
+        fields = {"retry": True, "error": format_error(error) if failed else None, **retry}
+        if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
+            fields["traceback"] = format_traceback(error)
         how, fields = ("take-back", {}) if self._interrupted else ("nack", fields)
         returning = send_with_retries(
             lambda: self._finish_unless_lost(how, **fields),
@@ -163,9 +203,38 @@ class LeasedMessage:
 
 
 def format_error(error: BaseException | str) -> str:
-    """Format an error for the cluster, which keeps the first 4,096 characters."""
+    """Format an error for the cluster."""
     text = error if isinstance(error, str) else f"{type(error).__name__}: {error}"
+    return _escape_surrogates(text[:ERROR_CHARACTERS])
+
+
+def format_traceback(error: BaseException) -> str:
+    """Format an error's traceback for the cluster. A long message must not displace the frames."""
+    parts = traceback.format_exception(type(error), error, user_frames(error))
+    text = "".join(part if len(part) <= 2_000 else f"{part[:2_000]}...\n" for part in parts)
+    return _escape_surrogates(text[-TRACEBACK_CHARACTERS:])
+
+
+def _escape_surrogates(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
+
+
+@contextmanager
+def waiting_for_queue(queue_id: str) -> Iterator[None]:
+    """Surround a wait for tasks of a queue. Thread-safe.
+
+    A handler that waits for its own queue vacates its concurrency slot, because otherwise the awaited tasks might never
+    start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
+    """
+    handling, reason = HANDLING.get(), object()
+    if handling is None or handling.queue_id != queue_id:
+        yield
+        return
+    handling.vacate_slot(reason)
+    try:
+        yield
+    finally:
+        handling.vacate_slot(reason, False)
 
 
 async def receive(
@@ -231,7 +300,7 @@ async def receive(
         if delivered or not isinstance(error, RunstateError) or _in_doubt(error):
             private_loop().spawn(withdraw(space, key))
         raise
-    return LeasedMessage(space, key, lease, message)
+    return LeasedMessage(space, key, lease, message, mailbox)
 
 
 def _in_doubt(error: RunstateError) -> bool:

@@ -25,7 +25,9 @@ BACKOFF_SECONDS = (0.25, 10.0)  # initial and maximum delay after a transient er
 logger = logging.getLogger("runstate")
 
 
-async def retry_transient(send: Callable[[], Coroutine[Any, Any, T]], until: float = math.inf) -> T:
+async def retry_transient(
+    send: Callable[[], Coroutine[Any, Any, T]], until: float = math.inf, warn: Callable[[str], None] = logger.warning
+) -> T:
     """Return the result of an idempotent request, retrying transient errors with exponential backoff.
 
     The error is raised if the next retry would start after the loop time `until`.
@@ -39,7 +41,7 @@ async def retry_transient(send: Callable[[], Coroutine[Any, Any, T]], until: flo
             wait = (error.retry_after or pause) * random.uniform(1.0, 1.25)
             if not passes(error) or time() + wait > until:
                 raise
-            logger.warning("request failed while waiting, retrying: %s", error)
+            warn(f"request failed while waiting, retrying: {error}")
             await asyncio.sleep(wait)
             pause = min(2 * pause, longest)
 

@@ -10,20 +10,22 @@ use attempts, so that the job cannot block its queue.
 from __future__ import annotations
 
 import asyncio
-import logging
 
 from runstate import errors
 from runstate._operations.call_tracking import never_started
+from runstate._runtime.reporting import report
 
 FIRST_PAUSE_SECONDS = 0.25
 PAUSE_SECONDS_MAX = 10.0
 
-logger = logging.getLogger("runstate")
-
 
 def is_refusal(error: BaseException) -> bool:
     """Return whether the handler never started, for a reason that is not the job's."""
-    if not isinstance(error, errors.RunstateError) or not never_started(error):
+    if (
+        not isinstance(error, errors.RunstateError)
+        or isinstance(error, errors.DeadlockError)
+        or not never_started(error)
+    ):
         return False
     misconfigured = isinstance(error, (errors.AuthError, errors.NotFoundError)) or "differs" in error.details
     return misconfigured or is_temporary(error)
@@ -58,7 +60,7 @@ class Backoff:
         if self._refusal is None:
             return
         seconds, self._seconds = self._seconds, min(2 * self._seconds, PAUSE_SECONDS_MAX)
-        logger.warning("%s. Trying again within %g s.", self._refusal, seconds)
+        report(f"{self._refusal}. Trying again within {seconds:g} s.")
         timer = asyncio.get_running_loop().call_later(seconds, self._finished.set)
         try:
             await self._finished.wait()

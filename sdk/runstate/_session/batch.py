@@ -20,7 +20,8 @@ async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]
     """POST all calls and return their response bodies in order. Run this on the private loop.
 
     Each call is a path relative to the space and a body, and must be idempotent. Calls rejected because the cluster is
-    busy are retried until the client's `timeout`. The first error is raised after all calls have an outcome.
+    busy are retried until none has been accepted for the client's `timeout`. The first error is raised after all calls
+    have an outcome.
     """
     time = asyncio.get_running_loop().time
     until, pause = time() + space.session.config.timeout, BACKOFF_SECONDS[0]
@@ -32,7 +33,9 @@ async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]
             operations = [requests[pending[index]] for index in part]
             reply = await space.request("POST", "/batch", {"operations": operations})
             results.update(zip([pending[index] for index in part], reply.body["results"], strict=True))
-        pending = [position for position in pending if _is_busy(results[position])]
+        sent, pending = len(pending), [position for position in pending if _is_busy(results[position])]
+        if len(pending) < sent:
+            until, pause = time() + space.session.config.timeout, BACKOFF_SECONDS[0]
         if pending and time() > until:
             break
         if pending:

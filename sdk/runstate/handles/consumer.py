@@ -12,25 +12,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import random
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
+from datetime import timedelta
 from typing import Any, TypeVar
 
-from runstate._operations import call_tracking, charges
-from runstate._operations.deliveries import LeasedMessage
+from runstate._operations import call_tracking, charges, deadlocks
+from runstate._operations.deliveries import HANDLING, LeasedMessage
 from runstate._operations.lease_guard import invoke
 from runstate._operations.long_poll import retry_transient
 from runstate._operations.refusals import Backoff, is_refusal, is_temporary
 from runstate._runtime.loop import private_loop, run_async
+from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import run_in_thread
 from runstate.errors import RunstateError, StoppedError
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 from runstate.signals import Flag, call_in
-from runstate.units import check_count
+from runstate.units import Duration, check_count, parse_duration
 
 T = TypeVar("T")
 
@@ -39,8 +40,6 @@ CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
 
 OnError = Callable[[BaseException, Any], object]
-
-logger = logging.getLogger("runstate")
 
 
 async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]]) -> LeasedMessage | None:
@@ -52,7 +51,7 @@ async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage 
     while True:
         again_at = time() + MIN_POLL_INTERVAL_SECONDS
         try:
-            received = await retry_transient(receive)
+            received = await retry_transient(receive, warn=report)
         except StoppedError:
             return None
         if received is not None:
@@ -71,7 +70,7 @@ async def consume(
     work: Callable[[LeasedMessage], Coroutine[Any, Any, None]],
     *,
     concurrency: int,
-    shutdown_timeout: float,
+    shutdown_timeout: Duration,
     stop_event: Event | None,
 ) -> None:
     """Process deliveries until `stop_event` is set or the run ends.
@@ -79,21 +78,27 @@ async def consume(
     Args:
         receive: Polls once for a delivery, on the private loop.
         work: Processes one delivery. It may raise only cancellations and refusals.
-        concurrency: The maximum number of concurrent `work` calls.
+        concurrency: The maximum number of concurrent `work` calls that occupy a slot.
         shutdown_timeout: Seconds to wait for running calls after polling has stopped.
         stop_event: Requests a graceful shutdown.
     """
     check_count(concurrency, "concurrency")
+    if isinstance(shutdown_timeout, (str, timedelta)):  # numbers include infinity, which is not a duration
+        shutdown_timeout = parse_duration(shutdown_timeout, "shutdown_timeout")
     loop, stop = asyncio.get_running_loop(), Flag()
     working: dict[asyncio.Task[None], LeasedMessage] = {}
     backoff = Backoff()
     fatal: list[RunstateError] = []
     unpaid: set[charges.Bill] = set()
+    slot_freed = asyncio.Event()
 
     async def do(received: LeasedMessage) -> None:
         charges.UNPAID.set(unpaid)
+        HANDLING.set(received)
+        received.on_slot_change = lambda: call_in(loop, slot_freed.set)
         try:
-            await work(received)
+            with deadlocks.observing(received.lease, received.on_blocked):
+                await work(received)
         except RunstateError as refusal:
             if is_temporary(refusal):
                 backoff.note_refusal(received.lease.label, refusal)
@@ -103,17 +108,22 @@ async def consume(
         else:
             backoff.reset()
 
+    def finished(task: asyncio.Task[None]) -> None:
+        del working[task]
+        slot_freed.set()
+
     async def take() -> None:
         while True:
-            while len(working) >= concurrency:
-                await asyncio.wait(working, return_when=asyncio.FIRST_COMPLETED)
+            while len(working) >= concurrency and sum(each.occupies_slot for each in working.values()) >= concurrency:
+                slot_freed.clear()
+                await slot_freed.wait()
             await backoff.wait()
             received = await run_async(next_delivery(receive), return_abandoned)
             if received is None:
                 return
             task = loop.create_task(do(received))
             working[task] = received
-            task.add_done_callback(working.pop)
+            task.add_done_callback(finished)
 
     taking = loop.create_task(take())
     remove = stop.add_callback(lambda: call_in(loop, taking.cancel))
@@ -211,15 +221,15 @@ def _guard_on_error(error: Exception) -> Iterator[None]:
     refused = is_refusal(error)
     try:
         yield
-    except Exception:
+    except Exception as raised:
         if not refused:
             with call_tracking.RUNNING:
                 raise
-        logger.warning("the on_error callback raised an exception", exc_info=True)
+        report("the on_error callback raised an exception", raised)
 
 
 def _log_or_raise(delivery: DeliveryView, error: Exception) -> None:
     if is_refusal(error):
         raise error
     if not delivery.is_lost:  # the lease renewer logs lost leases
-        logger.warning("%r failed: %s: %s", delivery, type(error).__name__, error, exc_info=True)
+        report(f"{delivery!r} failed: {type(error).__name__}: {error}", error)

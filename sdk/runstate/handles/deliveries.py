@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypedDict, TypeVar
 
+from runstate._operations import deadlocks
 from runstate._operations.deliveries import LeasedMessage, format_error
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import run_async, run_sync
@@ -134,11 +135,14 @@ class Delivery(DeliveryView):
             await run_async(self._received.give_up(error), insist=True)
             raise
         self._block = LeaseGuard(self._lease)
+        self._hold = deadlocks.holding(self._lease)
+        self._hold.__enter__()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._hold.__exit__()
         loss = self._lease.lost_error() if self._block.leave(kind) else None
         failure = error if loss is None else loss
         if failure is None:
@@ -180,11 +184,14 @@ class BlockingDelivery(DeliveryView):
         except BaseException as error:  # Ctrl-C; __exit__ will not run
             run_sync(self._received.give_up(error), insist=True)
             raise
+        self._hold = deadlocks.holding(self._lease)
+        self._hold.__enter__()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._hold.__exit__()
         loss = self._lease.lost_error() if error is None and self._lease.is_lost else None
         failure = error if loss is None else loss
         if failure is None:

@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Literal, TypedDict, cast
 
+from runstate._operations import deadlocks
 from runstate._operations.deliveries import mailbox_id
 from runstate._operations.long_poll import poll_while
 from runstate._runtime import timestamps
@@ -130,7 +131,8 @@ class _Group:
 
     async def _wait(self, timeout_ms: float) -> GroupDecision:
         until = asyncio.get_running_loop().time() + timeout_ms / 1000
-        found = await poll_while(self._space, self._path, lambda group: group["state"] != "FINALIZED", until)
+        with deadlocks.waiting(self._space, {"groupId": self.id}, timeout_ms / 1000):
+            found = await poll_while(self._space, self._path, lambda group: group["state"] != "FINALIZED", until)
         if found["state"] != "FINALIZED":
             text = f"group {self.id} was not finalized within {timeout_ms:g} ms; wait again or raise timeout_ms="
             raise TimeoutError(text, code="WAIT_TIMEOUT")

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, TypedDict, cast
 
+from runstate._operations import deadlocks
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -63,6 +64,9 @@ class TaskStatus(_TaskFields, total=False):
         lastError: The error of the last failed attempt.
         outcome, outcomeReason, endedAt: The result, or the reason for having none, and the time. Set when the task
             ends.
+        label, generation: A short form of the input, and 1 plus the number of times the task's key was retried.
+        retriedAs, retryOf: The IDs of the next and the previous generation.
+        input, traceback: The input of a failed task, and the worker's traceback of the last error.
     """
 
     holder: str
@@ -74,6 +78,12 @@ class TaskStatus(_TaskFields, total=False):
     outcomeReason: str
     lastError: str
     endedAt: str
+    label: str
+    generation: int
+    retriedAs: str
+    retryOf: str
+    input: Any
+    traceback: str
 
 
 class _Ticket:
@@ -104,7 +114,8 @@ class _Ticket:
         return cast(TaskStatus, found)
 
     async def _result(self, timeout_ms: float) -> TaskResult:
-        found = await self._wait(lambda task: task["state"] in _UNFINISHED, timeout_ms, "ended")
+        with deadlocks.waiting(self._space, {"taskId": self.id}, timeout_ms / 1000):
+            found = await self._wait(lambda task: task["state"] in _UNFINISHED, timeout_ms, "ended")
         return {"state": found["state"], "outcome": found.get("outcome"), "reason": found.get("outcomeReason")}
 
     async def _admission(self, timeout_ms: float) -> TaskStatus:

@@ -1,23 +1,34 @@
-"""Handles for jobs that were sent to a queue, and the errors for jobs that end without a result."""
+"""Handles for jobs that were sent to a queue, and the errors for jobs that end without a result.
+
+A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from runstate._operations import deadlocks
+from runstate._operations.deliveries import waiting_for_queue
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.threads import run_in_thread
 from runstate._session.session import Space
-from runstate.errors import RunstateError, StoppedError, TaskFailedError, TimeoutError
+from runstate._values import payloads
+from runstate._values.codec import PLAIN, Codec
+from runstate.errors import RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
 from runstate.units import Duration, parse_duration
 
 R = TypeVar("R")
 
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})
 HANDLER_ERROR_PREFIX = "handler_error: "  # the cluster prepends this to a handler's error in a failure reason
+
+Task = Mapping[str, Any]  # as the HTTP API returns it
 
 
 @dataclass(frozen=True)
@@ -28,11 +39,38 @@ class Address:
         scope_id: The run's ID.
         mailbox_id: The queue's ID.
         requirements: The request fields that give each job its resource requirements. Empty if it has none.
+        has_retry_delay: Whether the queue has its own `retry_delay_seconds`.
+        requirements_replaced: Whether an update of the queue has replaced the requirements that this program declares.
     """
 
     scope_id: str
     mailbox_id: str
     requirements: Mapping[str, Any]
+    has_retry_delay: bool
+    requirements_replaced: bool
+
+    async def fields_of(self, space: Space, task: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a job's request fields with its requirements. Feature level 1 has no labels."""
+        fields = {**task, **self.requirements}
+        if "label" in fields and await space.feature_level() < 2:
+            del fields["label"]
+        return fields
+
+
+@dataclass(frozen=True)
+class JobCodecs:
+    """The codecs of a queue's inputs and results."""
+
+    input: Codec = PLAIN
+    result: Codec = PLAIN
+
+    def check(self) -> None:
+        """Raise ConfigError if an annotation of the handler cannot be used."""
+        self.input.check()
+        self.result.check()
+
+
+_UNTYPED = JobCodecs()
 
 
 class Job(Generic[R]):
@@ -41,15 +79,17 @@ class Job(Generic[R]):
     Producers that send the same input in the same run get handles for the same job.
 
     Attributes:
-        id: The ID of the job's task.
+        id: The ID of the job's task. It changes when the handle finds that the job was retried.
     """
 
-    def __init__(self, space: Space, id: str) -> None:
+    def __init__(self, space: Space, id: str, queue_id: str = "", codecs: JobCodecs = _UNTYPED) -> None:
         self.id = id
         self._space = space
+        self._queue_id = queue_id
+        self._codecs = codecs
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Wait for the job to end, and return its handler's result.
+        """Wait for the job to end, and return its handler's result. After a retry, wait for the new generation.
 
         Args:
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
@@ -59,13 +99,62 @@ class Job(Generic[R]):
             StoppedError: The run ended before the job did.
             TimeoutError: The job did not end within `timeout`. It is not cancelled.
         """
-        result: R = run_sync(_result(self._space, self.id, parse_timeout(timeout)))
+        task = run_sync(self._wait(parse_timeout(timeout)))
+        if task["state"] != "SUCCEEDED":
+            raise job_error(self._space, self._codecs, task)
+        store = self._space.session.config.payload_store
+        result: R = self._codecs.result.decode(payloads.unpack(store, task["outcome"]))
         return result
 
     async def aresult(self, timeout: Duration | None = None) -> R:
         """Async version of `result`."""
-        result: R = await run_async(_result(self._space, self.id, parse_timeout(timeout)))
+        task = await run_async(self._wait(parse_timeout(timeout)))
+        if task["state"] != "SUCCEEDED":
+            raise await ajob_error(self._space, self._codecs, task)
+        result: R = await job_result(self._space, self._codecs, task)
         return result
+
+    def retry(self) -> Job[R]:
+        """Run a failed job again, as a new generation with all its attempts. Return this handle.
+
+        Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
+        `gather` call runs again in the run that made the call.
+
+        Raises:
+            ConflictError: The job succeeded, expired or was cancelled, or its run has ended.
+            ConfigError: The cluster is at feature level 1.
+        """
+        run_sync(self._retry())
+        return self
+
+    async def aretry(self) -> Job[R]:
+        """Async version of `retry`."""
+        await run_async(self._retry())
+        return self
+
+    async def _latest(self, until: float) -> Task:
+        """Return the latest generation when it has ended, or at the loop time `until`."""
+        while True:
+            with deadlocks.waiting(self._space, {"taskId": self.id}, until - asyncio.get_running_loop().time()):
+                task = await poll_while(self._space, f"/tasks/{self.id}", _is_unfinished, until)
+            if "retriedAs" not in task:
+                return task
+            self.id = task["retriedAs"]
+
+    async def _wait(self, seconds: float) -> Task:
+        with waiting_for_queue(self._queue_id):
+            task = await self._latest(asyncio.get_running_loop().time() + seconds)
+        if _is_unfinished(task):
+            raise TimeoutError(
+                f"job {self.id} has not ended within {seconds:g} s and was not cancelled. "
+                "Check that a worker serves its queue, then call result() again or raise timeout=."
+            )
+        return task
+
+    async def _retry(self) -> None:
+        await self._space.require_feature_level(2, "retrying a job")
+        if not _is_unfinished(await self._latest(asyncio.get_running_loop().time())):
+            self.id = (await self._space.request("POST", f"/tasks/{self.id}/retry")).body["taskId"]
 
     def __repr__(self) -> str:
         return f"<Job {self.id}>"
@@ -76,24 +165,39 @@ def parse_timeout(timeout: Duration | None) -> float:
     return math.inf if timeout is None else parse_duration(timeout, "timeout")
 
 
-async def _result(space: Space, job_id: str, seconds: float) -> Any:
-    until = asyncio.get_running_loop().time() + seconds
-    task = await poll_while(space, f"/tasks/{job_id}", lambda task: task["state"] not in TERMINAL_STATES, until)
-    if task["state"] not in TERMINAL_STATES:
-        raise TimeoutError(
-            f"job {job_id} has not ended within {seconds:g} s and was not cancelled. "
-            "Check that a worker serves its queue, then call result() again or raise timeout=."
-        )
-    if task["state"] != "SUCCEEDED":
-        raise job_error(task)
-    return task["outcome"]
+def _is_unfinished(task: Task) -> bool:
+    return task["state"] not in TERMINAL_STATES
 
 
-def job_error(task: Mapping[str, Any]) -> RunstateError:
-    """Return the exception for a job that ended without a result."""
+async def job_result(space: Space, codecs: JobCodecs, task: Task) -> Any:
+    """Return the result of a task that succeeded. Runs on the caller's loop."""
+    return codecs.result.decode(await payloads.aunpack(space.session.config.payload_store, task["outcome"]))
+
+
+async def ajob_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
+    """Async version of `job_error`."""
+    if payloads.is_reference(task.get("input")):
+        return await run_in_thread(lambda: job_error(space, codecs, task))
+    return job_error(space, codecs, task)
+
+
+def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
+    """Return the exception for a job that ended without a result. This may read its input from the payload store."""
     job_id, reason = task["id"], task.get("outcomeReason") or task["state"].lower()
     if reason == "scope_cancelled":
         return StoppedError(f"job {job_id} was cancelled because its run ended; send it again in a new run")
-    if task["state"] != "FAILED":
-        return TaskFailedError(f"job {job_id} is {task['state']}: {reason}", job_id=job_id, reason=reason)
-    return TaskFailedError(reason.removeprefix(HANDLER_ERROR_PREFIX), job_id=job_id, reason=reason)
+    failed = task["state"] == "FAILED"
+    message = reason.removeprefix(HANDLER_ERROR_PREFIX) if failed else f"job {job_id} is {task['state']}: {reason}"
+    error = TaskFailedError(message, job_id=job_id, reason=reason)
+    error.job = Job(space, job_id, task["mailboxId"], codecs)
+    error.label, error.attempts, error.traceback = task.get("label"), task["attempt"], task.get("traceback")
+    if "input" in task:
+        error.input = task["input"]
+        with suppress(RunstateError):  # an input that cannot be restored may be why the job failed
+            error.input = payloads.unpack(space.session.config.payload_store, error.input)
+            error.input = codecs.input.decode(error.input)
+        error.__cause__ = RecordedFailure(
+            f"job {job_id} ({error.label}) failed on attempt {error.attempts}. After you fix the cause, call "
+            f"`error.job.retry()` or run `runstate retry {job_id}`.\n{error.traceback or ''}".rstrip()
+        )
+    return error

@@ -7,74 +7,144 @@ running process dies or is cancelled, another caller takes over. A call whose fu
 from __future__ import annotations
 
 import asyncio
-import inspect
-import json
 import logging
-import warnings
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from runstate._runtime.definitions import define
-from runstate._runtime.fingerprints import Fingerprint, fingerprint
-from runstate._runtime.loop import private_loop
+from runstate._operations import deadlocks
+from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
+from runstate._session.session import Space
 from runstate._transport.retrying import Reply
+from runstate._values import payloads
+from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
     ConfigError,
     LeaseLostError,
+    NonRetryableError,
     OnceFailedError,
+    RecordedFailure,
     ResultTooLargeError,
     RunstateError,
     UnavailableError,
 )
-from runstate.keys import check_name, work_key
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs import once_fallback
 from runstate.verbs.context import RunContext
+from runstate.verbs.once_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run
-from runstate.verbs.wrapper import CallHooks, F, StoredResult, check_function, wrap_function
+from runstate.verbs.wrapper import CallHooks, StoredResult, check_function, wrap_function
+
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+R_co = TypeVar("R_co", covariant=True)
 
 ATTEMPTS = 3
 WAIT_SECONDS = 25.0  # duration of each long poll for the result
-RESULT_BYTES = 65_536
 ERROR_CHARACTERS = 2_000
 LEASE_SECONDS = (5, 600)
+
+# Set during the first attempt of a retried job, which would otherwise only get the stored failures of its `once` calls
+# again. Holds the keys that the attempt has reopened, so that it reopens each of them only one time.
+REOPENED: ContextVar[set[tuple[str, str]] | None] = ContextVar("runstate_reopened", default=None)
 
 logger = logging.getLogger("runstate")
 
 
+class OnceFunction(Protocol[P, R_co]):
+    """A function that `once` has wrapped."""
+
+    __name__: str
+
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
+        """Return the stored result for these arguments, or run the function."""
+
+    def forget(self, *args: Any, **kwargs: Any) -> bool:
+        """Delete the result or failure for these arguments, so that the next call runs the function again.
+
+        If such a call is running, wait for it to end first. For a method, pass the object as the first argument.
+
+        Returns:
+            Whether there was anything to delete.
+
+        Raises:
+            ConfigError: The function cannot be called with these arguments, or the cluster is at feature level 1.
+            StoppedError: The run has ended.
+        """
+
+    async def aforget(self, *args: Any, **kwargs: Any) -> bool:
+        """Async version of `forget`."""
+
+    @overload
+    def __get__(self, instance: None, owner: type, /) -> OnceFunction[P, R_co]: ...
+
+    @overload
+    def __get__(
+        self: OnceFunction[Concatenate[Any, Q], R_co], instance: object, owner: type | None = None, /
+    ) -> OnceFunction[Q, R_co]: ...
+
+
+@dataclass(frozen=True)
+class _Settings:
+    name: str
+    attempts: int
+    lease_seconds: int
+    codec: Codec
+
+
 def once(
     run: Run,
-    function: F,
+    function: Callable[..., Any],
     name: str | None = None,
     key: Callable[..., str] | None = None,
     attempts: int | None = None,
     lease: Duration | None = None,
-) -> F:
+) -> Any:
     """Wrap a function as described in `Runstate.once`."""
     check_function(function, "once")
-    own = getattr(function, "__name__", "")
-    if name is None and own in ("", "<lambda>"):
-        raise ConfigError('once: the function has no name to build a key from; pass one, such as name="research"')
-    work = check_name(name or own, "once")
+    keys = KeyMaker(function, name, key)
     tries = check_count(ATTEMPTS if attempts is None else attempts, "attempts", 1, 100)
-    seconds = lease_seconds(lease)
-    signature = _signature(function)
-    definition = None if name else define(function)
-    is_method = signature is not None and next(iter(signature.parameters), None) in ("self", "cls")
+    settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function))
 
-    def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
-        if key is None:
-            args, kwargs = _normalize_arguments(signature, args, kwargs)
-        shared_key, receiver = work_key(work, args, key, kwargs), None
-        if key is not None:
-            if is_method and args:
-                receiver = args[0] if isinstance(args[0], type) else type(args[0])
-            args, kwargs = (), {}
-        return _OnceHooks(run, work, shared_key, fingerprint(work, definition, args, kwargs, receiver), tries, seconds)
+    def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
+        return _forget(run, keys.key_to_forget(args, kwargs))
 
-    return wrap_function(run, function, make)
+    def forget(*args: Any, **kwargs: Any) -> bool:
+        return run_sync(forgetting(args, kwargs))
+
+    async def aforget(*args: Any, **kwargs: Any) -> bool:
+        return await run_async(forgetting(args, kwargs))
+
+    wrapper = wrap_function(run, function, lambda args, kwargs: _OnceHooks(run, settings, keys.key(args, kwargs)))
+    vars(wrapper).update(forget=forget, aforget=aforget)
+    return wrapper
+
+
+async def _forget(run: Run, key: CallKey) -> bool:
+    space = run.space
+    await space.require_feature_level(2, "forget")
+    run_id = (await run.join()).id
+    key.resolve_locally(space, run_id, 2)
+    while True:
+        target = {"scopeId": run_id, "key": key.text}
+        response = (await space.request("POST", "/once/forget", {**target, "fingerprint": key.fingerprint})).body
+        if response["state"] == "MISMATCH":
+            key.resolve(response["fingerprint"], 2)
+        elif response["state"] == "HELD":
+            await _wait_while_held(space, target)
+        else:
+            return bool(response["state"] == "FORGOTTEN")
+
+
+async def _wait_while_held(space: Space, target: Mapping[str, Any]) -> dict[str, Any]:
+    """Long-poll a key one time, and return its state."""
+    query = {**target, "waitMs": round(WAIT_SECONDS * 1000)}
+    with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
+        return (await space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
 
 
 def lease_seconds(lease: Duration | None) -> int:
@@ -88,91 +158,63 @@ def describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
-    try:
-        return inspect.signature(function)
-    except (TypeError, ValueError):
-        return None
-
-
-def _normalize_arguments(
-    signature: inspect.Signature | None, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Bind keyword arguments to their positions, so that f("a") and f(name="a") get the same key."""
-    if signature is None or not kwargs:
-        return args, kwargs
-    try:
-        bound = signature.bind(*args, **kwargs)
-    except TypeError:
-        return args, kwargs  # calling the function raises a clearer TypeError
-    return bound.args, bound.kwargs
-
-
 class _OnceHooks(CallHooks):
     """Acquires the key or fetches its stored result before one call, and records the outcome after it."""
 
     lease: Lease
 
-    def __init__(self, run: Run, name: str, key: str, call: Fingerprint, attempts: int, seconds: int) -> None:
+    def __init__(self, run: Run, settings: _Settings, key: CallKey) -> None:
+        """Raise ConfigError before any work starts if its result could not be restored."""
+        self._store = run.space.session.config.payload_store
+        settings.codec.check()
         self._run = run
-        self._name = name
+        self._settings = settings
         self._key = key
-        self._call = call
-        self._fingerprint = call.text  # to send: this call's, or a stored one that matches it
-        self._attempts = attempts
         self._unstarted = 0  # attempts that the cluster counted at level 1 although the function never started
-        self._seconds = seconds
+        self._unstorable = False
+        self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
+        self._ran = False
 
     async def begin(self) -> StoredResult | None:
+        await payloads.acheck_store(self._store)
         run, self._space = await self._run.join(), self._run.space.pin()
         self._level = await self._space.feature_level()
-        self._resolve_locally(run.id)
-        while (response := await self._acquire({"scopeId": run.id, "key": self._key}))["state"] != "ACQUIRED":
+        self._key.resolve_locally(self._space, run.id, self._level)
+        while True:
+            target = {"scopeId": run.id, "key": self._key.text}
+            response = await self._acquire(target)
+            if response["state"] == "ACQUIRED":
+                break
             if response["state"] == "MISMATCH":
-                self._resolve(response["fingerprint"])
+                self._key.resolve(response["fingerprint"], self._level)
                 continue
-            stored = _stored_result(response)
-            if stored is None:
-                query = {"scopeId": run.id, "key": self._key, "waitMs": round(WAIT_SECONDS * 1000)}
-                stored = _stored_result(
-                    (await self._space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
-                )
-            if stored is not None:
-                return stored
+            if response["state"] == "FAILED" and await self._reopen(target):
+                continue
+            if response["state"] == "HELD":
+                response = await _wait_while_held(self._space, target)
+            if response["state"] == "FAILED":
+                self._raise_failure(response)
+            if response["state"] == "DONE":
+                return StoredResult(response["result"])
         signal = AnyOf([self.lease.signal, self._run.signal])
-        self.context = RunContext(run, signal, response["attempts"] - self._unstarted + 1, self._key)
+        self.context = RunContext(run, signal, response["attempts"] - self._unstarted + 1, self._key.text)
         return None
 
-    def _resolve_locally(self, run_id: str) -> None:
-        """Compare this call with those that this process made at level 1."""
-        run = (self._space.session.config.endpoints, run_id)  # in-memory servers all issue the same IDs
-        while True:
-            first = once_fallback.first_fingerprint(run, self._key, self._fingerprint, remember=self._level < 2)
-            if first == self._fingerprint:
-                return
-            self._resolve(first)
+    async def _reopen(self, target: dict[str, Any]) -> bool:
+        """Forget a failed key if the caller is a retried job, and return whether to acquire it again."""
+        reopened, key = REOPENED.get(), (target["scopeId"], target["key"])
+        if reopened is None or key in reopened:
+            return False
+        await self._space.request("POST", "/once/forget", {**target, "failedOnly": True})
+        reopened.add(key)
+        return True
 
-    def _resolve(self, stored: str) -> None:
-        """Handle a key that has another fingerprint: accept it if the work is the same, or move to another key."""
-        other = Fingerprint.parse(stored)
-        if not self._call.matches(other):
-            self._key, self._fingerprint = self._call.own_key(self._key), self._call.text
-            if self._level < 2:
-                once_fallback.report_collision(self._name)
-            if self._call.is_copy(other):
-                warnings.warn(
-                    f"once: {self._name!r} does not share its result with a copy of the function in another module. If "
-                    f"they are meant to share, pass name={self._name!r}. Otherwise give each its own name=.",
-                    stacklevel=1,
-                )
-            return
-        self._fingerprint = stored
-        if doubt := self._call.describe_ambiguity(other):
-            warnings.warn(
-                f"once: {self._name!r} shares its result with {doubt}. If they do different work, give each its own "
-                f"name=. If they are meant to share, pass name={self._name!r}.",
-                stacklevel=1,  # the caller's frames are in another thread
-            )
+    def _raise_failure(self, response: Mapping[str, Any]) -> NoReturn:
+        error, unstarted = once_fallback.last_error(response)
+        raise OnceFailedError(error, response["attempts"] - unstarted) from RecordedFailure(
+            f"{self._settings.name} has already failed for these arguments in this run. After you fix the cause, call "
+            "its forget(...) method with the same arguments."
+        )
 
     async def _acquire(self, target: dict[str, Any]) -> dict[str, Any]:
         """Try to acquire the key, and return the response.
@@ -181,9 +223,14 @@ class _OnceHooks(CallHooks):
         block other callers.
         """
         session, key = self._space.session, self._space.new_key()
-        body = {**target, "holder": session.holder, "holderSession": session.id, "leaseSeconds": self._seconds}
+        body = {
+            **target,
+            "holder": session.holder,
+            "holderSession": session.id,
+            "leaseSeconds": self._settings.lease_seconds,
+        }
         if self._level >= 2:
-            body["fingerprint"] = self._fingerprint
+            body["fingerprint"] = self._key.fingerprint
         try:
             reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
             if reply.body["state"] == "ACQUIRED":
@@ -207,14 +254,14 @@ class _OnceHooks(CallHooks):
 
     def _build_lease(self, target: dict[str, Any], reply: Reply) -> Lease:
         return Lease(
-            f"once {self._key!r}",
+            f"once {self._key.text!r}",
             self._space.id,
             "/once/renew",
             {**target, "token": reply.body["token"]},
-            self._seconds,
+            self._settings.lease_seconds,
             reply.sent_at,
             reply.body["leaseExpiresAt"],
-            (self._key, reply.body["generation"]),
+            (self._key.text, reply.body["generation"]),
         )
 
     async def _release_orphan(self, body: dict[str, Any], key: str) -> None:
@@ -225,15 +272,32 @@ class _OnceHooks(CallHooks):
             await self._count_unstarted(target, reply)
             await self._release({**target, "token": reply.body["token"]}, asyncio.CancelledError())
 
-    async def end(self, value: Any) -> Any:
-        """Store the result and return it after a JSON round trip, so that all callers get the same value."""
+    def prepare_result(self, value: Any) -> Any:
+        with self._storing(value) as data:
+            return payloads.pack(self._store, data, "the result")
+
+    async def aprepare_result(self, value: Any) -> Any:
+        with self._storing(value) as data:
+            return await payloads.apack(self._store, data, "the result")
+
+    @contextmanager
+    def _storing(self, value: Any) -> Iterator[Any]:
+        """Yield the result as JSON. An error fails the key permanently, so that the work is not paid for again."""
         try:
-            result = json.loads(result_json(value))
-        except RunstateError as problem:
-            await self.fail(problem)
+            self._data, self._ran = self._settings.codec.encode(value), True
+            yield self._data
+        except Exception:
+            self._unstorable = True
             raise
-        await self._finish("/once/complete", {"result": result})
-        return result
+
+    async def end(self, value: Any) -> Any:
+        await self._finish("/once/complete", {"result": value})
+
+    def restore_result(self, value: Any) -> Any:
+        return self._settings.codec.decode(self._data if self._ran else payloads.unpack(self._store, value))
+
+    async def arestore_result(self, value: Any) -> Any:
+        return self._settings.codec.decode(self._data if self._ran else await payloads.aunpack(self._store, value))
 
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
@@ -242,11 +306,14 @@ class _OnceHooks(CallHooks):
             self._space.leases.end(self.lease)
             await self._shorten_lease(self.lease.body)
             return
-        fields = once_fallback.failure(describe_error(error), self._attempts, self._unstarted)
+        attempts = 1 if self._unstorable or isinstance(error, NonRetryableError) else self._settings.attempts
+        fields = once_fallback.failure(describe_error(error), attempts, self._unstarted)
         try:
             failed = await self._finish("/once/fail", fields)
         except RunstateError as failure:
-            logger.warning("once: failed to record the failure of %s, so its lease will expire: %s", self._key, failure)
+            logger.warning(
+                "once: failed to record the failure of %s, so its lease will expire: %s", self._key.text, failure
+            )
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
             raise OnceFailedError(describe_error(error), failed["attempts"] - self._unstarted) from error
@@ -265,7 +332,7 @@ class _OnceHooks(CallHooks):
                 fields = once_fallback.failure(describe_error(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
                 await self._space.request("POST", "/once/fail", {**owned, **fields})
         except RunstateError as failure:
-            logger.debug("failed to release %s, so its lease will expire: %s", self._key, failure)
+            logger.debug("failed to release %s, so its lease will expire: %s", self._key.text, failure)
 
     async def _finish(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
         """Stop renewing the lease, and send the request that completes or fails the key."""
@@ -278,30 +345,5 @@ class _OnceHooks(CallHooks):
             await self._space.request("POST", "/once/renew", {**owned, "leaseSeconds": 1})
         except RunstateError as failure:
             logger.debug(
-                "failed to shorten the lease of %s, so it will expire at its normal time: %s", self._key, failure
+                "failed to shorten the lease of %s, so it will expire at its normal time: %s", self._key.text, failure
             )
-
-
-def _stored_result(response: dict[str, Any]) -> StoredResult | None:
-    """Return the result in a response, or None if the key has none yet. Raises OnceFailedError if it has failed."""
-    if response["state"] == "FAILED":
-        error, unstarted = once_fallback.last_error(response)
-        raise OnceFailedError(error, response["attempts"] - unstarted)
-    return StoredResult(response["result"]) if response["state"] == "DONE" else None
-
-
-def result_json(value: Any) -> bytes:
-    """Serialize a result. Raises ConfigError if it is not JSON, and ResultTooLargeError above 64 KiB."""
-    try:
-        text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode()
-    except (TypeError, ValueError, RecursionError) as error:
-        raise ConfigError(
-            f"failed to store the result, which is not JSON-serializable: {error}. "
-            "Return only dicts, lists, strings, finite numbers, booleans and None."
-        ) from None
-    if len(text) > RESULT_BYTES:
-        raise ResultTooLargeError(
-            f"failed to store the result: its size of {len(text)} bytes exceeds {RESULT_BYTES} bytes. "
-            "Store it elsewhere and return a reference."
-        )
-    return text

@@ -7,12 +7,14 @@ from typing import Any, TypeVar, overload
 
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
+from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.queues import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.requirements import JobRequirements, Resource
+from runstate.verbs.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.runs import Verbs
 from runstate.verbs.worker import serve
 
@@ -38,6 +40,9 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[I], str] | None = ...,
+        backoff: Backoff | Duration | None = ...,
+        timeout: Duration | None = ...,
+        non_retryable: ErrorTypes | None = ...,
     ) -> AsyncQueue[I, R]: ...
 
     @overload
@@ -53,6 +58,9 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[I], str] | None = ...,
+        backoff: Backoff | Duration | None = ...,
+        timeout: Duration | None = ...,
+        non_retryable: ErrorTypes | None = ...,
     ) -> BlockingQueue[I, R]: ...
 
     @overload
@@ -68,6 +76,9 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[Any], str] | None = ...,
+        backoff: Backoff | Duration | None = ...,
+        timeout: Duration | None = ...,
+        non_retryable: ErrorTypes | None = ...,
     ) -> OpenQueue: ...
 
     def queue(
@@ -82,11 +93,15 @@ class WorkVerbs(Verbs):
         lease: Duration | None = None,
         concurrency: int | None = None,
         key: Callable[[Any], str] | None = None,
+        backoff: Backoff | Duration | None = None,
+        timeout: Duration | None = None,
+        non_retryable: ErrorTypes | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
         Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
-        result. Inputs and results must be JSON of at most 64 KiB.
+        result. Inputs and results are stored as JSON, and restored from the handler's type annotations. Without a
+        payload store, each is limited to 64 KiB.
 
         Args:
             name: The queue's name.
@@ -101,9 +116,15 @@ class WorkVerbs(Verbs):
                 and 600 seconds.
             concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
             key: Computes a job's deduplication key from its input. By default, the whole input is the key.
+            backoff: The delay between attempts, as a `Backoff` or as the first delay, which then doubles. Defaults to
+                the queue's `retry_delay_seconds` if it has one, and otherwise to 1 second. Use 0 to retry immediately.
+            timeout: The time limit of each attempt. When it passes, the attempt fails, an async handler is cancelled
+                and a synchronous one gets its `context().signal` set. By default, there is no limit.
+            non_retryable: The exception classes that fail a job without a retry, like `NonRetryableError`.
 
         Raises:
-            ConfigError: An argument is invalid, or `handler` is a generator function.
+            ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
+                one argument.
             ConflictError: On first use, the queue exists with different settings.
 
         Example:
@@ -117,6 +138,7 @@ class WorkVerbs(Verbs):
             lease_seconds(lease),
             check_count(1 if concurrency is None else concurrency, "concurrency"),
             key,
+            RetryPolicy.from_arguments(backoff, timeout, non_retryable),
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
@@ -133,9 +155,9 @@ class WorkVerbs(Verbs):
         The worker finishes its current jobs before it returns. A second Ctrl-C returns them to the queue immediately.
         In `aserve`, cancelling the task takes the place of SIGTERM and Ctrl-C.
 
-        If a handler raises, the worker logs the error to the `runstate` logger and the job is retried. A job uses no
-        attempt if a `budget`, `limit` or `slots` decorator on the handler keeps it from starting. The worker then backs
-        off and retries, or raises if the decorator is misconfigured.
+        If a handler raises, the job is retried. The worker reports the error to the `runstate` logger, or to stderr if
+        logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
+        keeps it from starting. The worker then backs off and retries, or raises if the decorator is misconfigured.
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
@@ -173,6 +195,8 @@ class WorkVerbs(Verbs):
                 raise ConfigError(
                     f"serve: {queue!r:.80} has no handler; queues= takes functions decorated with @runstate.queue"
                 )
+            queue.codecs.check()
+            await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.raise_if_stopped()
         if concurrency is not None:
             check_count(concurrency, "concurrency")

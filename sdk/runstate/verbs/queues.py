@@ -14,28 +14,38 @@ Example:
 from __future__ import annotations
 
 import functools
+import json
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
+from runstate._runtime.threads import bind_to_caller
 from runstate._transport.retrying import drop_none
+from runstate._values import payloads
+from runstate._values.codec import input_codec, result_codec
+from runstate.errors import TaskFailedError
 from runstate.keys import check_name, work_key
-from runstate.units import Duration
+from runstate.units import Duration, check_count
+from runstate.verbs import failed_jobs
 from runstate.verbs.declarations import declare
-from runstate.verbs.gather import Group, Need, Progress, run_gather
-from runstate.verbs.jobs import Address, Job
+from runstate.verbs.gather import GatherCall, Group, Need, Progress
+from runstate.verbs.jobs import Address, Job, JobCodecs, ajob_error
 from runstate.verbs.requirements import JobRequirements
+from runstate.verbs.retries import RetryPolicy, delay_fields, parse_delay
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
 
 I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")
+
+PRIORITY_MAX = 1_000_000
+LABEL_CHARACTERS = 80
 
 
 @dataclass(frozen=True)
@@ -47,6 +57,7 @@ class Settings:
     lease_seconds: int
     concurrency: int
     key: Callable[[Any], str] | None
+    retries: RetryPolicy
 
 
 class Queue(Generic[I, R]):
@@ -62,11 +73,12 @@ class Queue(Generic[I, R]):
     """
 
     def __init__(self, run: Run, name: str, settings: Settings, handler: Callable[[I], Any] | None = None) -> None:
-        """Raise ConfigError if the name is invalid."""
+        """Raise ConfigError if the name or the handler's signature is invalid."""
         self.name = check_name(name, "queue")
         self.run = run
         self.settings = settings
         self.handler = handler
+        self.codecs = JobCodecs() if handler is None else JobCodecs(input_codec(handler), result_codec(handler))
         if handler is not None:
             functools.update_wrapper(self, handler, updated=())
 
@@ -81,27 +93,85 @@ class Queue(Generic[I, R]):
         """
         return await (await self.asend(input)).aresult()
 
-    def send(self, input: I) -> Job[R]:
+    def send(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Send a job, and return its handle without waiting for the result.
 
-        If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
+        If the run already has a job with this input, the handle refers to that job, and `priority` and `delay` are
+        ignored. If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
 
         Args:
-            input: The handler's argument: JSON of at most 64 KiB.
+            input: The handler's argument.
+            priority: From -1,000,000 to 1,000,000. Jobs with a higher priority start first.
+            delay: How long to wait before the job can start, in seconds or as a string such as `"5m"`.
 
         Raises:
-            ConfigError: No key can be built from the input.
-            ResultTooLargeError: The input exceeds 64 KiB.
+            ConfigError: An argument is invalid, or the input has no JSON form.
+            ResultTooLargeError: The input exceeds 64 KiB, and there is no payload store.
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
+        schedule, (key, data) = _parse_schedule(priority, delay), self._encode(input)
+        task = _task_fields(key, data, payloads.pack(self._store, data, "the input"))
         with self.run.monitor():
-            return Job(self.run.space, run_sync(self._submit(self.task(input))))
+            return run_sync(self._submit(task, *schedule))
 
-    async def asend(self, input: I) -> Job[R]:
+    async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
+        schedule, task = _parse_schedule(priority, delay), await self._pack(*self._encode(input))
         with self.run.monitor():
-            return Job(self.run.space, await run_async(self._submit(self.task(input))))
+            return await run_async(self._submit(task, *schedule))
+
+    def failed(self) -> list[TaskFailedError]:
+        """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
+
+        Each error has the `job`, its `input`, the `traceback` and the number of `attempts`.
+
+        Raises:
+            ConfigError: The cluster is at feature level 1.
+        """
+        return run_coroutine(self.afailed())
+
+    async def afailed(self) -> list[TaskFailedError]:
+        """Async version of `failed`."""
+        tasks = await run_async(failed_jobs.list_failed(self.run.space, self.address))
+        errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
+        return [error for error in errors if isinstance(error, TaskFailedError)]
+
+    def retry_failed(self) -> int:
+        """Retry the jobs that `failed` lists, and return how many were retried. Jobs of ended runs are skipped.
+
+        Raises:
+            ConfigError: The cluster is at feature level 1.
+        """
+        return run_sync(failed_jobs.retry_failed(self.run.space, self.address))
+
+    async def aretry_failed(self) -> int:
+        """Async version of `retry_failed`."""
+        return await run_async(failed_jobs.retry_failed(self.run.space, self.address))
+
+    @overload
+    def gather(
+        self,
+        inputs: Iterable[I],
+        *,
+        need: Need = ...,
+        accept: Callable[[R, I], object] | None = ...,
+        timeout: Duration | None = ...,
+        progress: Progress = ...,
+        return_exceptions: Literal[False] = ...,
+    ) -> list[R]: ...
+
+    @overload
+    def gather(
+        self,
+        inputs: Iterable[I],
+        *,
+        need: Need = ...,
+        accept: Callable[[R, I], object] | None = ...,
+        timeout: Duration | None = ...,
+        progress: Progress = ...,
+        return_exceptions: bool,
+    ) -> list[R | TaskFailedError]: ...
 
     def gather(
         self,
@@ -111,7 +181,8 @@ class Queue(Generic[I, R]):
         accept: Callable[[R, I], object] | None = None,
         timeout: Duration | None = None,
         progress: Progress = None,
-    ) -> list[R]:
+        return_exceptions: bool = False,
+    ) -> list[Any]:
         """Send one job for each input, wait for enough results, and cancel the remaining jobs.
 
         Each call uses its own child run, so it does not reuse the results of earlier calls. Equal inputs within a call
@@ -125,10 +196,12 @@ class Queue(Generic[I, R]):
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
             progress: Called as `progress(done, total)` after each job ends. Pass `True` to show a progress bar if
                 stderr is a terminal.
+            return_exceptions: Return one item for each input, with a `TaskFailedError` in place of each failed job or
+                rejected result. Requires `need="all"`.
 
         Returns:
-            The accepted results in input order. Failed jobs and rejected results are omitted, even with `need="all"`,
-                so the list can be shorter than `inputs`.
+            The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
+                omitted, so the list can be shorter than `inputs`.
 
         Raises:
             TaskFailedError: Too many jobs failed or were rejected to reach a numeric `need`.
@@ -136,7 +209,33 @@ class Queue(Generic[I, R]):
             StoppedError: The run ended first.
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
         """
-        return run_coroutine(self.agather(inputs, need=need, accept=accept, timeout=timeout, progress=progress))
+        options: dict[str, Any] = {"need": need, "timeout": timeout, "return_exceptions": return_exceptions}
+        callbacks: dict[str, Any] = {"accept": bind_to_caller(accept), "progress": bind_to_caller(progress)}
+        return run_coroutine(self.agather(list(inputs), **options, **callbacks))
+
+    @overload
+    async def agather(
+        self,
+        inputs: Iterable[I],
+        *,
+        need: Need = ...,
+        accept: Callable[[R, I], object] | None = ...,
+        timeout: Duration | None = ...,
+        progress: Progress = ...,
+        return_exceptions: Literal[False] = ...,
+    ) -> list[R]: ...
+
+    @overload
+    async def agather(
+        self,
+        inputs: Iterable[I],
+        *,
+        need: Need = ...,
+        accept: Callable[[R, I], object] | None = ...,
+        timeout: Duration | None = ...,
+        progress: Progress = ...,
+        return_exceptions: bool,
+    ) -> list[R | TaskFailedError]: ...
 
     async def agather(
         self,
@@ -146,38 +245,59 @@ class Queue(Generic[I, R]):
         accept: Callable[[R, I], object] | None = None,
         timeout: Duration | None = None,
         progress: Progress = None,
-    ) -> list[R]:
+        return_exceptions: bool = False,
+    ) -> list[Any]:
         """Async version of `gather`."""
-        tasks = [self.task(input) for input in inputs]
+        given = list(inputs)
+        if not given:
+            return []
+        tasks = [await self._pack(*self._encode(input)) for input in given]
         incremental = need != "all" or accept is not None or bool(progress)
         group = Group(self.run.space, self.address, incremental=incremental)
+        call = GatherCall(group, self.codecs, given, tasks, need, accept, progress, aligned=return_exceptions)
         with self.run.monitor():
-            return await run_gather(group, tasks, need, accept, timeout, progress) if tasks else []
+            return await call.results_within(timeout)
 
     # ------------------------------------------------------------------ internal to the SDK
 
-    def task(self, input: I) -> dict[str, Any]:
-        """Return a job's key and input as request fields. Raises ConfigError if the input requires `key=`."""
+    @property
+    def _store(self) -> str | None:
+        return self.run.space.session.config.payload_store
+
+    def _encode(self, input: I) -> tuple[str, Any]:
+        """Return a job's key and its input as JSON. Raises ConfigError."""
+        self.codecs.check()
         served = self.run.space.session.served.get((self.run, self.name), self)
         if self.handler is not None and served.handler is not self.handler:
             _warn_if_different(self.name, self.handler, served.handler)
-        return {"taskKey": work_key(self.name, [input], self.settings.key), "input": input}
+        data = self.codecs.input.encode(input)
+        return work_key(self.name, [data if self.settings.key is None else input], self.settings.key), data
+
+    async def _pack(self, key: str, data: Any) -> dict[str, Any]:
+        return _task_fields(key, data, await payloads.apack(self._store, data, "the input"))
 
     async def address(self) -> Address:
         """Join the run and declare the queue. Runs on the private loop.
 
         Only a definition with a handler declares the queue's default requirements. Every producer sends its own with
-        each job.
+        each job, unless an update has replaced them.
         """
         run, space = await self.run.join(), self.run.space
         needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
         declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
-        return Address(run.id, (await declare(space, "mailboxes", self.name, declared))["id"], needs)
+        queue = await declare(space, "mailboxes", self.name, declared)
+        replaced = "requirements" in queue.get("replaced", ())
+        return Address(run.id, queue["id"], {} if replaced else needs, bool(queue.get("retryDelaySeconds")), replaced)
 
-    async def _submit(self, task: dict[str, Any]) -> str:
-        address = await self.address()
-        body = {"scopeId": address.scope_id, "mailboxId": address.mailbox_id, **task, **address.requirements}
-        return str((await self.run.space.request_with_backoff("POST", "/tasks", body)).body["taskId"])
+    async def _submit(self, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
+        space, address = self.run.space, await self.address()
+        body = {"scopeId": address.scope_id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
+        if priority:
+            body["priority"] = priority
+        if delay_seconds:
+            body |= await delay_fields(space, delay_seconds)
+        submitted = (await space.request_with_backoff("POST", "/tasks", body)).body
+        return Job(space, submitted["taskId"], address.mailbox_id, self.codecs)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Pickle by reference, like a function, if the queue replaces its handler as a module attribute."""
@@ -230,6 +350,18 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     created = kind(queue.run, queue.name, queue.settings, handler)
     queue.run.space.session.served[queue.run, queue.name] = created
     return created
+
+
+def _parse_schedule(priority: int, delay: Duration | None) -> tuple[int, float]:
+    seconds = 0.0 if delay is None else parse_delay(delay, "delay")
+    return check_count(priority, "priority", -PRIORITY_MAX, PRIORITY_MAX), seconds
+
+
+def _task_fields(key: str, data: Any, packed: Any) -> dict[str, Any]:
+    """Return a job's request fields. The cluster derives a label from the input, unless that is only a reference."""
+    if not payloads.is_reference(packed):
+        return {"taskKey": key, "input": packed}
+    return {"taskKey": key, "input": packed, "label": f"{json.dumps(data)[:LABEL_CHARACTERS]}..."}
 
 
 def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callable[[Any], Any]) -> None:

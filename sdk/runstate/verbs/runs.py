@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections import Counter
 from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any
 
+from runstate import _native
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.single_flight import SingleFlightCache
+from runstate._runtime.timestamps import parse_deadline
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
 from runstate.errors import RunstateError, StoppedError
 from runstate.keys import check_name
 from runstate.signals import Flag, Signal, call_in
-from runstate.units import Duration, parse_duration
+from runstate.units import Duration
 from runstate.verbs.context import RunContext, RunInfo, context
 
 POLL_INTERVAL_SECONDS = 5.0
@@ -46,7 +48,7 @@ class Run:
         self,
         space: Space,
         name: str | None = None,
-        deadline: Duration | None = None,
+        deadline: Duration | datetime | None = None,
         parent: Run | None = None,
         existing: RunInfo | None = None,
     ) -> None:
@@ -55,17 +57,17 @@ class Run:
         Args:
             space: The client's space.
             name: The name of the run to join, or None for the configured one. With `parent`, only a label.
-            deadline: The run's lifetime, if this object creates it.
+            deadline: The run's lifetime or end time, if this object creates it.
             parent: Create a new child of this run instead of joining by name.
             existing: A child run that another process created. Used for unpickling.
         """
         self.space = space
         self.name = None if name is None else check_name(name, "run")
-        self.deadline = None if deadline is None else parse_duration(deadline, "deadline")
+        self.deadline = None if deadline is None else parse_deadline(deadline, "deadline")
         self.parent = parent
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
-        self._lock = threading.Lock()
+        self._lock = _native.Lock()
         self._active_calls = Counter[PrivateLoop]()  # per loop, so a fork ignores its parent's calls
         self._polling_loop: PrivateLoop | None = None
 
@@ -105,7 +107,10 @@ class Run:
     async def _join(self) -> RunInfo:
         if self._existing is not None:
             return self._existing
-        deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
+        if isinstance(self.deadline, datetime):
+            deadline: str | None = self.deadline.isoformat()
+        else:
+            deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
         if self.parent is None:
             name = self.name or self.space.session.config.run
             reply = await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))

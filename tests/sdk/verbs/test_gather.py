@@ -14,7 +14,7 @@ from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate._operations import long_poll
-from runstate.verbs import gather
+from runstate.verbs import gather_group
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
@@ -153,7 +153,7 @@ def test_who_waits_outlasts_a_cut_network(
     shared_space: Space, worker: Runstate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The outage lasts longer than the client's request timeout. The jobs and their waiters both continue."""
-    monkeypatch.setattr(gather, "LONG_POLL_SECONDS", 0.2)
+    monkeypatch.setattr(gather_group, "LONG_POLL_SECONDS", 0.2)
     monkeypatch.setattr(long_poll, "HOLD_SECONDS", 0.2)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
     queue = f"gather/ü {next(_names)}"

@@ -177,7 +177,7 @@ def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) ->
 
 def test_results_that_nobody_else_could_have(client: Runstate) -> None:
     with pytest.raises(ConfigError, match="not JSON-serializable"):
-        client.once(lambda: {1, 2}, name="a set")()
+        client.once(lambda: object(), name="an object")()
     with pytest.raises(ResultTooLargeError, match="exceeds 65536 bytes"):
         client.once(lambda: "x" * 65_536, name="long")()
     with pytest.raises(ConfigError, match="has no name"):

@@ -122,7 +122,7 @@ def test_a_plain_function_around_a_coroutine_function(worker: Runstate, name: st
 def test_what_fails_is_tried_again_as_often_as_allowed(worker: Runstate, name: str) -> None:
     attempts: list[int] = []
 
-    @worker.queue(name, attempts=3)
+    @worker.queue(name, attempts=3, backoff=0)
     async def fragile(good: int) -> int:
         context = runstate.context()
         assert context is not None
@@ -140,7 +140,7 @@ def test_what_fails_is_tried_again_as_often_as_allowed(worker: Runstate, name: s
 
 
 def test_a_result_that_nobody_could_record_is_not_tried_again(worker: Runstate, name: str) -> None:
-    results = {"long": "x" * 65_535, "a set": {1, 2}, "fits": "x" * 65_534}
+    results = {"long": "x" * 65_535, "an object": object(), "fits": "x" * 65_534}
     calls: list[str] = []
 
     @worker.queue(name)
@@ -152,9 +152,9 @@ def test_a_result_that_nobody_could_record_is_not_tried_again(worker: Runstate, 
         with pytest.raises(TaskFailedError, match="exceeds 65536 bytes"):
             make("long")
         with pytest.raises(TaskFailedError, match="not JSON-serializable"):
-            make("a set")
+            make("an object")
         assert make("fits") == results["fits"]
-    assert calls == ["long", "a set", "fits"]
+    assert calls == ["long", "an object", "fits"]
     with pytest.raises(ResultTooLargeError):
         make.send("x" * 65_536)
 
@@ -228,8 +228,8 @@ def test_settings_that_do_not_fit(worker: Runstate, producer: Runstate, name: st
         with pytest.raises(ConflictError, match="attempts=2, not attempts=3") as caught:
             producer.queue(name, attempts=3)("abc")
         assert caught.value.details["differs"]
-    with pytest.raises(ConfigError, match="key="):
-        producer.queue(name).send({1, 2})
+    with pytest.raises(ConfigError, match="not JSON-serializable"):
+        producer.queue(name).send(object())
     with pytest.raises(NotFoundError):
         producer.queue(name, slots="no such pool").send(1)
 

@@ -1,0 +1,46 @@
+"""Report a worker's failures: to the `runstate` logger, or to stderr if the program has not configured logging.
+
+The SDK's other messages stay silent without logging. A worker has no caller to raise an error to, so its failures would
+otherwise be invisible.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import traceback
+from contextlib import suppress
+from types import TracebackType
+
+_CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose frames lead to a handler
+
+logger = logging.getLogger("runstate")
+
+
+def report(message: str, error: BaseException | None = None, *, brief: bool = False) -> None:
+    """Log a warning with the error's traceback. With `brief`, the traceback goes to log handlers but not to stderr."""
+    raised = None if error is None else (type(error), error, user_frames(error))
+    logger.warning("%s", message, exc_info=raised)
+    if logger.isEnabledFor(logging.WARNING) and not _has_handler() and sys.stderr is not None:
+        details = [] if raised is None or brief else traceback.format_exception(*raised)
+        with suppress(OSError, ValueError):  # stderr is closed
+            sys.stderr.write("".join([f"runstate: {message}\n", *details]))
+            sys.stderr.flush()
+
+
+def user_frames(error: BaseException) -> TracebackType | None:
+    """Return an error's traceback from its first frame outside the SDK, or None if it has no such frame."""
+    frames = error.__traceback__
+    while frames is not None and str(frames.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLERS:
+        frames = frames.tb_next
+    return frames
+
+
+def _has_handler() -> bool:
+    """Like `Logger.hasHandlers`, but ignore the SDK's own `NullHandler`."""
+    current: logging.Logger | None = logger
+    while current is not None:
+        if any(not isinstance(handler, logging.NullHandler) for handler in current.handlers):
+            return True
+        current = current.parent if current.propagate else None
+    return False

@@ -1,0 +1,45 @@
+"""List and retry the failed jobs of a queue in a run and its descendants. For the private loop only."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
+from runstate.verbs.jobs import Address, Task
+
+PAGE_SIZE = 50  # also the number of concurrent reads
+
+Locate = Callable[[], Awaitable[Address]]
+
+
+async def list_failed(space: Space, locate: Locate) -> list[Task]:
+    """Return the failed tasks that have not been retried, with their inputs and tracebacks."""
+    query = {**await _filter(space, locate, "listing failed jobs"), "limit": PAGE_SIZE}
+    tasks: list[Task] = []
+    while True:
+        page = (await space.request("GET", "/failed-tasks", query=query)).body
+        replies = await asyncio.gather(*[space.request("GET", f"/tasks/{row['id']}") for row in page["tasks"]])
+        tasks += [reply.body for reply in replies]
+        if page["nextCursor"] is None:
+            return tasks
+        query["cursor"] = page["nextCursor"]
+
+
+async def retry_failed(space: Space, locate: Locate) -> int:
+    """Retry every failed task that can be retried, and return their number."""
+    body = await _filter(space, locate, "retrying failed jobs")
+    retried, cursor = 0, None
+    while True:
+        page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body | drop_none(cursor=cursor))).body
+        retried, cursor = retried + page["changed"], page["nextCursor"]
+        if cursor is None:
+            return retried
+
+
+async def _filter(space: Space, locate: Locate, action: str) -> dict[str, Any]:
+    await space.require_feature_level(2, action)
+    address = await locate()
+    return {"scopeId": address.scope_id, "mailboxId": address.mailbox_id}

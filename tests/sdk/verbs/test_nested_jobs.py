@@ -1,0 +1,67 @@
+"""Tests for handlers that wait for other jobs while their worker's concurrency is used up."""
+
+import threading
+
+import pytest
+
+from chaos.harness.waiting import eventually
+from runstate import Runstate
+from tests.sdk.settings import options
+from tests.sdk.verbs.workers import serving
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def client(shared_space, name):
+    with Runstate(**options(shared_space, run=name)) as made:
+        yield made
+
+
+def test_a_handler_can_call_its_own_queue(client, name):
+    @client.queue(name)
+    def fibonacci(number):
+        return number if number < 2 else fibonacci(number - 1) + fibonacci(number - 2)
+
+    with serving(client):
+        assert fibonacci.send(8).result(20) == 21
+
+
+def test_an_async_handler_can_gather_from_its_own_queue(client, name):
+    @client.queue(name)
+    async def size(path):
+        return 1 if len(path) == 2 else 1 + sum(await size.agather([path + "a", path + "b"]))
+
+    with serving(client):
+        assert size.send("").result(20) == 7
+
+
+@pytest.mark.slow
+def test_a_handler_can_wait_for_its_own_queue_through_another_worker(shared_space, client, name):
+    with Runstate(**options(shared_space, run=name, worker="other")) as other:
+        first = client.queue(f"{name} 1", lambda depth: client.queue(f"{name} 2")(depth) if depth else "done")
+        other.queue(f"{name} 2", lambda depth: other.queue(f"{name} 1")(depth - 1))
+        with serving(client), serving(other):
+            assert first.send(2).result(30) == "done"
+
+
+def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
+    release, started = threading.Event(), []
+    child = client.queue(f"{name} child", lambda _: release.wait(10), concurrency=2)
+
+    @client.queue(name)
+    def parent(number):
+        started.append(number)
+        return child(number)
+
+    with serving(client):
+        jobs = [parent.send(1), parent.send(2)]
+        eventually(lambda: started)
+        with pytest.raises(TimeoutError):
+            jobs[1].result(0.3)
+        assert started == [1]
+        release.set()
+        assert jobs[1].result(10)

@@ -1,0 +1,127 @@
+"""Tests for typed and large values through `once` and queues. tests/sdk/values covers the conversions themselves."""
+
+import asyncio
+import pickle  # noqa: TID251  users hand jobs to other processes
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import pydantic
+import pytest
+
+from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError
+from tests.sdk.settings import options
+from tests.sdk.verbs.workers import serving
+
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+
+
+@dataclass
+class Request:
+    id: UUID
+    text: str
+
+
+class Page(pydantic.BaseModel):
+    text: str
+    fetched: datetime = NOON
+    usd: Decimal = Decimal("0.0004")
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def client(shared_space, name):
+    with Runstate(**options(shared_space, run=name)) as made:
+        yield made
+
+
+@pytest.fixture
+def storing(shared_space, name, tmp_path):
+    """Another client in the same run, which has a payload store."""
+    with Runstate(**options(shared_space, run=name, payload_store=str(tmp_path))) as made:
+        yield made
+
+
+@pytest.mark.parametrize("size", [10, 200_000])
+def test_once_restores_a_model_for_every_caller(storing, size):
+    calls = []
+
+    def fetch(since: datetime) -> Page:
+        calls.append(since)
+        return Page(text="x" * size)
+
+    async def afetch(since: datetime) -> Page:
+        return fetch(since)
+
+    blocking, concurrent = storing.once(fetch, name="fetch"), storing.once(afetch, name="fetch")
+    assert blocking(NOON) == blocking(NOON) == asyncio.run(concurrent(NOON)) == Page(text="x" * size)
+    assert calls == [NOON]
+
+
+@pytest.mark.parametrize("size", [10, 200_000])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_jobs_take_and_return_typed_values(storing, name, size, is_async):
+    storing.setup(budgets={name: {"limit": 1}})
+
+    def fetch(request: Request) -> Page:
+        return Page(text=request.text + str(1 // request.id.int))
+
+    async def afetch(request: Request) -> Page:
+        return fetch(request)
+
+    budget = {"name": name, "reserve": "0.01", "cost": lambda page: page.usd}
+    queue = storing.queue(name, afetch if is_async else fetch, budget=budget, attempts=1)
+    good, bad = Request(UUID(int=1), "x" * size), Request(UUID(int=0), "x" * size)
+    with serving(storing):
+        assert pickle.loads(pickle.dumps(queue.send(good))).result(10) == Page(text=good.text + "1")
+        assert queue.gather([good, bad], accept=lambda page, request: page.fetched and request.id) == [
+            Page(text=good.text + "1")
+        ]
+    (failure,) = queue.failed()
+    assert failure.input == bad
+    assert "00000000" in failure.label
+    assert Decimal(storing.scopes.join(name).budget(name).status()["spent"]) == Decimal("0.0008")
+
+
+def test_an_oversized_result_is_not_computed_again(client, name):
+    calls = []
+
+    @client.once
+    def large(number):
+        calls.append(number)
+        return "x" * 70_000
+
+    with pytest.raises(ResultTooLargeError, match="payload_store"):
+        large(1)
+    with pytest.raises(OnceFailedError, match="payload_store"):
+        large(1)
+    queue = client.queue(name, large, backoff=0)
+    with serving(client), pytest.raises(TaskFailedError, match="payload_store"):
+        queue(2)
+    assert calls == [1, 2]
+
+
+def test_a_reader_without_the_store_gets_an_error_instead_of_a_reference(client, storing):
+    storing.once(lambda: "x" * 70_000, name="large")()
+    with pytest.raises(ConfigError, match="this process has none"):
+        client.once(lambda: "", name="large")()
+
+
+def test_an_input_that_does_not_fit_the_annotation_fails_without_a_retry(client, name):
+    def fetch(request: Request) -> None:
+        raise AssertionError("must not run")
+
+    client.queue(name, fetch)
+    with serving(client), pytest.raises(TaskFailedError, match=r"input of .*fetch\(\) as Request") as caught:
+        client.queue(name).send({"id": "not a UUID", "text": ""}).result(10)
+    assert caught.value.attempts == 1
+
+
+def test_a_handler_with_two_parameters_is_rejected_when_it_is_defined(client, name):
+    with pytest.raises(ConfigError, match="depth"):
+        client.queue(name, lambda url, depth: url)
