@@ -10,6 +10,7 @@ raise although the function returned. So each decorator has a `Progress`, and `c
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
@@ -23,7 +24,17 @@ T = TypeVar("T")
 _NOT_STARTED = "_runstate_not_started"
 _WRAPPER = "_runstate_wrapper"
 
-_stack: ContextVar[tuple[Progress, ...]] = ContextVar("runstate_stack", default=())
+_variables: list[ContextVar[Any]] = []
+
+
+def call_variable(name: str, default: Any) -> ContextVar[Any]:
+    """Create a context variable that belongs to the current call, and that follows the call into its stream."""
+    variable = ContextVar(name, default=default)
+    _variables.append(variable)
+    return variable
+
+
+_stack: ContextVar[tuple[Progress, ...]] = call_variable("runstate_stack", ())
 
 
 class _Phase(AbstractContextManager[None]):
@@ -51,6 +62,7 @@ class Progress:
     Attributes:
         outer: The progress of the outer decorators that wrap the same function.
         result: The function's return value in a tuple, or an empty tuple.
+        started_at: When the function first started, by `time.monotonic`, or None.
         interrupted: The function was cancelled, or raised because its lease or its run had ended.
     """
 
@@ -58,6 +70,7 @@ class Progress:
         self.outer = _stack.get()
         self.result: tuple[Any, ...] = ()
         self.started = self.interrupted = False
+        self.started_at: float | None = None
         self.signal: Signal | None = None
         self._waiting = True
         for outer in self.outer:
@@ -94,6 +107,42 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
             variable.reset(token)
 
 
+def save_variables() -> dict[ContextVar[Any], Any]:
+    """Return the values of the call variables, for `resuming`."""
+    return {variable: variable.get() for variable in _variables}
+
+
+@contextmanager
+def resuming(saved: dict[ContextVar[Any], Any]) -> Iterator[None]:
+    """Give the call variables their saved values for a block, and save the block's changes."""
+    tokens = [variable.set(value) for variable, value in saved.items()]
+    try:
+        yield
+    finally:
+        saved.update(save_variables())
+        with suppress(ValueError):  # a dropped coroutine is closed in another context
+            for token in tokens:
+                token.var.reset(token)
+
+
+def block_progress() -> Progress:
+    """Return the progress for a `with` block, which is never part of a stack of decorators."""
+    with setting(_stack, ()):
+        return Progress()
+
+
+@contextmanager
+def running_block(progress: Progress, signal: Signal) -> Iterator[None]:
+    """Surround the body of a `with` block, as `calling` surrounds a function."""
+    progress.started = True
+    try:
+        with RUNNING:
+            yield
+    except BaseException:
+        progress.interrupted = signal.is_set()
+        raise
+
+
 def mark_wrapper(wrapper: Callable[..., Any]) -> Callable[..., Any]:
     """Mark an SDK wrapper and return it. `functools.wraps` copies the mark to other decorators in the stack."""
     setattr(wrapper, _WRAPPER, True)
@@ -101,10 +150,10 @@ def mark_wrapper(wrapper: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @contextmanager
-def calling(function: Callable[..., Any]) -> Iterator[Callable[[Any], Any]]:
+def calling(function: Callable[..., Any] | None) -> Iterator[Callable[[Any], Any]]:
     """Surround the call of a wrapped function, which is either the user's own or another SDK wrapper.
 
-    Yields a function that records the result and returns it.
+    None stands for a later step of the user's own function. Yields a function that records the result and returns it.
     """
     if getattr(function, _WRAPPER, None) is True:
         yield lambda value: value
@@ -117,7 +166,8 @@ def calling(function: Callable[..., Any]) -> Iterator[Callable[[Any], Any]]:
         return value
 
     for progress in stack:
-        progress.started = True
+        if not progress.started:
+            progress.started, progress.started_at = True, time.monotonic()
     try:
         with setting(_stack, ()), RUNNING:
             yield returned

@@ -17,7 +17,7 @@ from runstate.units import Amount
 
 logger = logging.getLogger("runstate")
 
-_reporting: ContextVar[Sequence[Bill]] = ContextVar("runstate_reporting", default=())
+_reporting: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_reporting", ())
 # The unpaid bills of one consumer's handlers. Changed on the private loop only.
 UNPAID: ContextVar[set[Bill] | None] = ContextVar("runstate_unpaid", default=None)
 
@@ -32,6 +32,7 @@ class Bill:
         self.progress = progress
         self.reported: list[int] = []
         self.ended = False
+        self.needs_result = cost is not None
         self._charge = charge
         self._reserved = reserved
         self._cost = cost
@@ -87,12 +88,18 @@ async def pay_unfinished(unpaid: set[Bill]) -> None:
 
 
 @contextmanager
-def reporting_to(bills: Sequence[Bill]) -> Iterator[None]:
-    """Direct `report_cost` to one decorator's bills, and to those of outer decorators of the same function."""
+def reporting_to(bills: Sequence[Bill], *, block: bool = False) -> Iterator[None]:
+    """Direct `report_cost` to one decorator's bills, and to those of outer decorators of the same function.
+
+    A `with` block adds its bills to the current ones instead, replacing any for the same budget.
+    """
     if not bills:
         yield
         return
-    outer = [bill for bill in _reporting.get() if bill.progress in bills[0].progress.outer]
+    if block:
+        outer = [bill for bill in _reporting.get() if bill.name != bills[0].name]
+    else:
+        outer = [bill for bill in _reporting.get() if bill.progress in bills[0].progress.outer]
     try:
         with call_tracking.setting(_reporting, [*outer, *bills]):
             yield
@@ -104,8 +111,8 @@ def reporting_to(bills: Sequence[Bill]) -> Iterator[None]:
 def report_cost(amount: Amount, *, budget: str | None = None) -> None:
     """Report money that the current call has spent, so that it is charged even if the call then raises.
 
-    Call it in a function under `budget`, or in the handler of a queue with `budget=`. Reports add up, and the call is
-    charged at least their sum when it ends. This does not block, so it also suits async code.
+    Call it in a function or block under `budget`, or in the handler of a queue with `budget=`. Reports add up, and the
+    call is charged at least their sum when it ends. This does not block, so it also suits async code.
 
     Args:
         amount: The amount in major units, such as `0.004` or `"0.004"`.
@@ -120,7 +127,7 @@ def report_cost(amount: Amount, *, budget: str | None = None) -> None:
         under = "a budget" if budget is None else f"budget {budget!r}"
         raise ConfigError(
             f"report_cost: no call under {under} is running in this thread or task. "
-            "Call it in a function wrapped by `budget`, or in the handler of a queue with `budget=`. "
+            "Call it in a function or block under `budget`, or in the handler of a queue with `budget=`. "
             "To call it from another thread, pass the context with `contextvars.copy_context().run`."
         )
     for bill in bills:

@@ -91,6 +91,10 @@ class ContextStack(Generic[T]):
     def __init__(self) -> None:
         self._entries: list[tuple[FrameType, object, T]] = []
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A copy has no open blocks."""
+        return ContextStack, ()
+
     def push(self, entered: T) -> T:
         """Record the value of the block being entered, and return it."""
         self._entries.append((sys._getframe(2), _caller(), entered))

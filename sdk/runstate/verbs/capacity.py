@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import dataclass, replace
-from types import TracebackType
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
-from runstate._operations.lease_guard import ContextStack
 from runstate._operations.lookup import ResourceRef
 from runstate._operations.pools import acquire_slots
 from runstate._operations.quotas import quota_wait_queue, wait_and_take
@@ -19,19 +16,15 @@ from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.signals import AnyOf
 from runstate.units import Duration, Per, check_count, parse_duration, parse_per
+from runstate.verbs.calls.blocks import BlockVerb, PerCall
+from runstate.verbs.calls.hooks import CallHooks, StoredResult
 from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import declare
+from runstate.verbs.declarations import with_declared
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.runs import Run, Verbs
-from runstate.verbs.wrapper import (
-    CallHooks,
-    F,
-    StoredResult,
-    block_with_hooks,
-    block_with_hooks_async,
-    check_function,
-    wrap_function,
-)
+from runstate.verbs.wrapper import F, check_callable, wrap_function
+
+Units = int | Callable[..., int]
 
 TIMEOUT_SECONDS = 60.0
 
@@ -45,56 +38,60 @@ def quota_settings(most: int | None, per: Per | None) -> dict[str, int]:
     return {"unitsLimit": check_count(most, "max"), "windowSeconds": parse_per(per)}
 
 
-@dataclass(frozen=True)
-class Limit:
-    """The validated arguments of `limit` or `take`."""
+class Limit(BlockVerb[RunContext]):
+    """A decorator and context manager that takes units from a quota. Returned by `Runstate.limit`."""
 
-    run: Run
-    name: str
-    units: int
-    timeout_seconds: float
-    settings: dict[str, int]
-
-    @classmethod
-    def from_arguments(
-        cls,
+    def __init__(
+        self,
         run: Run,
         name: str,
-        units: int | None,
+        units: Units | None,
         timeout: Duration | None,
         most: int | None = None,
         per: Per | None = None,
-    ) -> Limit:
-        """Validate the user's arguments and apply defaults. Raises ConfigError."""
-        seconds = TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")
-        count = check_count(1 if units is None else units, "units")
-        return cls(run, check_name(name, "limit"), count, seconds, quota_settings(most, per))
+    ) -> None:
+        """Validate the arguments of `limit` or `take`. Raises ConfigError."""
+        super().__init__(run)
+        self._timeout_ms = 1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout"))
+        self._units = PerCall(1 if units is None else units, "units", check_count)
+        self.name = check_name(name, "limit")
+        self._settings = quota_settings(most, per)
 
-    async def take(self) -> None:
+    async def take(self, units: int) -> None:
         """Wait for the units and take them. Runs on the private loop."""
-        space, run = self.run.space, await self.run.join()
-        quota = await declare(space, "allowances", self.name, self.settings)
-        wait_queue = quota_wait_queue(
-            space, f"limit {self.name!r}", f"/allowances/{quote_segment(quota['id'])}", run.id
-        )
-        await wait_and_take(wait_queue, self.units, self.timeout_seconds * 1000)
+        space, run = self._run.space, await self._run.join()
 
-    def wrap(self, function: F) -> F:
+        async def take(quota: Mapping[str, Any]) -> None:
+            path = f"/allowances/{quote_segment(quota['id'])}"
+            await wait_and_take(quota_wait_queue(space, f"limit {self.name!r}", path, run.id), units, self._timeout_ms)
+
+        await with_declared(space, "allowances", self.name, self._settings, take)
+
+    def __call__(self, function: F) -> F:
         """Wrap a function so that each call first takes the units."""
         if not callable(function):
             raise ConfigError(f"limit: expected a function, not {function!r:.80}; to take units directly, call take()")
-        return wrap_function(self.run, function, lambda args, kwargs: _LimitHooks(self), before=True)
+
+        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
+            return _LimitHooks(self._run, self, self._units.for_call(args, kwargs))
+
+        return wrap_function(self._run, function, make, before=True)
+
+    def _block_hooks(self) -> CallHooks:
+        return _LimitHooks(self._run, self, self._units.for_block())
 
 
 class _LimitHooks(CallHooks):
-    """Takes quota units before one call."""
+    """Takes quota units before one call or block."""
 
-    def __init__(self, limit: Limit) -> None:
+    def __init__(self, run: Run, limit: Limit, units: int) -> None:
+        self._run = run
         self._limit = limit
+        self._units = units
 
     async def begin(self) -> StoredResult | None:
-        self.context = await self._limit.run.context()
-        await self._limit.take()
+        self.context = await self._run.context()
+        await self._limit.take(self._units)
         return None
 
 
@@ -103,10 +100,10 @@ def pool_settings(most: int | None) -> dict[str, int]:
     return {} if most is None else {"units": check_count(most, "max")}
 
 
-class Slots:
+class Slots(BlockVerb[RunContext]):
     """A decorator and context manager that holds slots of a pool. Returned by `Runstate.slots`.
 
-    It wraps synchronous and async functions. `with` and `async with` yield the `RunContext` of the block.
+    `with` and `async with` yield the `RunContext` of the block.
     """
 
     def __init__(
@@ -114,78 +111,62 @@ class Slots:
         run: Run,
         name: str,
         most: int | None = None,
-        units: int | None = None,
+        units: Units | None = None,
         timeout: Duration | None = None,
         lease: Duration | None = None,
     ) -> None:
         """Validate the arguments of `Runstate.slots`. Raises ConfigError."""
+        super().__init__(run)
         self.name = check_name(name, "slots")
-        self._run = run
         self._settings = pool_settings(most)
-        self._units = check_count(1 if units is None else units, "units")
+        self._units = PerCall(1 if units is None else units, "units", check_count)
         self._timeout_ms = 1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout"))
         self._lease_seconds = lease_seconds(lease)
-        self._blocks = ContextStack[AbstractContextManager[RunContext]]()
-        self._async_blocks = ContextStack[AbstractAsyncContextManager[RunContext]]()
 
-    async def acquire(self) -> Acquisition:
+    async def acquire(self, units: int) -> Acquisition:
         """Wait for the slots and acquire them. Runs on the private loop."""
         space, run = self._run.space, await self._run.join()
-        pool = await declare(space, "permits", self.name, self._settings)
-        return await acquire_slots(
-            space,
-            run.id,
-            ResourceRef("permits", self.name, pool["id"]),
-            self._units,
-            lease_seconds=self._lease_seconds,
-            wait=True,
-            timeout_ms=self._timeout_ms,
-        )
+
+        async def acquire(pool: Mapping[str, Any]) -> Acquisition:
+            return await acquire_slots(
+                space,
+                run.id,
+                ResourceRef("permits", self.name, pool["id"]),
+                units,
+                lease_seconds=self._lease_seconds,
+                wait=True,
+                timeout_ms=self._timeout_ms,
+            )
+
+        return await with_declared(space, "permits", self.name, self._settings, acquire)
 
     def __call__(self, function: F) -> F:
         """Wrap a function so that each call holds the slots."""
-        check_function(function, "slots")
-        return wrap_function(self._run, function, lambda args, kwargs: _SlotHooks(self._run, self))
+        check_callable(function, "slots")
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        most, timeout = self._settings.get("units"), self._timeout_ms / 1000
-        return type(self), (self._run, self.name, most, self._units, timeout, self._lease_seconds)
+        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
+            return _SlotHooks(self._run, self, self._units.for_call(args, kwargs))
 
-    def __enter__(self) -> RunContext:
-        block = block_with_hooks(self._run, _SlotHooks(self._run, self))
-        context = block.__enter__()
-        self._blocks.push(block)
-        return context
+        return wrap_function(self._run, function, make)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._blocks.pop().__exit__(kind, error, traceback)
-
-    async def __aenter__(self) -> RunContext:
-        block = block_with_hooks_async(self._run, _SlotHooks(self._run, self))
-        context = await block.__aenter__()
-        self._async_blocks.push(block)
-        return context
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self._async_blocks.pop().__aexit__(kind, error, traceback)
+    def _block_hooks(self) -> CallHooks:
+        return _SlotHooks(self._run, self, self._units.for_block())
 
 
 class _SlotHooks(CallHooks):
-    """Holds pool slots for the duration of one call or block."""
+    """Holds pool slots for the duration of one call, stream or block."""
 
+    covers_streams = True
     _acquisition: Acquisition
 
-    def __init__(self, run: Run, slots: Slots) -> None:
+    def __init__(self, run: Run, slots: Slots, units: int) -> None:
         self._run = run
         self._slots = slots
+        self._units = units
 
     async def begin(self) -> StoredResult | None:
         outer = await self._run.context()
-        self._acquisition = await self._slots.acquire()
+        self._acquisition = await self._slots.acquire(self._units)
         self.lease = self._acquisition.lease
         self.context = replace(outer, signal=AnyOf([self.lease.signal, outer.signal]))
         return None
@@ -209,7 +190,7 @@ class CapacityVerbs(Verbs):
         *,
         max: int | None = ...,
         per: Per | None = ...,
-        units: int | None = ...,
+        units: Units | None = ...,
         timeout: Duration | None = ...,
     ) -> F: ...
 
@@ -221,9 +202,9 @@ class CapacityVerbs(Verbs):
         *,
         max: int | None = ...,
         per: Per | None = ...,
-        units: int | None = ...,
+        units: Units | None = ...,
         timeout: Duration | None = ...,
-    ) -> Callable[[F], F]: ...
+    ) -> Limit: ...
 
     def limit(
         self,
@@ -232,35 +213,40 @@ class CapacityVerbs(Verbs):
         *,
         max: int | None = None,
         per: Per | None = None,
-        units: int | None = None,
+        units: Units | None = None,
         timeout: Duration | None = None,
     ) -> Any:
-        """Rate-limit a function across all workers, by taking units from a shared quota before each call.
+        """Rate-limit work across all workers, by taking units from a shared quota before each call or block.
 
-        When the quota is exhausted, calls wait in a FIFO queue. Units are never refunded.
+        When the quota is exhausted, calls wait in a FIFO queue. Units are never refunded. As a context manager (`with`
+        or `async with`), it yields the `RunContext` of the block.
 
         Args:
             name: The quota's name. All runs in the space share the quota.
-            fn: The function to wrap, synchronous or async. Omit it to get a decorator.
+            fn: The function to wrap, synchronous or async. Omit it to get a decorator or context manager.
             max: The number of units per window. With `per`, creates the quota if it does not exist. If both are
                 omitted, the quota must exist.
             per: The window: `"second"`, `"minute"`, `"hour"`, `"day"`, or a duration in whole seconds of up to a day,
                 such as `"10s"`.
-            units: The number of units that each call takes. Defaults to 1.
+            units: The number of units that each call takes, or a function that computes it from the call's
+                arguments. Defaults to 1.
             timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
 
         Raises:
             ConfigError: An argument is invalid, or only one of `max` and `per` is given.
             TimeoutError: At call time, the units were not granted within `timeout`. The function does not run.
-            ConflictError: At call time, the quota exists with a different `max` or `per`.
+            ConflictError: At call time, the quota exists and never had this `max` and `per`. See `setup` to change it.
             NotFoundError: At call time, the quota does not exist and was not declared.
 
         Example:
             @runstate.limit("search", max=60, per="minute")
             def search(query: str) -> list: ...
+
+            with runstate.limit("search", units=2):
+                ...
         """
-        limit = Limit.from_arguments(self._run, name, units, timeout, max, per)
-        return limit.wrap if fn is None else limit.wrap(fn)
+        limit = Limit(self._run, name, units, timeout, max, per)
+        return limit if fn is None else limit(fn)
 
     def take(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
         """Take units from an existing quota, waiting in its FIFO queue if necessary.
@@ -274,15 +260,17 @@ class CapacityVerbs(Verbs):
             TimeoutError: The units were not granted within `timeout`.
             NotFoundError: The quota does not exist. Declare it with `setup` or `limit`.
         """
-        limit = Limit.from_arguments(self._run, name, units, timeout)
+        count = check_count(1 if units is None else units, "units")
+        limit = Limit(self._run, name, count, timeout)
         with self._run.monitor():
-            run_sync(limit.take())
+            run_sync(limit.take(count))
 
     async def atake(self, name: str, *, units: int | None = None, timeout: Duration | None = None) -> None:
         """Async version of `take`."""
-        limit = Limit.from_arguments(self._run, name, units, timeout)
+        count = check_count(1 if units is None else units, "units")
+        limit = Limit(self._run, name, count, timeout)
         with self._run.monitor():
-            await run_async(limit.take())
+            await run_async(limit.take(count))
 
     @overload
     def slots(
@@ -291,7 +279,7 @@ class CapacityVerbs(Verbs):
         fn: F,
         *,
         max: int | None = ...,
-        units: int | None = ...,
+        units: Units | None = ...,
         timeout: Duration | None = ...,
         lease: Duration | None = ...,
     ) -> F: ...
@@ -303,7 +291,7 @@ class CapacityVerbs(Verbs):
         fn: None = None,
         *,
         max: int | None = ...,
-        units: int | None = ...,
+        units: Units | None = ...,
         timeout: Duration | None = ...,
         lease: Duration | None = ...,
     ) -> Slots: ...
@@ -314,30 +302,34 @@ class CapacityVerbs(Verbs):
         fn: Callable[..., Any] | None = None,
         *,
         max: int | None = None,
-        units: int | None = None,
+        units: Units | None = None,
         timeout: Duration | None = None,
         lease: Duration | None = None,
     ) -> Any:
         """Limit concurrency across all workers, by holding slots of a shared pool during a call or a block.
 
         When the pool is full, callers wait in a FIFO queue. As a context manager (`with` or `async with`), it yields
-        the `RunContext` of the block.
+        the `RunContext` of the block. A generator, or a stream that the function returns, holds the slots until it is
+        exhausted or closed.
 
         Args:
             name: The pool's name. All runs in the space share the pool.
             fn: The function to wrap, synchronous or async. Omit it to get a decorator or context manager.
             max: The pool's capacity. Creates the pool if it does not exist. If omitted, the pool must exist.
-            units: The number of slots that each call holds. Defaults to 1.
+            units: The number of slots that each call holds, or a function that computes it from the call's
+                arguments. Defaults to 1.
             timeout: The maximum wait for each call, in seconds or as a string such as `"5m"`. Defaults to 60 seconds.
             lease: How long the slots stay held if this process dies. Defaults to 30 seconds, and is clamped to between
                 5 and 600 seconds.
 
         Raises:
-            ConfigError: An argument is invalid, or `fn` is a generator function.
+            ConfigError: An argument is invalid.
             TimeoutError: At call time, the slots did not become available within `timeout`.
+            DeadlockError: At call time, the slots are held by work that waits for this call. It is also a
+                `TimeoutError`.
             LeaseLostError: The lease was lost during a call. Async code is cancelled. Synchronous code must check
                 `context().signal`.
-            ConflictError: At call time, the pool exists with a different `max`.
+            ConflictError: At call time, the pool exists and never had this `max`. See `setup` to change it.
             NotFoundError: At call time, the pool does not exist and `max` was omitted.
 
         Example:

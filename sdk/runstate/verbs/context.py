@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 
+from runstate._operations.call_tracking import call_variable
 from runstate._runtime import tracing
 from runstate.signals import Signal
 
@@ -54,7 +55,7 @@ class _Frame:
         self.exited_elsewhere = False
 
 
-_innermost: ContextVar[_Frame | None] = ContextVar("runstate", default=None)
+_innermost: ContextVar[_Frame | None] = call_variable("runstate", None)
 
 
 def _current_frame() -> _Frame | None:
@@ -65,7 +66,7 @@ def _current_frame() -> _Frame | None:
 
 
 def context() -> RunContext | None:
-    """Return the context of the current decorated function, `slots` block or queue handler, or `None` outside one."""
+    """Return the context of the current decorated function, `with` block or queue handler, or `None` outside one."""
     work = _current_frame()
     return None if work is None else work.context
 

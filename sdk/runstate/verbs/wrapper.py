@@ -1,252 +1,232 @@
-"""Run a verb's hooks before and after each call of a synchronous or async function.
-
-Each verb implements its logic once, as a `CallHooks` subclass whose coroutines run on the private loop. The user's
-function runs in its caller's task or thread.
-"""
+"""Wrap a function in a verb's hooks. The wrapper is of the function's kind: plain, async or a generator."""
 
 from __future__ import annotations
 
 import asyncio
 import functools
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+import sys
+from collections.abc import AsyncGenerator, Callable, Generator
+from types import FrameType
 from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
-from runstate._operations.charges import Bill, reporting_to
-from runstate._operations.lease_guard import LeaseGuard, is_async
-from runstate._runtime.loop import private_loop, run_async, run_sync
-from runstate._session.lease import Lease
-from runstate.errors import ConfigError, RunstateError, StoppedError
-from runstate.verbs.context import RunContext, use_context
+from runstate._operations.lease_guard import is_async
+from runstate._runtime.sync_bridge import in_a_loop
+from runstate.errors import ConfigError
+from runstate.verbs.calls.deferred import Deferred
+from runstate.verbs.calls.hooks import CallHooks, StoredResult, Unfinished, call_with_hooks, call_with_hooks_async
+from runstate.verbs.calls.open_call import OpenCall
+from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
+from runstate.verbs.calls.results import is_stream
+from runstate.verbs.calls.streams import Follower, follow, start_async_generator
 from runstate.verbs.runs import Run
 
+__all__ = [
+    "CallHooks",
+    "F",
+    "StoredResult",
+    "call_with_hooks",
+    "call_with_hooks_async",
+    "check_callable",
+    "check_function",
+    "wrap_function",
+]
+
 F = TypeVar("F", bound=Callable[..., Any])
+Args = tuple[Any, ...]
+Kwargs = dict[str, Any]
+
+_COLLECT = "collect the items and return them, such as in a list"
 
 
-@dataclass(frozen=True)
-class StoredResult:
-    """A result that already exists, so the function does not need to run."""
-
-    value: Any
-
-
-class CallHooks:
-    """The hooks of one verb for one call.
-
-    If `begin` returns None, exactly one of `end`, `fail` and `abandon` follows, even if the caller has been cancelled.
-
-    Attributes:
-        context: The call's context. Set by `begin`.
-        lease: The lease that the call depends on, if any. Set by `begin`.
-        bills: The budget charges of the call, if any. Set by `begin`.
-        progress: Tracks whether the user's function ran. Set before `begin`, for functions but not for blocks.
-    """
-
-    context: RunContext
-    lease: Lease | None = None
-    bills: Sequence[Bill] = ()
-    progress: call_tracking.Progress
-
-    async def begin(self) -> StoredResult | None:
-        """Acquire what the call needs. Return a `StoredResult` to skip the function."""
-        raise NotImplementedError
-
-    async def end(self, value: Any) -> Any:
-        """Handle the function's return value, and return the value that the caller receives."""
-        return value
-
-    async def fail(self, error: BaseException) -> None:
-        """Handle an exception, a cancellation or a lost lease. The caller receives `error` unless this raises."""
-
-    async def abandon(self, error: BaseException) -> None:
-        """Replace `fail` if the function never started, because the caller was cancelled or an inner verb raised."""
-        await self.fail(error)
-
-    def prepare_result(self, value: Any) -> Any:
-        """Convert the function's return value for `end`, while the lease is still renewed. An error goes to `fail`.
-
-        This and the next three steps run in the caller's thread or task, not on the private loop, so they may be slow.
-        """
-        return value
-
-    async def aprepare_result(self, value: Any) -> Any:
-        """Replace `prepare_result` in an async call."""
-        return value
-
-    def restore_result(self, value: Any) -> Any:
-        """Convert a stored result, or the value that `end` returned, for the caller. No hook follows an error."""
-        return value
-
-    async def arestore_result(self, value: Any) -> Any:
-        """Replace `restore_result` in an async call."""
-        return value
-
-
-def _stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
-    return hooks.abandon(error) if call_tracking.never_started(error) else hooks.fail(error)
+def check_callable(function: Callable[..., Any], verb: str) -> None:
+    """Raise ConfigError unless `function` is callable."""
+    if not callable(function):
+        raise ConfigError(f"{verb}: expected a function, not {function!r:.80}")
 
 
 def check_function(function: Callable[..., Any], verb: str) -> None:
-    """Raise ConfigError unless `function` is callable and not a generator function, which does its work later."""
-    if not callable(function):
-        raise ConfigError(f"{verb}: expected a function, not {function!r:.80}")
-    call = getattr(function, "__call__", None)  # noqa: B004
-    if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, call)):
-        what = f"{verb}: {function!r:.80} is a generator function, which runs only after the call returns"
-        raise ConfigError(f"{what}; decorate the functions that it calls instead")
+    """Raise ConfigError unless `function` is callable and not a generator function, whose result cannot be stored."""
+    check_callable(function, verb)
+    if _is(inspect.isgeneratorfunction, function) or _is(inspect.isasyncgenfunction, function):
+        raise ConfigError(
+            f"{verb}: {function!r:.80} is a generator function, whose result cannot be stored; {_COLLECT}"
+        )
 
 
-def _check_finished(value: Any) -> Any:
-    """Return a synchronous function's result. Raises ConfigError if it is an awaitable or a generator.
-
-    Waiting for such a result would keep the lease while blocking the event loop that has to finish the work.
-    """
-    if inspect.isawaitable(value) or inspect.isgenerator(value) or inspect.isasyncgen(value):
-        if inspect.iscoroutine(value):
-            value.close()
-        what = f"the decorated function returned an unfinished {type(value).__name__}"
-        raise ConfigError(f"{what}; decorate an `async def` that awaits it, or return the complete result")
-    return value
+def _is(test: Callable[[Any], bool], function: Any) -> bool:
+    """Apply a test of `inspect` to a function, a callable object, or a partial of either."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    return test(function) or test(type(function).__call__)
 
 
-def wrap_function(
-    run: Run, function: F, make: Callable[[tuple[Any, ...], dict[str, Any]], CallHooks], *, before: bool = False
-) -> F:
+def wrap_function(run: Run, function: F, make: Callable[[Args, Kwargs], CallHooks], *, before: bool = False) -> F:
     """Wrap a function so that hooks run around each call.
 
     Args:
         run: The run that the calls belong to.
-        function: The function to wrap, synchronous or async.
-        make: Creates the hooks from a call's arguments. May raise ConfigError.
-        before: Whether the hooks act only before the call, so that it may return an awaitable or a generator.
+        function: The function to wrap.
+        make: Creates the hooks from a call's arguments, in the caller's thread. May raise ConfigError.
+        before: Whether the hooks act only before the call, so that its result is returned as it is.
     """
-    if is_async(function):
+    calls = _Calls(run, function, make, before)
+    wrapper: Callable[..., Any]
+    if _is(inspect.isasyncgenfunction, function):
+        wrapper = _async_generator_wrapper(calls)
+    elif _is(inspect.isgeneratorfunction, function) and not before:
+        wrapper = _generator_wrapper(calls)
+    elif is_async(function) or _is(inspect.iscoroutinefunction, function):
+        wrapper = _async_wrapper(calls)
+    else:
+        wrapper = _plain_wrapper(calls)
+    return cast(F, call_tracking.mark_wrapper(functools.wraps(function)(wrapper)))
 
-        @functools.wraps(function)
-        async def call_async(*args: Any, **kwargs: Any) -> Any:
-            async def work() -> Any:
-                with call_tracking.calling(function) as returned:
-                    return returned(await function(*args, **kwargs))
 
-            with call_tracking.PREPARING:
-                hooks = make(args, kwargs)
-            return await call_with_hooks_async(run, hooks, work)
+class _Calls:
+    """Makes the calls of one wrapped function."""
 
-        return cast(F, call_tracking.mark_wrapper(call_async))
+    def __init__(
+        self, run: Run, function: Callable[..., Any], make: Callable[[Args, Kwargs], CallHooks], before: bool
+    ) -> None:
+        self.function = function
+        self.predictor = Predictor(function, proxies=not before)
+        self._run = run
+        self._make = make
+        self._before = before
 
-    @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
+    def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
+        """Wait for the verb in this thread, and call the function."""
+        with call_tracking.PREPARING:
+            hooks = self._make(args, kwargs)
+
         def work() -> Any:
-            with call_tracking.calling(function) as returned:
-                value = function(*args, **kwargs)
-                return returned(value if before else _check_finished(value))
+            with call_tracking.calling(self.function) as returned:
+                value = self.function(*args, **kwargs)
+                self.predictor.observe(args, kwargs, in_loop, value)
+                return Unfinished(value) if self._continues(hooks, value, awaited=False) else returned(value)
 
+        return self._deliver(hooks, call_with_hooks(self._run, hooks, work))
+
+    async def waiting(self, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool) -> Any:
+        """Wait for the verb in this task, and call the function through `invoke`. Await its result if `awaited`."""
         with call_tracking.PREPARING:
-            hooks = make(args, kwargs)
-        return call_with_hooks(run, hooks, work)
+            hooks = self._make(args, kwargs)
 
-    return cast(F, call_tracking.mark_wrapper(call))
+        async def work() -> Any:
+            with call_tracking.calling(self.function) as returned:
+                value = invoke(self.function, args, kwargs)
+                if invoke is not _invoke and not (self._before and isinstance(value, Deferred)):
+                    self.predictor.observe(args, kwargs, True, value)
+                if awaited and inspect.isawaitable(value):
+                    value = await value
+                return Unfinished(value) if self._continues(hooks, value, awaited=awaited) else returned(value)
 
+        return self._deliver(hooks, await call_with_hooks_async(self._run, hooks, work))
 
-async def call_with_hooks_async(run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
-    """Run the hooks around an async call. The call is cancelled if it loses its lease."""
-    hooks.progress = call_tracking.Progress()
-    with run.monitor():
+    async def open_async_generator(self, args: Args, kwargs: Kwargs) -> Follower:
+        """Wait for the verb in this task, and create the function's generator."""
         with call_tracking.PREPARING:
-            stored = await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        if stored is not None:
-            return await hooks.arestore_result(stored.value)
-        async with _guard_async(hooks):
-            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
-                value = await call()
-            value = await hooks.aprepare_result(value)
-        return await hooks.arestore_result(await run_async(hooks.end(value), insist=True))
+            hooks = self._make(args, kwargs)
+
+        async def work() -> Unfinished:
+            with call_tracking.calling(self.function):
+                return Unfinished(self.function(*args, **kwargs))
+
+        return self._follower(hooks, await call_with_hooks_async(self._run, hooks, work))
+
+    def _continues(self, hooks: CallHooks, value: Any, *, awaited: bool) -> bool:
+        """Return whether the call stays open for its result. Raises ConfigError for an unsupported generator."""
+        if self._before:
+            return False
+        if inspect.isawaitable(value):
+            return not awaited
+        if hooks.covers_streams:
+            return is_stream(value)
+        if inspect.isgenerator(value) or inspect.isasyncgen(value):
+            raise ConfigError(f"the decorated function returned an unfinished {value.__class__.__name__}; {_COLLECT}")
+        return False
+
+    def _deliver(self, hooks: CallHooks, value: Any) -> Any:
+        return follow(self._follower(hooks, value)) if isinstance(value, Unfinished) else value
+
+    def _follower(self, hooks: CallHooks, unfinished: Unfinished) -> Follower:
+        return Follower(OpenCall(self._run, hooks, unfinished), unfinished.value)
 
 
-@asynccontextmanager
-async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[RunContext]:
-    """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
-    with run.monitor():
-        await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        async with _guard_async(hooks):
-            with call_tracking.RUNNING:
-                yield hooks.context
-        await run_async(hooks.end(None), insist=True)
+def _invoke(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
+    return function(*args, **kwargs)
 
 
-@asynccontextmanager
-async def _guard_async(hooks: CallHooks) -> AsyncIterator[None]:
-    """Run user code in the hooks' context, and report an exception or a lost lease to them."""
-    block = None if hooks.lease is None else LeaseGuard(hooks.lease)
-    try:
-        with use_context(hooks.context):
-            yield
-    except BaseException as error:
-        if block is not None and block.leave(type(error)):
-            await _raise_loss(hooks)
-        await run_async(_stop(hooks, error), insist=True)
-        raise
-    if block is not None and block.leave(None):
-        await _raise_loss(hooks)
+# A plain wrapper that is called by one of the next two knows, from their frame, what an outer wrapper expects of it.
 
 
-async def _raise_loss(hooks: CallHooks) -> None:
-    loss = _loss_error(hooks)
-    await run_async(hooks.fail(loss), insist=True)
-    raise loss from loss.__cause__
+def _invoke_for_coroutine(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
+    return function(*args, **kwargs)
 
 
-def _loss_error(hooks: CallHooks) -> RunstateError:
-    """Return the error for a lost lease: StoppedError if the run ended, and otherwise LeaseLostError."""
-    assert hooks.lease is not None
-    loss = hooks.lease.lost_error()
-    return loss.__cause__ if isinstance(loss.__cause__, StoppedError) else loss
+def _invoke_for_async_object(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
+    return function(*args, **kwargs)
 
 
-def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any]) -> Any:
-    """Run the hooks around a synchronous call in this thread."""
-    hooks.progress = call_tracking.Progress()
-    with run.monitor():
-        with call_tracking.PREPARING:
-            stored = run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        if stored is not None:
-            return hooks.restore_result(stored.value)
-        with _guard(hooks):
-            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
-                value = call()
-            value = hooks.prepare_result(value)
-        return hooks.restore_result(run_sync(hooks.end(value), insist=True))
+def _expected_by(caller: FrameType | None, kwargs: Kwargs) -> Returns:
+    if caller is None:
+        return Returns.VALUE
+    if caller.f_code is _invoke_for_coroutine.__code__:
+        return Returns.COROUTINE
+    if caller.f_code is _invoke_for_async_object.__code__:
+        return Returns.ASYNC_OBJECT
+    return expected_by(caller, keywords=bool(kwargs))
 
 
-@contextmanager
-def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
-    """Blocking version of `block_with_hooks_async`."""
-    with run.monitor():
-        run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        with _guard(hooks), call_tracking.RUNNING:
-            yield hooks.context
-        run_sync(hooks.end(None), insist=True)
+def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
+    def call(*args: Any, **kwargs: Any) -> Any:
+        in_loop, kind = in_a_loop(), _expected_by(sys._getframe().f_back, kwargs)
+        if kind is Returns.VALUE:
+            kind = calls.predictor.predict(args, kwargs, in_loop)
+        if kind is Returns.VALUE or (kind is Returns.FUTURE and not in_loop):
+            return calls.blocking(args, kwargs, in_loop)
+        if kind is Returns.ASYNC_OBJECT:
+            return Deferred(lambda: calls.waiting(args, kwargs, _invoke_for_async_object, awaited=False))
+        coroutine = calls.waiting(args, kwargs, _invoke_for_coroutine, awaited=True)
+        return asyncio.ensure_future(coroutine) if kind is Returns.FUTURE else coroutine
+
+    FORWARDING.add(call.__code__)
+    return call
 
 
-@contextmanager
-def _guard(hooks: CallHooks) -> Iterator[None]:
-    """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
-    try:
-        with use_context(hooks.context):
-            yield
-    except BaseException as error:
-        run_sync(_stop(hooks, error), insist=True)
-        raise
-    if hooks.lease is not None and hooks.lease.is_lost:
-        loss = _loss_error(hooks)
-        run_sync(hooks.fail(loss), insist=True)
-        raise loss from loss.__cause__
+def _async_wrapper(calls: _Calls) -> Callable[..., Any]:
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await calls.waiting(args, kwargs, _invoke, awaited=True)
+
+    return call
 
 
-def _abandon_in_background(hooks: CallHooks, stored: StoredResult | None) -> None:
-    """Undo a `begin` that completed after its caller was cancelled. Runs on the private loop."""
-    if stored is None:
-        private_loop().spawn(hooks.abandon(asyncio.CancelledError()))
+def _generator_wrapper(calls: _Calls) -> Callable[..., Any]:
+    def call(*args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+        return (yield from calls.blocking(args, kwargs, False))
+
+    return call
+
+
+def _async_generator_wrapper(calls: _Calls) -> Callable[..., Any]:
+    async def call(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
+        follower = await calls.open_async_generator(args, kwargs)
+        follower.closes_when_dropped = False  # the event loop closes this generator
+        generator = follower.source
+        action, argument = start_async_generator, generator
+        while True:
+            try:
+                item = await follower.aadvance(action, argument)
+            except StopAsyncIteration:
+                return
+            try:
+                action, argument = generator.asend, (yield item)
+            except GeneratorExit:
+                await follower.close(generator.aclose)
+                raise
+            except BaseException as error:
+                action, argument = generator.athrow, error
+
+    return call

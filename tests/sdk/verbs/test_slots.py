@@ -3,8 +3,7 @@
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -308,34 +307,3 @@ def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_spac
         "stopped": "ScopeCancelledError",
     }
     until_free(cluster_space, "ends")
-
-
-def test_functions_that_work_after_they_have_returned_are_refused(client: Runstate, pool: str) -> None:
-    """Their work would run after the slot had been released."""
-
-    def pages() -> Iterator[int]:
-        yield 1
-
-    async def later_pages() -> AsyncIterator[int]:
-        yield 1
-
-    async def page() -> int:
-        return 1
-
-    verbs: list[Callable[[Any], Any]] = [
-        client.slots(pool, max=1),
-        client.once(),
-        client.budget(pool, reserve=1, limit=5),
-        client.queue(pool),
-    ]
-    for verb in verbs:
-        for function in (pages, later_pages, partial(pages)):
-            with pytest.raises(ConfigError, match="generator"):
-                verb(function)
-    for plain in (lambda: page(), lambda: pages(), lambda: later_pages()):
-        for wrapped in (verbs[0](plain), verbs[2](plain), client.once(plain, name=f"{plain}")):
-            with pytest.raises(ConfigError, match="returned an unfinished"):
-                wrapped()
-    with client.slots(pool):
-        pass  # every block has released its slot
-    assert list(client.limit(pool, pages, max=1, per="day")()) == [1], "units are taken before the call"

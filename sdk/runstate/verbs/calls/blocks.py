@@ -1,0 +1,76 @@
+"""The base class of the verbs that are both a decorator and a context manager."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from types import TracebackType
+from typing import Any, Generic, TypeVar, cast
+
+from runstate._operations.lease_guard import ContextStack, is_async
+from runstate.errors import ConfigError
+from runstate.verbs.calls.hooks import CallHooks, block_with_hooks, block_with_hooks_async
+from runstate.verbs.context import RunContext
+from runstate.verbs.runs import Run
+
+C = TypeVar("C", bound=RunContext)
+
+
+class PerCall:
+    """An option that is either a whole number or computed from the arguments of each call."""
+
+    def __init__(self, given: Any, name: str, parse: Callable[[Any, str], int]) -> None:
+        """Validate a constant with `parse`, which takes the value and its name. Raises ConfigError."""
+        if callable(given) and is_async(given):
+            raise ConfigError(f"{name}: must be a plain function, not an async one; remove `async` from it")
+        self._given = given if callable(given) else parse(given, name)
+        self._name = name
+        self._parse = parse
+
+    def for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> int:
+        """Return the value for a call. Runs in the caller's thread."""
+        if isinstance(self._given, int):
+            return self._given
+        return self._parse(self._given(*args, **kwargs), f"the result of the {self._name}= function")
+
+    def for_block(self) -> int:
+        """Return the value for a `with` block. Raises ConfigError if it is a function."""
+        if not isinstance(self._given, int):
+            raise ConfigError(
+                f"{self._name}: a `with` block has no arguments to pass to a function; pass the value itself"
+            )
+        return self._given
+
+
+class BlockVerb(Generic[C]):
+    """A reentrant context manager that runs a verb's hooks around each block. Threads and tasks can share it."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._blocks = ContextStack[AbstractContextManager[RunContext]]()
+        self._async_blocks = ContextStack[AbstractAsyncContextManager[RunContext]]()
+
+    def _block_hooks(self) -> CallHooks:
+        raise NotImplementedError
+
+    def __enter__(self) -> C:
+        block = block_with_hooks(self._run, self._block_hooks())
+        context = block.__enter__()
+        self._blocks.push(block)
+        return cast(C, context)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._blocks.pop().__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> C:
+        block = block_with_hooks_async(self._run, self._block_hooks())
+        context = await block.__aenter__()
+        self._async_blocks.push(block)
+        return cast(C, context)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._async_blocks.pop().__aexit__(kind, error, traceback)

@@ -1,0 +1,210 @@
+"""Run a verb's hooks before and after one call or `with` block.
+
+Each verb implements its logic once, as a `CallHooks` subclass whose coroutines run on the private loop. The user's
+code runs in its caller's task or thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from runstate._operations import call_tracking, deadlocks
+from runstate._operations.charges import Bill, reporting_to
+from runstate._operations.lease_guard import LeaseGuard
+from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._session.lease import Lease
+from runstate.errors import RunstateError, StoppedError
+from runstate.verbs.context import RunContext, use_context
+from runstate.verbs.runs import Run
+
+
+@dataclass(frozen=True)
+class StoredResult:
+    """A result that already exists, so the function does not need to run."""
+
+    value: Any
+
+
+class Unfinished:
+    """A stream or an awaitable that the function returned. It skips `end`, which is left to an `OpenCall`."""
+
+    def __init__(self, value: Any) -> None:
+        """Call this in the function's context."""
+        self.value = value
+        self.variables = call_tracking.save_variables()
+
+
+class CallHooks:
+    """The hooks of one verb for one call.
+
+    If `begin` returns None, exactly one of `end`, `fail` and `abandon` follows, even if the caller has been cancelled.
+
+    Attributes:
+        context: The call's context. Set by `begin`.
+        lease: The lease that the call depends on, if any. Set by `begin`.
+        bills: The budget charges of the call, if any. Set by `begin`.
+        progress: Tracks whether the user's function ran. Set before `begin`.
+        covers_streams: Whether a stream that the function returns delays `end` until the stream ends.
+    """
+
+    context: RunContext
+    lease: Lease | None = None
+    bills: Sequence[Bill] = ()
+    progress: call_tracking.Progress
+    covers_streams = False
+
+    async def begin(self) -> StoredResult | None:
+        """Acquire what the call needs. Return a `StoredResult` to skip the function."""
+        raise NotImplementedError
+
+    async def end(self, value: Any) -> Any:
+        """Handle the function's return value, and return the value that the caller receives."""
+        return value
+
+    async def fail(self, error: BaseException) -> None:
+        """Handle an exception, a cancellation or a lost lease. The caller receives `error` unless this raises."""
+
+    async def abandon(self, error: BaseException) -> None:
+        """Replace `fail` if the function never started, because the caller was cancelled or an inner verb raised."""
+        await self.fail(error)
+
+    def prepare_result(self, value: Any) -> Any:
+        """Convert the function's return value for `end`, while the lease is still renewed. An error goes to `fail`.
+
+        This and the next three steps run in the caller's thread or task, not on the private loop, so they may be slow.
+        """
+        return value
+
+    async def aprepare_result(self, value: Any) -> Any:
+        """Replace `prepare_result` in an async call."""
+        return value
+
+    def restore_result(self, value: Any) -> Any:
+        """Convert a stored result, or the value that `end` returned, for the caller. No hook follows an error."""
+        return value
+
+    async def arestore_result(self, value: Any) -> Any:
+        """Replace `restore_result` in an async call."""
+        return value
+
+
+def stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
+    """Return the hook that handles an error."""
+    return hooks.abandon(error) if call_tracking.never_started(error) else hooks.fail(error)
+
+
+async def call_with_hooks_async(run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
+    """Run the hooks around an async call. The call is cancelled if it loses its lease."""
+    hooks.progress = call_tracking.Progress()
+    with run.monitor():
+        with call_tracking.PREPARING:
+            stored = await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        if stored is not None:
+            return await hooks.arestore_result(stored.value)
+        async with _guard_async(hooks):
+            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
+                value = await call()
+            if isinstance(value, Unfinished):
+                return value
+            value = await hooks.aprepare_result(value)
+        return await hooks.arestore_result(await run_async(hooks.end(value), insist=True))
+
+
+@asynccontextmanager
+async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[RunContext]:
+    """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
+    hooks.progress = call_tracking.block_progress()
+    with run.monitor():
+        await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        async with _guard_async(hooks):
+            with _block_body(hooks):
+                yield hooks.context
+        await run_async(hooks.end(None), insist=True)
+
+
+@contextmanager
+def _block_body(hooks: CallHooks) -> Iterator[None]:
+    with call_tracking.running_block(hooks.progress, hooks.context.signal), reporting_to(hooks.bills, block=True):
+        yield
+
+
+@asynccontextmanager
+async def _guard_async(hooks: CallHooks) -> AsyncIterator[None]:
+    """Run user code in the hooks' context, and report an exception or a lost lease to them."""
+    block = None if hooks.lease is None else LeaseGuard(hooks.lease)
+    try:
+        with use_context(hooks.context), deadlocks.holding(hooks.lease):
+            yield
+    except BaseException as error:
+        if block is not None and block.leave(type(error)):
+            await _raise_loss(hooks)
+        await run_async(stop(hooks, error), insist=True)
+        raise
+    if block is not None and block.leave(None):
+        await _raise_loss(hooks)
+
+
+async def _raise_loss(hooks: CallHooks) -> None:
+    loss = loss_error(hooks)
+    await run_async(hooks.fail(loss), insist=True)
+    raise loss from loss.__cause__
+
+
+def loss_error(hooks: CallHooks) -> RunstateError:
+    """Return the error for a lost lease: StoppedError if the run ended, and otherwise LeaseLostError."""
+    assert hooks.lease is not None
+    loss = hooks.lease.lost_error()
+    return loss.__cause__ if isinstance(loss.__cause__, StoppedError) else loss
+
+
+def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any]) -> Any:
+    """Run the hooks around a synchronous call in this thread."""
+    hooks.progress = call_tracking.Progress()
+    with run.monitor():
+        with call_tracking.PREPARING:
+            stored = run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        if stored is not None:
+            return hooks.restore_result(stored.value)
+        with _guard(hooks):
+            with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
+                value = call()
+            if isinstance(value, Unfinished):
+                return value
+            value = hooks.prepare_result(value)
+        return hooks.restore_result(run_sync(hooks.end(value), insist=True))
+
+
+@contextmanager
+def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
+    """Blocking version of `block_with_hooks_async`."""
+    hooks.progress = call_tracking.block_progress()
+    with run.monitor():
+        run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
+        with _guard(hooks), _block_body(hooks):
+            yield hooks.context
+        run_sync(hooks.end(None), insist=True)
+
+
+@contextmanager
+def _guard(hooks: CallHooks) -> Iterator[None]:
+    """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
+    try:
+        with use_context(hooks.context), deadlocks.holding(hooks.lease):
+            yield
+    except BaseException as error:
+        run_sync(stop(hooks, error), insist=True)
+        raise
+    if hooks.lease is not None and hooks.lease.is_lost:
+        loss = loss_error(hooks)
+        run_sync(hooks.fail(loss), insist=True)
+        raise loss from loss.__cause__
+
+
+def _abandon_in_background(hooks: CallHooks, stored: StoredResult | None) -> None:
+    """Undo a `begin` that completed after its caller was cancelled. Runs on the private loop."""
+    if stored is None:
+        private_loop().spawn(hooks.abandon(asyncio.CancelledError()))

@@ -1,0 +1,163 @@
+"""Keep a verb's lease and reservation after the function has returned a stream or an awaitable."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import Any, TypeVar
+
+from runstate import _native
+from runstate._operations import call_tracking, deadlocks
+from runstate._operations.lease_guard import LeaseGuard
+from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
+from runstate.verbs.calls.hooks import CallHooks, Unfinished, loss_error, stop
+from runstate.verbs.runs import Run
+
+T = TypeVar("T")
+
+_open_calls: weakref.WeakSet[OpenCall] = weakref.WeakSet()
+
+
+class OpenCall:
+    """A call whose `begin` has run, and whose remaining work runs in steps that the caller drives.
+
+    The first of `end`, `fail` and `drop` finishes the call, and later ones do nothing. Garbage collection and process
+    exit drop it.
+    """
+
+    def __init__(self, run: Run, hooks: CallHooks, unfinished: Unfinished) -> None:
+        self.hooks = hooks
+        self._variables = unfinished.variables
+        self._process = os.getpid()
+        self._monitor = ExitStack()
+        self._state = {"open": True}  # `pop` is atomic, and the garbage collector must not wait for a lock
+        self._monitor.enter_context(run.monitor())
+        for bill in hooks.bills:
+            bill.ended = False
+        for progress in (*hooks.progress.outer, hooks.progress):
+            progress.result = ()
+        _open_calls.add(self)
+
+    @property
+    def is_open(self) -> bool:
+        return bool(self._state)
+
+    @property
+    def is_lost(self) -> bool:
+        return self.is_open and self.hooks.lease is not None and self.hooks.lease.is_lost
+
+    def raise_if_lost(self) -> None:
+        if self.is_lost:
+            raise loss_error(self.hooks)
+
+    def mark_interrupted(self) -> None:
+        """Make any later failure count as an interruption, for which budgets charge the reservation."""
+        for progress in (*self.hooks.progress.outer, self.hooks.progress):
+            progress.interrupted = True
+
+    @contextmanager
+    def inside(self) -> Iterator[None]:
+        """Run one step in the call's context, without leaking that context to the caller."""
+        if not self.is_open:
+            yield
+            return
+        # Until the user's function has started, a step runs an inner verb that begins lazily.
+        tracking = call_tracking.calling(None) if self.hooks.progress.started else nullcontext()
+        with call_tracking.resuming(self._variables), tracking, deadlocks.holding(self.hooks.lease):
+            yield
+
+    def step(self, action: Callable[..., T], *args: Any) -> T:
+        """Run a blocking step. A lost lease is raised before or after it."""
+        self.raise_if_lost()
+        with self.inside():
+            value = action(*args)
+        self.raise_if_lost()
+        return value
+
+    async def astep(self, action: Callable[..., Awaitable[T]], *args: Any) -> T:
+        """Run an async step. A lost lease also cancels it."""
+        self.raise_if_lost()
+        guard = LeaseGuard(self.hooks.lease) if self.hooks.lease is not None and self.is_open else None
+        try:
+            with self.inside():
+                value = await action(*args)
+        except BaseException as error:
+            if guard is None or not guard.leave(type(error)):
+                raise
+        else:
+            if guard is None or not guard.leave(None):
+                return value
+        loss = loss_error(self.hooks)
+        raise loss from loss.__cause__
+
+    def end(self, value: Any) -> Any:
+        """Finish the call with its result, and return what the caller receives. Raises if the lease was lost."""
+        self._record(value)
+        if self.is_lost:
+            self.fail(loss := loss_error(self.hooks))
+            raise loss
+        return run_sync(self._finish(self.hooks.end(value)), insist=True) if self._claim() else value
+
+    async def aend(self, value: Any) -> Any:
+        """Async version of `end`, which also converts the result."""
+        self._record(value)
+        try:
+            value = await self.astep(self.hooks.aprepare_result, value)
+        except BaseException as error:
+            await self.afail(error)
+            raise
+        if not self._claim():
+            return value
+        return await self.hooks.arestore_result(await run_async(self._finish(self.hooks.end(value)), insist=True))
+
+    def fail(self, error: BaseException) -> None:
+        """Finish the call with an error."""
+        if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
+            self.drop()
+        elif self._claim():
+            run_sync(self._finish(stop(self.hooks, error)), insist=True)
+
+    async def afail(self, error: BaseException) -> None:
+        """Async version of `fail`."""
+        if self._claim():
+            await run_async(self._finish(stop(self.hooks, error)), insist=True)
+
+    def drop(self) -> None:
+        """Finish the call as interrupted, in the background. This never blocks and runs no user code."""
+        if self._claim():
+            self.hooks.progress.result = ()  # or else a budget would call `cost`
+            spawn_threadsafe(_drop(self.hooks, self._monitor))
+
+    def __del__(self) -> None:
+        self.drop()
+
+    def _record(self, value: Any) -> None:
+        """Record the result, so that the call is charged its cost even if finishing it fails."""
+        self.mark_interrupted()  # outer budgets may need another form of the result
+        self.hooks.progress.result = (value,)
+
+    def _claim(self) -> bool:
+        """Return True to the one caller that must finish the call. A forked child never finishes its parent's."""
+        if not self._state.pop("open", False):
+            return False
+        for bill in self.hooks.bills:
+            bill.ended = True
+        return self._process == os.getpid()
+
+    async def _finish(self, hook: Coroutine[Any, Any, T]) -> T:
+        with self._monitor:
+            return await hook
+
+
+async def _drop(hooks: CallHooks, monitor: ExitStack) -> None:
+    with monitor:
+        await hooks.fail(GeneratorExit())
+
+
+@atexit.register  # runs before the private loop's handler, which was registered earlier
+def _drop_open_calls() -> None:
+    for call in list(_open_calls):
+        call.drop()

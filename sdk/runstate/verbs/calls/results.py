@@ -1,0 +1,39 @@
+"""Tell results whose work continues after the call, which are streams and awaitables, from ordinary results."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+# These mark files, HTTP responses, database cursors and connections, which are often used without being iterated.
+_OTHER_USES = ("read", "status_code", "fetchone", "recv")
+_CONTAINER = ("__len__", "__getitem__", "__contains__")
+
+
+def has_any(value: object, *names: str) -> bool:
+    """Return whether the value's class has one of the attributes. A stream's proxy counts as the stream."""
+    return any(hasattr(value.__class__, name) for name in names)
+
+
+def is_stream(value: Any) -> bool:
+    """Return whether the value is an iterator, an iterable that can be closed, or a context manager that opens one."""
+    if has_any(value, "__next__", "__anext__"):
+        candidate = True
+    elif has_any(value, "__iter__", "__aiter__"):
+        candidate = has_any(value, "close", "aclose") and not has_any(value, *_CONTAINER)
+    else:
+        candidate = is_stream_manager(value)
+    return candidate and not any(hasattr(value, name) for name in _OTHER_USES)
+
+
+def is_stream_manager(value: Any) -> bool:
+    """Return whether the value is a context manager with no other methods, or one whose class is named as a stream."""
+    if not has_any(value, "__enter__", "__aenter__"):
+        return False
+    kind = value.__class__
+    return "Stream" in kind.__name__ or all(name.startswith("_") for name in dir(kind))
+
+
+def is_unfinished(value: Any) -> bool:
+    """Return whether the value is a stream or an awaitable."""
+    return inspect.isawaitable(value) or is_stream(value)

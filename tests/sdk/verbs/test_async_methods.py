@@ -1,0 +1,148 @@
+"""Plain functions that return awaitables wait without blocking the event loop, and other plain functions stay plain."""
+
+import asyncio
+import functools
+import threading
+from collections.abc import Awaitable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from runstate import context, report_cost
+from tests.sdk.verbs.capacity_support import held, money, taken
+from tests.sdk.verbs.capacity_support import rs as rs
+
+
+async def double(number):
+    await asyncio.sleep(0)
+    return 2 * number
+
+
+def checked(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        if not args:
+            raise TypeError
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def blocking(function):
+    @functools.wraps(function)
+    def wrapper(*args):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(asyncio.run, function(*args)).result()
+
+    return wrapper
+
+
+class Client:
+    @checked
+    async def create(self, number):
+        return await double(number)
+
+    async def __call__(self, number):
+        return await double(number)
+
+    def forward(self, number):
+        return self.create(int(number))
+
+
+def opaque(number):
+    result = double(number)
+    assert result is not None
+    return result
+
+
+def annotated(number) -> Awaitable[int]:
+    return opaque(number)
+
+
+CLIENT = Client()
+DISGUISED = {
+    "method": CLIENT.create,
+    "partial": functools.partial(CLIENT.create),
+    "partial of an object": functools.partial(CLIENT),
+    "lambda": lambda number: CLIENT.create(number=number),
+    "forwarding method": CLIENT.forward,
+    "annotated": annotated,
+}
+
+
+def stacked(rs, function):
+    limited = rs.slots("x", timeout=5)(rs.limit("x")(function))
+    return rs.once(name="double")(rs.budget("x", reserve=1, cost=lambda result: result / 10)(limited))
+
+
+@pytest.mark.parametrize("kind", DISGUISED)
+def test_first_call_waits_without_blocking_the_loop(rs, kind):
+    async def main():
+        async with rs.slots("x"):  # released only if the loop keeps running
+            calls = asyncio.gather(*map(stacked(rs, DISGUISED[kind]), [1, 1, 2]))
+            await asyncio.sleep(0)
+        assert await calls == [2, 2, 4]
+
+    asyncio.run(main())
+    assert (taken(rs), held(rs), money(rs)) == (2, 0, ("0.60", "0.00"))
+
+
+def test_awaited_call_of_an_opaque_function_does_not_block_the_loop(rs):
+    call = stacked(rs, opaque)
+
+    async def wait():
+        return await call(1)
+
+    async def main():
+        async with rs.slots("x"):
+            waiting = asyncio.ensure_future(wait())
+            await asyncio.sleep(0)
+        assert await waiting == 2
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("function", [opaque, lambda number: asyncio.ensure_future(double(number))])
+def test_opaque_function_is_recognized_by_its_first_result(rs, function):
+    async def main():
+        assert await asyncio.gather(*map(stacked(rs, function), [1, 2, 3])) == [2, 4, 6]
+
+    asyncio.run(main())
+    assert (taken(rs), held(rs), money(rs)) == (3, 0, ("1.20", "0.00"))
+
+
+def test_awaitable_returned_outside_a_loop_is_covered(rs):
+    async def ask():
+        report_cost(0.5)
+        return held(rs), context().run.id
+
+    assert asyncio.run(rs.budget("x", reserve=1)(rs.slots("x", lambda: [ask()][0]))()) == (1, rs.run_id())
+    assert (held(rs), money(rs)) == (0, ("0.50", "0.00"))
+    call = rs.once(CLIENT.create, name="stored")
+    assert [asyncio.run(call(1)), asyncio.run(rs.once(CLIENT.create, name="stored")(1))] == [2, 2]
+
+
+def test_function_that_runs_its_coroutine_stays_synchronous(rs):
+    call = stacked(rs, blocking(double))
+    run = rs.limit("x", lambda number: asyncio.run(double(number)))
+    name = rs.limit("x", lambda number: checked(double).__name__.upper())
+
+    async def main():
+        assert (call(2), name(1)) == (4, "DOUBLE")
+        await asyncio.sleep(*map(call, [0]))
+
+    assert (call(1), run(1)) == (2, 2)
+    asyncio.run(main())
+
+
+def test_function_with_both_modes_returns_what_each_call_asks_for(rs):
+    @rs.limit("x")
+    def ask(*, background):
+        return double(1) if background else threading.current_thread()
+
+    async def main():
+        for _ in range(2):
+            assert await asyncio.gather(ask(background=True)) == [2]
+            assert ask(background=False) is threading.current_thread()
+
+    asyncio.run(main())
