@@ -78,7 +78,9 @@ def create(context: Context, name: str, currency: str, scale: int, terms: Terms)
     """Store a new budget and emit `budget.created`."""
     created = Budget(context.new_id("bdg"), context.space, name, currency, scale, terms, context.wall_now_ms)
     _put(context, created)
-    context.emit("budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **facts(terms))
+    context.emit(
+        "budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **_facts(context, created)
+    )
     return created
 
 
@@ -107,8 +109,7 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
         resets_at_ms = periods.next_start(terms.reset_every, context.wall_now_ms) if resets else None
     budget = msgspec.structs.replace(budget, terms=terms, resets_at_ms=resets_at_ms)
     _put(context, budget)
-    exact = amounts.exact(context, budget.scale, limit=budget.limit)
-    context.emit("budget.changed", ("budget", budget.id), name=budget.name, **facts(terms), **exact)
+    context.emit("budget.changed", ("budget", budget.id), name=budget.name, **_facts(context, budget))
     _emit_soft_limit(context, before, budget)
     return budget
 
@@ -193,13 +194,15 @@ def resets_at(view: View, budget: Budget) -> int | None:
     return periods.next_start(budget.terms.reset_every, view.wall_now_ms)
 
 
-def facts(terms: Terms) -> dict[str, Any]:
-    """Return the terms as JSON fields for events."""
-    soft_minor = terms.soft_limit_minor
+def _facts(view: View, budget: Budget) -> dict[str, Any]:
+    """Return the budget's terms as JSON fields for events."""
+    terms, soft_minor = budget.terms, budget.terms.soft_limit_minor
+    soft = {} if soft_minor is None else {"softLimit": amounts.join(soft_minor)}
     return {
         "limitMinor": str(terms.limit_minor),
         "softLimitMinor": None if soft_minor is None else str(soft_minor),
         "resetEvery": terms.reset_every,
+        **amounts.exact(view, budget.scale, limit=budget.limit, **soft),
     }
 
 

@@ -87,7 +87,7 @@ def delete_pool(context: Context, request: OnePool) -> ResourceDeleted:
     _require_unused(
         "pool",
         pool.name,
-        *_counted(held, "held slot", "wait for the holders to finish"),
+        *_counted(held, "held slot", "wait until it is idle"),
         *_waiters(context, pools.WAIT_QUEUE_KIND, pool.id),
         *_work(context, pool.id),
     )
@@ -113,7 +113,7 @@ def delete_budget(context: Context, request: OneBudget) -> ResourceDeleted:
     _require_unused(
         "budget",
         budget.name,
-        *_counted(active, "active reservation", "settle or void the reservations"),
+        *_counted(active, "active reservation", "settle or void each one"),
         *_work(context, budget.id),
     )
     return _delete(context, budgets.BUDGETS, "budget", budget.id, budget.name)
@@ -122,7 +122,7 @@ def delete_budget(context: Context, request: OneBudget) -> ResourceDeleted:
 def _waiters(view: View, kind: str, resource_id: str) -> Iterator[tuple[str, str]]:
     rows, line = view.rows(wait_queue.WAITERS), (kind, resource_id)
     count = rows.count(wait_queue.BY_UNITS, line) + rows.count(wait_queue.LAST_SIGNALLED, line)  # includes absent ones
-    return _counted(count, "waiting client", "stop the clients or let them finish")
+    return _counted(count, "waiting client", "wait until it is idle")
 
 
 def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
@@ -130,9 +130,9 @@ def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
     in_space = view.rows(queues.QUEUES).ordered(queues.IN_SPACE, view.space)
     if names := [queue.name for queue in in_space if resource_id in queue.needs.ids()]:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        yield f"it is required by queue {names[0]!r}{more}", "remove it from the queue's requirements"
+        yield f"it is required by queue {names[0]!r}{more}", "change the queue's requirements"
     if tasks := view.rows(MESSAGES).total(REQUIRED_BY, resource_id):
-        yield f"it is required by {_plural(tasks, 'unfinished task')}", "let the tasks finish or cancel them"
+        yield f"it is required by {_plural(tasks, 'unfinished task')}", "wait for each one or cancel it"
 
 
 def _counted(count: int, noun: str, remedy: str) -> Iterator[tuple[str, str]]:
@@ -147,8 +147,8 @@ def _plural(count: int, noun: str) -> str:
 def _require_unused(noun: str, name: str, *uses: tuple[str, str]) -> None:
     """Raise CONFLICT if there is any use, given as its cause and remedy."""
     if uses:
-        causes, remedies = " and ".join(cause for cause, _ in uses), ", and ".join(remedy for _, remedy in uses)
-        raise ApiError(CONFLICT, f"failed to delete {noun} {name!r}: {causes}; {remedies}")
+        explained = "; ".join(f"{cause} ({remedy})" for cause, remedy in uses)
+        raise ApiError(CONFLICT, f"failed to delete {noun} {name!r}: {explained}")
 
 
 def _delete(context: Context, table: Table[Any], aggregate: str, resource_id: str, name: str) -> ResourceDeleted:

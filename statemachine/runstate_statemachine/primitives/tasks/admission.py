@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from msgspec import Raw
+from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer, Park, operation
@@ -17,6 +17,7 @@ from runstate_statemachine.primitives.queues import deliveries, dispatch
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
+from runstate_statemachine.primitives.queues.records import task_id_of
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
@@ -45,7 +46,8 @@ class TaskAdmitted(Response, frozen=True):
     """An admitted task and its lease.
 
     `scopeId` and `deadline` are those of the task. `grants`, `consumptions` and `reservations` are the IDs of the pool
-    grants, quota consumptions and budget reservations acquired with it.
+    grants, quota consumptions and budget reservations acquired with it. `label` names the task for people, and
+    `retryOf` is the failed task that it replaces.
     """
 
     task_id: str
@@ -60,6 +62,8 @@ class TaskAdmitted(Response, frozen=True):
     grants: list[str]
     consumptions: list[str]
     reservations: list[str]
+    label: str | UnsetType = UNSET
+    retry_of: str | UnsetType = UNSET
 
 
 def _offer(view: View, request: AdmitTask) -> Offer:
@@ -129,4 +133,6 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
         grants=list(taken.grants),
         consumptions=list(taken.consumptions),
         reservations=list(taken.reservations),
+        label=task.label,
+        retry_of=UNSET if task.retry_of is UNSET else task_id_of(task.retry_of),
     )
