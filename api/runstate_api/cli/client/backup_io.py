@@ -42,7 +42,7 @@ def atomic_write(path: Path) -> Iterator[BinaryIO]:
 
     If the path is a symbolic link, such as /dev/stdout, the link's target is replaced.
     """
-    from runstate_cluster.runtime.filesystem import sync_directory
+    from runstate_cluster.runtime.filesystem import sync_directory, sync_file
 
     path = Path(os.path.realpath(path))
     temporary = path.with_name(f".{path.name}.{os.getpid()}.new")
@@ -53,7 +53,7 @@ def atomic_write(path: Path) -> Iterator[BinaryIO]:
         with os.fdopen(descriptor, "wb") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         temporary.rename(path)
         sync_directory(path.parent)
     finally:

@@ -20,6 +20,7 @@ HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id")  # fields that must be strings
 REFERENCES = ("scopeId", "parentId", "mailboxId")  # fields that hold the ID of an earlier line
 PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
+LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
@@ -46,8 +47,15 @@ def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
         ) from None
 
 
-def check_export(file: Path, types: Collection[str]) -> Line:
-    """Read the whole file and return its first line. `types` are the types that the other lines may have.
+class Export(msgspec.Struct, frozen=True):
+    """A checked export: its first line, and the lowest feature level of a cluster that can import it."""
+
+    head: Line
+    feature_level: int
+
+
+def check_export(file: Path, types: Collection[str]) -> Export:
+    """Read and check the whole file. `types` are the types that the other lines may have.
 
     Raises:
         CommandError: The file is not an export, is incomplete, or has a line that cannot be imported.
@@ -56,7 +64,8 @@ def check_export(file: Path, types: Collection[str]) -> Line:
     _, head = next(lines, (1, {}))
     if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
         raise CommandError(f"{file} is not a space export, or was written by a newer release")
-    count, ids, without_settings = 1, set(), {}
+    count, level, ids = 1, 1, set()
+    without_settings: dict[object, object] = {}  # queue ID -> name
     for number, line in lines:
         count += 1
         if line.get("type") not in types:
@@ -67,6 +76,8 @@ def check_export(file: Path, types: Collection[str]) -> Line:
                     f"failed to import line {number}: no earlier line has the ID {line[name]!r}, so the file was "
                     f"modified or a line is missing. {COPY_AGAIN}"
                 )
+        if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line):
+            level = 2
         ids.add(line.get("id"))
         if line["type"] == "mailbox":
             without_settings[line.get("id")] = line.get("name")
@@ -74,9 +85,9 @@ def check_export(file: Path, types: Collection[str]) -> Line:
             without_settings.pop(line.get("mailboxId"), None)
     _check_count(file, count, head.get("lines", count))
     if without_settings:
-        name = next(iter(without_settings.values()))
-        raise CommandError(f"{file} is truncated: it ends before the settings of the queue {name!r}. {COPY_AGAIN}")
-    return head
+        queue = next(iter(without_settings.values()))
+        raise CommandError(f"{file} is truncated: it ends before the settings of the queue {queue!r}. {COPY_AGAIN}")
+    return Export(head, level)
 
 
 def _check_count(file: Path, count: int, expected: object) -> None:

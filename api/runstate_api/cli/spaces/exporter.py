@@ -7,8 +7,10 @@ lines. The first line describes the space and gives the number of lines, so that
 Order matters. An object's dependencies come before it. Finished tasks and dead letters come first, then queue settings,
 then pending messages, so the importer can replay finished work through empty, unrestricted queues.
 
-Exported: the space's settings, queues, quotas, pools, and budgets with their spending; active runs with their once
-results, tasks and outcomes, messages, timers and work limits.
+Exported: the space's settings, queues, quotas, pools, and budgets with their spending and earlier settings; active runs
+with their once results, tasks and outcomes, messages, timers and work limits. Of a key that was retried, only the
+current generation is exported. A failed task has its input and traceback. If it belongs to a finished group, it is
+exported in the run in which it would be retried.
 
 Not exported: finished runs and their contents, holders, waiters, subscribers, groups, barriers, reservations, quota
 usage, events, the audit log and API keys.
@@ -29,6 +31,7 @@ from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup,
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.spaces.export_file import FORMAT, Line
+from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
@@ -36,15 +39,20 @@ from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.once.state import DONE, FAILED, ONCE
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
+    CANCELLED,
     DEAD,
+    EXPIRED,
     TASK_FINAL_STATES,
     UNSETTLED,
     Message,
     effective_status,
 )
-from runstate_statemachine.primitives.tasks.views import task_view
+from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, without_deleted
+from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks.views import failure_text, task_view
 from runstate_statemachine.primitives.timers.handlers import timer_view
 from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS
+from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
@@ -109,7 +117,7 @@ SETTINGS = {
     ),
     "mailboxes.list": ("mailbox", "mailboxes", ("id", "name", "mode")),
 }
-MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLetter", "requirements")
+MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLetter", "requirements", "paused")
 
 
 def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> list[Line]:
@@ -141,10 +149,11 @@ def _contents(view: View) -> Iterator[Line]:
             line = {"type": type_, **{name: row[name] for name in exported if row.get(name) is not None}}
             if type_ == "budget" and row["spent"] != amounts.text(amounts.join(int(row["spentMinor"])), row["scale"]):
                 line["spent"] = row["spent"]  # only where it differs, because importing it needs feature level 2
-            yield line
+            earlier = _without_none(earlier=settings_history.changes(view, row["id"]) or None)
             if type_ == "mailbox":
-                set_ = {name: row[name] for name in MAILBOX_SETTINGS if row[name] is not None}
-                settings.append({"type": "mailboxSettings", "mailboxId": row["id"], **set_})
+                set_ = {name: row[name] for name in MAILBOX_SETTINGS if row.get(name) is not None}
+                settings.append({"type": "mailboxSettings", "mailboxId": row["id"], **set_, **earlier})
+            yield line if type_ == "mailbox" else line | earlier
     yield from _run_lines(view, settings)
 
 
@@ -169,8 +178,7 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
             end = {"error": once.last_error} if once.state == FAILED else {"result": Raw(once.result or b"null")}
             work = {} if once.fingerprint is msgspec.UNSET else {"fingerprint": once.fingerprint}
             yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **work, **end}
-    kept = [message for message in _space_records(view, MESSAGES) if message.scope_id in runs]
-    kept.sort(key=attrgetter("number"))
+    kept = _exported_messages(view, runs)
     yield from _messages(view, kept, lambda state: state in TASK_FINAL_STATES or state == DEAD)
     yield from mailbox_settings
     yield from _messages(view, kept, lambda state: state in UNSETTLED)
@@ -179,6 +187,28 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
         if timer.scope_id in runs and shown["state"] in (ARMED, FIRED):
             exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
             yield {"type": "timer", **{name: shown[name] for name in exported if name in shown}}
+
+
+def _exported_messages(view: View, runs: set[str]) -> list[Message]:
+    """Return the messages and current tasks of the active runs, with the retryable failures of finished groups."""
+    current = [message for message in _space_records(view, MESSAGES) if message.retried_as is msgspec.UNSET]
+    kept = [message for message in current if message.scope_id in runs]
+    by_key = {(task.scope_id, task.key): task for task in kept if task.task}
+    for task in sorted(current, key=attrgetter("number")):
+        if task.task and task.scope_id not in runs and retries.obstacle(view, task) is None:
+            moved = _in_retry_run(view, task)
+            holder = by_key.get((moved.scope_id, moved.key))
+            if holder is None or effective_status(view, holder).state in (CANCELLED, EXPIRED):  # as a retry would
+                by_key[moved.scope_id, moved.key] = moved
+    return sorted([*by_key.values(), *(message for message in kept if not message.task)], key=attrgetter("number"))
+
+
+def _in_retry_run(view: View, task: Message) -> Message:
+    """Return a failed member of a finished group as a task of the run in which it would be retried."""
+    run = retries.destination(view, task.scope_id)
+    assert run is not None, task
+    path, limit = task.path[: task.path.index(run.id) + 1], view.rows(LIMITS).get(task.limit_id)
+    return msgspec.structs.replace(task, path=path, limit_id=limit.id if limit and limit.scope_id in path else "")
 
 
 def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]) -> Iterator[Line]:
@@ -201,14 +231,26 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
             if now.state in UNSETTLED and message.due_ms > view.lease_now_ms:
                 line["delayedUntil"] = view.lease_text(message.due_ms)
         if message.task:
-            shown = task_view(view, message)
-            line["taskKey"] = message.key
-            line |= {"outcome": shown.outcome} if isinstance(shown.outcome, Raw) else {}
-            exported = ("outcomeReason",) if now.state in TASK_FINAL_STATES else ("workLimit", "requirements")
-            line |= {name: value for name, value in _plain(shown).items() if name in exported}
+            line |= _task_fields(view, message, now.state)
         elif message.key:
             line["workKey"] = message.key
         yield line
+
+
+def _task_fields(view: View, task: Message, state: str) -> Line:
+    if task.needs is not None and (left := without_deleted(view, task.needs)) != task.needs:
+        task = msgspec.structs.replace(task, needs=None if left == NO_REQUIREMENTS else left)  # as a retry would
+    shown = task_view(view, task)
+    fields: Line = {"taskKey": task.key, **_without_none(label=task.label or None)}
+    exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
+    if isinstance(shown.outcome, Raw):
+        fields["outcome"] = shown.outcome
+    if state == FAILED and task.payload:  # kept from feature level 2
+        fields |= {"payload": Raw(task.payload), "error": failure_text(task)}
+        fields |= {"traceback": task.traceback} if task.traceback and task.returned else {}
+        exported += ["workLimit", "requirements"]
+    without_outcome = msgspec.structs.replace(shown, outcome=msgspec.UNSET)  # decoding can fail on huge numbers
+    return fields | {name: value for name, value in _plain(without_outcome).items() if name in exported}
 
 
 def _space_records(view: View, table: Table[Any]) -> Iterator[Any]:

@@ -12,7 +12,7 @@ from runstate_api.cli import main
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.export_file import check_export, read_lines
 from runstate_api.cli.spaces.exporter import lines
-from runstate_api.cli.spaces.importer import LineImporter
+from runstate_api.cli.spaces.line_importer import LineImporter
 from tests.api.support.server import OPERATOR_KEY, served
 
 HEAD = {"type": "space", "format": 1, "id": "spc_1", "name": "Größe", "settings": {}, "takenAt": "2026-01-01T00:00:00Z"}
@@ -33,7 +33,7 @@ WHOLE = text(HEAD | {"lines": 5}, *CONTENTS)
 
 def check(file: Path, content: bytes):
     file.write_bytes(content)
-    return check_export(file, LineImporter.CREATORS)
+    return check_export(file, LineImporter.CREATORS).head
 
 
 def test_a_cut_at_any_byte_is_reported_as_truncation(tmp_path):

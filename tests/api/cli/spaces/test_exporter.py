@@ -26,9 +26,12 @@ FAR = "2090-01-01T00:00:00.000Z"
 async def fill(api: Api) -> None:
     """Create one object of each kind, both exportable and not."""
     await api.call("POST", "/allowances", {"name": "calls", "unitsLimit": 5, "windowSeconds": 60})
-    await api.call("POST", "/permits", {"name": "gpu", "units": 2})
+    pool = (await api.call("POST", "/permits", {"name": "gpu", "units": 1}))["id"]
+    await api.call("PATCH", f"/permits/{pool}", {"units": 2})
     budget = {"name": "money", "currency": "EUR", "scale": 2, "limitMinor": "1000", "softLimitMinor": "900"}
-    budget_id = (await api.call("POST", "/budgets", budget))["id"]
+    budget_id = (await api.call("POST", "/budgets", budget | {"limitMinor": "10", "softLimitMinor": "9"}))["id"]
+    await api.call("PATCH", f"/budgets/{budget_id}", {"limitMinor": "20"})
+    await api.call("PATCH", f"/budgets/{budget_id}", {"limitMinor": "1000", "softLimitMinor": "900"})
     needs = {"pools": [{"name": "gpu", "units": 1}], "quotas": [], "budgets": []}
     box = (await api.call("POST", "/mailboxes", {"name": "work", "maxAttempts": 1, "requirements": needs}))["id"]
     run = await api.run(quote("a/b:c%+ ü", safe=""), deadline=FAR)
@@ -80,6 +83,7 @@ async def fill(api: Api) -> None:
             await api.call("POST", f"/messages/{taken['message']['id']}/nack", nack)
     await api.call("PUT", "/timers/by-name/wake", {"scopeId": run, "at": FAR})
     await api.call("POST", "/timers", {"scopeId": run, "at": FAR, "everySeconds": 3600, "missed": "CATCH_UP"})
+    assert (await api.call("POST", f"/mailboxes/{box}/pause", {})).status == 200
 
 
 def exported(api: Api, space: str) -> list[dict[str, Any]]:
@@ -88,10 +92,17 @@ def exported(api: Api, space: str) -> list[dict[str, Any]]:
 
 
 def plain(exported: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the export with each ID replaced by its object's line number."""
+    """Return the export with each ID replaced by its object's line number.
+
+    Earlier settings are left out, because an import adds those that a queue has during the replay.
+    """
     places = {line["id"]: place for place, line in enumerate(exported) if "id" in line}
     return [
-        {name: places.get(value, value) if isinstance(value, str) else value for name, value in line.items()}
+        {
+            name: places.get(value, value) if isinstance(value, str) else value
+            for name, value in line.items()
+            if name != "earlier"
+        }
         for line in exported
     ]
 

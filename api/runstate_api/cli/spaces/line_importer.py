@@ -1,0 +1,282 @@
+"""Create the object for each line of an export, using ordinary API calls.
+
+An interrupted import repeats its last line, so every step is idempotent.
+
+Finished tasks and dead letters are replayed: the importer submits each one, receives it and settles it with its
+original outcome. This works only while the queue is otherwise empty. The exporter therefore writes these lines first,
+and no other client may use the space during the import.
+"""
+
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import ClassVar
+from urllib.parse import quote
+
+from runstate_api.cli.client.http import ApiResponseError, RetryingClient
+from runstate_api.cli.spaces.export_file import REFERENCES, Line
+from runstate_statemachine.primitives.budgets import amounts
+
+TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
+
+
+class UnrecordedObjects:
+    """Finds the runs and timers that an interrupted import created but did not record in the progress file.
+
+    Most objects can be found again by name or key. Runs and timers may have neither, and idempotency keys expire after
+    15 minutes. Because no other client uses the space, its latest events list these objects in line order.
+
+    Args:
+        ids: The recorded mapping from old IDs to new ones.
+        own_run: The name of the importer's own run, which is ignored.
+    """
+
+    def __init__(self, calls: RetryingClient, ids: dict[str, str | None], own_run: str) -> None:
+        self._ids = ids
+        self._created: list[tuple[str, str]] = []  # (line type, ID), oldest first
+        recorded, path = set(ids.values()), f"/events?order=newest&limit=100&types={','.join(TYPES)}"
+        cursor, more = "", True
+        while more:
+            page = calls.call("GET", path + cursor)
+            for event in page["events"]:
+                id_ = event["aggregate"]["id"]
+                if id_ in recorded:
+                    return
+                if event["payload"].get("name") != own_run:
+                    self._created.insert(0, (TYPES[event["type"]], id_))
+            cursor, more = f"&cursor={page['nextCursor']}", page.get("more", False)
+
+    def take(self, type_: str) -> str | None:
+        """Return the ID already created for the next unnamed line of this type, or None."""
+        for made in self._created:
+            if made[0] == type_ and made[1] not in self._ids.values():
+                self._created.remove(made)
+                return made[1]
+        return None
+
+
+LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
+POLL_INTERVAL_SECONDS = 0.2
+POLL_TIMEOUT_SECONDS = 60.0
+HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
+FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
+ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
+RUN = "import-of-a-space"
+CHANGEABLE = ("unitsLimit", "windowSeconds", "mode", "units", "limitMinor", "softLimitMinor", "resetEvery")
+
+DEADLINE_CODES = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
+
+
+class DeadlinePassedError(Exception):
+    """The deadline of a line's object, or of its run, has passed."""
+
+
+class LineImporter:
+    """Creates the object for each line. `ids` maps old IDs to new ones, or to None for skipped objects."""
+
+    def __init__(self, calls: RetryingClient, ids: dict[str, str | None], feature_level: int) -> None:
+        self._call = calls.call
+        self._feature_level = feature_level
+        self._ids = ids
+        self._unrecorded = UnrecordedObjects(calls, ids, RUN)
+
+    def create(self, line: Line) -> str | None:
+        """Create the line's object and return its new ID, if it has one.
+
+        Raises:
+            DeadlinePassedError: The object or its run has expired.
+            KeyError: The line lacks a field or refers to an unknown ID.
+            CommandError: An API call failed.
+        """
+        moved = {name: self._ids[line[name]] for name in REFERENCES if name in line}
+        if None in moved.values():
+            raise DeadlinePassedError
+        try:
+            return self.CREATORS[line["type"]](self, line | moved)
+        except ApiResponseError as error:
+            if error.code in DEADLINE_CODES:
+                raise DeadlinePassedError from None
+            raise
+
+    def _create(self, path: str, line: Line, **changes: object) -> str:
+        return str(self._call("POST", path, _fields(line | changes, "id"), line)["id"])
+
+    def _limit(self, path: str, line: Line) -> str:
+        """Create a quota, pool or budget. Replay its earlier settings, so that code which declares them still runs."""
+        if "earlier" not in line:
+            return self._create(path, line)
+        original, *later = line["earlier"]
+        by_name = f"{path}/by-name/{quote(line['name'], safe='')}"
+        try:
+            id_ = self._create(path, line | original, earlier=None)
+        except ApiResponseError as error:
+            if error.code != "CONFLICT":
+                raise
+            id_ = str(self._call("PUT", by_name, {})["id"])  # an interrupted import has already changed it
+        found = self._call("GET", f"{path}/{id_}")
+        if found.get("availableMinor") == found.get("limitMinor"):  # otherwise it had reached the budget's spending
+            current = {"softLimitMinor": "0"} if path == "/budgets" else {}  # "0" removes an earlier soft limit
+            for settings in (*later, current | _pick(line, *CHANGEABLE)):
+                self._call("PATCH", f"{path}/{id_}", settings)
+        return id_
+
+    def _budget(self, line: Line) -> str:
+        id_ = self._limit("/budgets", _fields(line, "spentMinor", "spent"))
+        budget, scale = self._call("GET", f"/budgets/{id_}"), line["scale"]
+        left = _spent(line) - _spent(budget)
+        if left > 0:
+            reserve: Line = {"amountMinor": str(amounts.round_up(left))}
+            settle = reserve
+            if "spent" in line:  # a fraction of a minor unit, or an overdraft
+                reserve, settle = {"amount": "0"}, {"amount": amounts.text(left, scale), "final": True}
+            reserve = {"scopeId": self._own_run(), "holder": "import", **reserve}
+            held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
+            self._call("POST", f"/budgets/{id_}/settle", {"reservationId": held, **settle, "workKey": "import"})
+        return id_
+
+    def _own_run(self) -> str:
+        """Return the ID of the importer's run for budget reservations. A resumed import gets the same run."""
+        return str(self._call("PUT", f"/runs/{RUN}", {})["id"])
+
+    def finish(self) -> None:
+        """Complete the importer's own run after the last line."""
+        self._call("POST", f"/scopes/{self._own_run()}/complete", {})
+
+    def _run(self, line: Line) -> str:
+        if line["shared"]:
+            body = {"deadline": line["deadline"]} if "deadline" in line else {}
+            return str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", body)["id"])
+        return self._unrecorded.take("run") or self._create("/scopes", line, shared=None)
+
+    def _once(self, line: Line) -> None:
+        key = {"scopeId": line["scopeId"], "key": line["key"]}
+        acquire = key | HOLDER | _pick(line, "fingerprint")
+        held = _poll(lambda: _unless_held(self._call("POST", "/once/acquire", acquire)))
+        if held["state"] == "ACQUIRED":
+            key["token"] = held["token"]
+            if line["state"] == "DONE":
+                self._call("POST", "/once/complete", key | {"result": line["result"]})
+            else:
+                self._call("POST", "/once/fail", key | {"error": line["error"] or "", "maxAttempts": 1})
+
+    # ------------------------------------------------------------------ tasks and messages
+
+    def _task(self, line: Line) -> str:
+        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label")
+        if line["state"] not in FINISHED:
+            submit |= _pick(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]} | _delay(line)
+            return str(self._call("POST", "/tasks", submit)["taskId"])
+        retryable = "payload" in line and not _expires_during_replay(line)
+        if retryable:
+            submit |= _pick(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]}
+        task = self._call("POST", "/tasks", submit)
+        id_ = str(task["taskId"])
+        if task["state"] in FINISHED:
+            return id_
+        if line["state"] in ("CANCELLED", "EXPIRED"):
+            self._call("POST", f"/tasks/{id_}/cancel", {"reason": f"{line['state'].lower()} before the import"})
+            return id_
+        # Without this, a retry would run the handler with the null input that was just submitted.
+        self._replay(line, {"discardInput": True} if not retryable and self._feature_level >= 2 else {})
+        return id_
+
+    def _message(self, line: Line) -> str:
+        path = f"/mailboxes/{line['mailboxId']}"
+        send = _pick(line, "scopeId", "payload", "priority") | {"workKey": line.get("workKey", f"import:{line['id']}")}
+        if line["state"] != "DEAD":
+            return str(
+                self._call("POST", f"{path}/messages", send | _pick(line, "deadline") | _delay(line))["messageId"]
+            )
+        sent = self._call("POST", f"{path}/messages", send)
+        if sent["state"] != "DEAD":
+            self._replay(line, {})
+        return str(sent["messageId"])
+
+    def _replay(self, line: Line, nack: Line) -> None:
+        """Receive the line's task or message, and settle it with its original outcome. `nack` has further fields.
+
+        Unlike admission, receiving uses none of the quotas, pools and budgets that a task requires.
+        """
+        take = _pick(line, "scopeId") | HOLDER | {"includeDescendants": False}
+        taken = _poll(lambda: self._call("POST", f"/mailboxes/{line['mailboxId']}/recv", take))
+        path, token = f"/messages/{taken['message']['id']}", {"token": taken["token"]}
+        if line["state"] == "SUCCEEDED":
+            self._call("POST", f"{path}/complete", token | {"result": {"payload": line.get("outcome")}})
+        else:
+            self._call("POST", f"{path}/nack", token | {"retry": False} | _pick(line, "error", "traceback") | nack)
+
+    def _mailbox_settings(self, line: Line) -> None:
+        path = f"/mailboxes/{line['mailboxId']}"
+        for settings in line.get("earlier", ()):
+            try:
+                self._call("PATCH", path, settings)
+            except ApiResponseError as error:
+                if "requirements" not in settings or error.code not in ("NOT_FOUND", "VALIDATION_FAILED"):
+                    raise  # earlier requirements can name a resource that has since been deleted or reduced
+        self._call("PATCH", path, _fields(line, "mailboxId", "earlier", "paused"))
+        if line.get("paused"):
+            self._call("POST", f"{path}/pause", {})
+
+    def _timer(self, line: Line) -> str:
+        timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
+        if "cron" not in timer:
+            timer["at"] = line["fireAt"]
+        if "name" in line:
+            return str(self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)["id"])
+        return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
+
+    CREATORS: ClassVar[dict[str, Callable[["LineImporter", Line], str | None]]] = {
+        "quota": lambda self, line: self._limit("/allowances", line),
+        "pool": lambda self, line: self._limit("/permits", line),
+        "budget": _budget,
+        "mailbox": lambda self, line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
+        "run": _run,
+        "workLimit": lambda self, line: self._create("/work-limits", line),
+        "once": _once,
+        "task": _task,
+        "message": _message,
+        "mailboxSettings": _mailbox_settings,
+        "timer": _timer,
+    }
+
+
+def _spent(budget: Line) -> int:
+    if "spent" in budget:
+        return amounts.parse("spent", budget["spent"], budget["scale"])
+    return amounts.join(int(budget["spentMinor"]))
+
+
+def _fields(line: Line, *others: str) -> Line:
+    """Convert a line to a request body, omitting `type`, null values and the fields named in `others`."""
+    return {name: value for name, value in line.items() if name not in ("type", *others) and value is not None}
+
+
+def _pick(line: Line, *names: str) -> Line:
+    return {name: line[name] for name in names if name in line}
+
+
+def _delay(line: Line) -> Line:
+    if "delayedUntil" not in line:
+        return {}
+    left = datetime.fromisoformat(line["delayedUntil"]) - datetime.now(UTC)
+    return {"delaySeconds": max(0, round(left.total_seconds()))}
+
+
+def _expires_during_replay(line: Line) -> bool:
+    """Return whether a task's deadline has passed, or may pass before the task is settled."""
+    latest = datetime.now(UTC) + timedelta(seconds=POLL_TIMEOUT_SECONDS)
+    return "deadline" in line and datetime.fromisoformat(line["deadline"]) <= latest
+
+
+def _unless_held(response: Line) -> Line:
+    return {} if response["state"] == "HELD" else response
+
+
+def _poll(attempt: Callable[[], Line]) -> Line:
+    """Retry until the response is not empty. An interrupted import may still hold the lease for a few seconds."""
+    deadline = time.monotonic() + POLL_TIMEOUT_SECONDS
+    while not (response := attempt()):
+        if time.monotonic() > deadline:
+            raise TimeoutError("timed out replaying finished work; check that no other client is using the space")
+        time.sleep(POLL_INTERVAL_SECONDS)
+    return response
