@@ -10,15 +10,19 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
+if sys.platform == "win32":  # before the commands import modules that Windows lacks
+    sys.exit("runstate: the server and its commands do not run on Windows. Run them in WSL (`wsl --install`).")
+
 from runstate_api.cli import completion, demo
 from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
+from runstate_api.cli.control import limits, pause, retry, stop
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.help import format_groups
 from runstate_api.cli.core.table import sanitize_lines
 from runstate_api.cli.inspect import command as inspect_command
 from runstate_api.cli.local import up
 from runstate_api.cli.node import bootstrap, certs, config, recover, restore, serve
-from runstate_api.cli.observe import events, explain, holders, queues, runs, tail, tasks, top, waits
+from runstate_api.cli.observe import events, explain, failed, holders, queues, runs, tail, tasks, top, waits
 from runstate_api.cli.spaces import commands as space_commands
 
 
@@ -52,6 +56,8 @@ def parser() -> argparse.ArgumentParser:
     command.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
     commands = command.add_subparsers(prog="runstate", metavar="COMMAND", required=True, help=argparse.SUPPRESS)
     for module in (up, demo, status, runs, tasks, queues, holders, waits, events, explain, tail, top):
+        module.register(commands)
+    for module in (failed, retry, stop, pause, limits):
         module.register(commands)
     for module in (org, space_commands, key, usage):
         module.register(commands)

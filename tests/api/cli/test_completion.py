@@ -12,6 +12,9 @@ from runstate_api.cli import main
 OFFERED = [
     ("", "queues"),
     ("qu", "queues"),
+    ("ret", "retry"),
+    ("limits ", "delete"),
+    ("limits set search --kind b", "budget"),
     ("key ", "revoke"),
     ("key create --pe", "--permissions"),
     ("tasks --limit 5 --st", "--state"),

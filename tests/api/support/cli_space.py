@@ -48,6 +48,12 @@ class Space:
         body = {"scopeId": scope_id, "mailboxId": queue_id, "holder": holder, "holderSession": "s"}
         return self.do("POST", "/tasks/admit", body)
 
+    def fail_next(self, scope_id: str, queue_id: str, holder: str = "w", **nack: object) -> str:
+        """Admit the next task and fail it, by default for good. Return its ID."""
+        work = self.admit(scope_id, queue_id, holder)
+        body = {"token": work["token"], "retry": False, "error": "no", **nack}
+        return str(self.do("POST", f"/messages/{work['messageId']}/nack", body)["taskId"])
+
     def claim(self, scope_id: str, key: str, holder: str) -> Any:
         """Acquire a claim for a holder."""
         body = {"scopeId": scope_id, "key": key, "holder": holder, "holderSession": holder}

@@ -55,6 +55,7 @@ class NodeResponse(msgspec.Struct, frozen=True):
         body: The decoded JSON object.
         date: The Date header, which gives the node's time.
         certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
+        feature_level: The cluster's feature level, if the request succeeded.
     """
 
     endpoint: str
@@ -62,6 +63,7 @@ class NodeResponse(msgspec.Struct, frozen=True):
     body: dict[str, Any]
     date: str = ""
     certificate_expires_at: float | None = None
+    feature_level: int = 1
 
     @property
     def error(self) -> str:
@@ -126,7 +128,8 @@ def request(
         parsed = None
     if not isinstance(parsed, dict):
         raise UnreachableError(f"HTTP {response.status} that is no JSON object; is this a node of runstate?")
-    return NodeResponse(endpoint, response.status, parsed, response.getheader("Date", ""), expires_at)
+    date, level = response.getheader("Date", ""), response.getheader("X-Feature-Level", "")
+    return NodeResponse(endpoint, response.status, parsed, date, expires_at, int(level) if level.isdecimal() else 1)
 
 
 def operator_call(connection: Connection, method: str, path: str, body: object = None) -> dict[str, Any]:

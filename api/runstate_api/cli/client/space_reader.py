@@ -8,10 +8,10 @@ import argparse
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Any
+from typing import Any, Self
 from urllib.parse import quote, urlencode
 
-from runstate_api.cli.client.http import request_with_failover
+from runstate_api.cli.client.http import ApiResponseError, request_with_failover
 from runstate_api.cli.client.settings import Connection, find_connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
@@ -26,6 +26,7 @@ class SpaceReader:
         name: The space's name.
         now: The cluster's time at the last response, used to compute ages. If the body has no `now` field, it comes
             from the Date header and is accurate to a second.
+        feature_level: The cluster's feature level at the last response.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -39,18 +40,19 @@ class SpaceReader:
         self.endpoints = connection.endpoints
         self.key = connection.api_key
         self.now = datetime.now(UTC)
-        identity = self._get("/v1/whoami")
+        self.feature_level = 1
+        identity = self._request("GET", "/v1/whoami")
         self.id, self.name = str(identity["spaceId"]), str(identity["spaceName"])
 
     @classmethod
-    def from_arguments(cls, arguments: argparse.Namespace) -> "SpaceReader":
+    def from_arguments(cls, arguments: argparse.Namespace) -> Self:
         """Create a reader from the flags, the environment and `DIR/env`."""
         return cls(find_connection(arguments))
 
     def get(self, path: str, **query: object) -> dict[str, Any]:
         """GET a path relative to the space, omitting None parameters. Escape IDs in the path with `segment`."""
         given = {name: value for name, value in query.items() if value is not None}
-        return self._get(self.path(path) + (f"?{urlencode(given)}" if given else ""))
+        return self._request("GET", self.path(path) + (f"?{urlencode(given)}" if given else ""))
 
     def rows(self, path: str, plural: str, limit: int | None = None, **query: object) -> Iterator[dict[str, Any]]:
         """Yield the rows of a paginated list in order: at most `limit`, or all if it is None."""
@@ -67,8 +69,22 @@ class SpaceReader:
         """Convert a path relative to the space into an absolute one."""
         return f"/v1/spaces/{self.id}{path}"
 
-    def _get(self, path: str) -> dict[str, Any]:
-        response = request_with_failover(self.endpoints, "GET", path, key=self.key)
+    def require_feature_level(self, level: int, what: str) -> None:
+        """Raise CommandError if the cluster is below a feature level."""
+        if self.feature_level < level:
+            raise CommandError(
+                f"{what} requires feature level {level}, but the cluster uses level {self.feature_level}. Upgrade all "
+                f"nodes, then run `runstate cluster feature-level {level}`"
+            )
+
+    def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
+        try:
+            response = request_with_failover(self.endpoints, method, path, key=self.key, body=body)
+        except ApiResponseError as error:
+            if error.code == "FORBIDDEN":
+                error.args = (f"{error}; use another key, or create one with `runstate key create --permissions`",)
+            raise
+        self.feature_level = response.feature_level
         if response.endpoint != self.endpoints[0]:  # try the responsive node first next time
             self.endpoints = (response.endpoint, *(url for url in self.endpoints if url != response.endpoint))
         if isinstance(now := response.body.get("now"), str):

@@ -8,6 +8,7 @@ import textwrap
 GROUPS = {
     "Get started": ("up", "demo", "completion"),
     "Monitor work": ("top", "runs", "tasks", "queues", "holders", "waits", "events", "tail", "explain"),
+    "Control work": ("failed", "retry", "stop", "pause", "resume", "limits"),
     "Manage tenants": ("org", "space", "key", "usage"),
     "Operate a cluster": ("status", "cluster", "node", "config", "certs", "bootstrap", "inspect"),
     "Back up and recover": ("backup", "verify", "restore", "recover"),

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 # Payload fields that can name an event's subject, in order of preference.
-_NAMES = ("taskKey", "name", "key", "workKey")
+_NAMES = ("label", "taskKey", "name", "key", "workKey")
 
 # Fields omitted from the details: the subject's name and redundant IDs.
 _OMITTED_FIELDS = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
@@ -32,11 +32,15 @@ def subject(event: Row) -> str:
 
 
 def details(event: Row) -> str:
-    """Format the remaining payload fields as `field=value` pairs."""
+    """Format the remaining payload fields as `field=value` pairs, with money in major units where possible."""
+    payload = event["payload"]
+    repeated = {f"{name}Minor" for name in payload}  # the same amounts in minor units
+    if payload.get("reason") == f"handler_error: {payload.get('error')}":
+        repeated.add("reason")
     return " ".join(
         f"{name}={value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
-        for name, value in event["payload"].items()
-        if name not in _OMITTED_FIELDS and value is not None
+        for name, value in payload.items()
+        if name not in _OMITTED_FIELDS and name not in repeated and value is not None
     )
 
 

@@ -1,4 +1,4 @@
-"""`runstate explain`: explain why a task, message, waiter, run or queue is not making progress.
+"""`runstate explain`: explain why a task, message, waiter, run or queue is not making progress, or failed.
 
 The output starts with a one-sentence summary, followed by details such as the holders of a needed pool.
 """
@@ -6,6 +6,7 @@ The output starts with a one-sentence summary, followed by details such as the h
 import argparse
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -14,8 +15,10 @@ from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
-from runstate_api.cli.observe.listing import Row, find_run
+from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
+from runstate_api.cli.observe.listing import NoSuchRunError, Row, find_run, first_line
 from runstate_api.cli.observe.queues import blocked_by
+from runstate_api.cli.observe.task_details import detail_lines, fetch_attempts, reported_error
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -26,13 +29,21 @@ HOLDERS_MAX = 10
 
 
 def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
-    """Explain a task, message or waiter. Return the `/ops/explain` response and the lines to print."""
+    """Explain a task, message or waiter.
+
+    Return the `/ops/explain` response, with `task` and `attempts` added for a task, and the lines to print.
+    """
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
     lines = [_summary(response, now)]
     lines += [f"Also: {with_relative_times(reason['message'], now)}" for reason in reasons[1:]]
     if response["kind"] == "task":
-        lines += _attempt_lines(space.get(f"/tasks/{segment(response['id'])}"), now)
+        task = space.get(f"/tasks/{segment(response['id'])}")
+        response |= {"task": task, "attempts": fetch_attempts(space, task)}
+        if task["state"] == "FAILED" and reported_error(task.get("outcomeReason", "")):  # it has its own section
+            count = f"{task['attempt']} attempt{'s' * (task['attempt'] != 1)}"
+            lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
+        lines += detail_lines(task, response["attempts"], now)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
         lacking.append(response["name"])
@@ -43,7 +54,7 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
 
 
 def _summary(response: Row, now: datetime) -> str:
-    reasons = [with_relative_times(reason["message"], now) for reason in response["reasons"]]
+    reasons = [with_relative_times(first_line(reason["message"]), now) for reason in response["reasons"]]
     why = reasons[0] if reasons else f"it is {response['state']}"
     position, since = response["position"], age(response["since"], now)
     if response["kind"] in WAITER_RESOURCES:
@@ -56,7 +67,7 @@ def _summary(response: Row, now: datetime) -> str:
         if not position:
             return f"{response['holder']!r} is no longer waiting for {what}: {response['state']}"
         return f"{response['holder']!r} is waiting for {what}, {ordinal(position)} in the wait queue for {since}: {why}"
-    what = f"The {response['kind']} {response['name']!r}"
+    what = _subject(response)
     code = response["reasons"][0]["code"] if reasons else ""
     if code == "OWNED":
         return f"{what} is running: {why}"
@@ -67,12 +78,8 @@ def _summary(response: Row, now: datetime) -> str:
     )
 
 
-def _attempt_lines(task: Row, now: datetime) -> Iterator[str]:
-    if "lastError" in task or task["attempt"] > 1:
-        error = f"; last error: {task['lastError']}" if "lastError" in task else ""
-        yield f"Attempts: {task['attempt']}{error}"
-    if task["deadline"] is not None and "endedAt" not in task:
-        yield f"Its deadline is {relative(task['deadline'], now)}"
+def _subject(response: Row) -> str:
+    return f"The {response['kind']} {response.get('label') or response['name']!r}"
 
 
 def _pool_lines(pool: Row, now: datetime) -> Iterator[str]:
@@ -122,6 +129,8 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
         lines.append(f"The oldest message has been ready for {age(queue['oldestReadyAt'], now)}")
     if queue["delayed"]:
         lines.append(f"Delayed messages: {queue['delayed']}")
+    if queue.get("failed"):
+        lines.append(f"Failed tasks: {queue['failed']}; list them with `runstate failed`")
     if queue["dead"]:
         lines.append(f"Dead letters: {queue['dead']}; requeue or discard them before their retention ends")
     return queue, [sanitize(line) for line in lines]
@@ -131,7 +140,12 @@ def _workers(workers: list[Row], now: datetime) -> list[str]:
     if not workers:
         return ["", "No worker holds a lease in this run"]
     rows = [
-        (worker["holder"], len(worker["keys"]), relative(worker["earliestLeaseExpiry"], now), ", ".join(worker["keys"]))
+        (
+            worker["holder"],
+            len(worker["keys"]),
+            relative(worker["earliestLeaseExpiry"], now),
+            ", ".join(held.get("label") or held["name"] for held in worker["holds"]),
+        )
         for worker in workers
     ]
     headings = ("HOLDER", "LEASES", "NEXT EXPIRY", "RESOURCES")
@@ -141,14 +155,15 @@ def _workers(workers: list[Row], now: datetime) -> list[str]:
 def register(commands: "Commands") -> None:
     explain = commands.add_parser(
         "explain",
-        help="explain why a task, waiter, run or queue is not making progress",
+        help="explain why work is waiting, or why a task failed",
         description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
-        "it needs. For a run or queue, show its status and what blocks its next task.",
+        "it needs. For a task, also show its attempts and last error, and if it failed, its input and traceback. For a "
+        "run or queue, show its status and what blocks its next task.",
     )
     explain.add_argument(
         "what",
         metavar="ID",
-        help="ID of a task, message or waiter, or the ID or name of a run or queue",
+        help="ID of a task, message or waiter, ID or name of a run or queue, or label of a failed task",
     )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)
@@ -173,10 +188,11 @@ def _explain(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
     for queue in space.get("/mailboxes")["mailboxes"]:
         if what in (queue["id"], queue["name"]):
             return explain_queue(space, queue["id"])
-    try:
+    with suppress(NoSuchRunError):
         return explain_run(space, str(find_run(space, what)))
-    except CommandError:
-        raise CommandError(
-            f"{sanitize(what)!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), or the "
-            "ID or name of a run or queue. Run `runstate tasks` or `runstate waits` to see IDs"
-        ) from None
+    with suppress(NoSuchFailureError):
+        return explain_one(space, find_failed_task(space, what, {}))
+    raise CommandError(
+        f"{what!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
+        "run or queue, or the label of a failed task. Run `runstate tasks` or `runstate waits` to see IDs"
+    )

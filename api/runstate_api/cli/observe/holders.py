@@ -46,7 +46,7 @@ def _run(arguments: argparse.Namespace) -> int:
         (
             held["holder"],
             held["kind"],
-            held["name"],
+            held.get("label") or held["name"],
             held.get("units"),
             held["generation"],
             age(held["since"], space.now),

@@ -13,7 +13,7 @@ from typing import Any
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.core.table import table, terminal_width
+from runstate_api.cli.core.table import sanitize, table, terminal_width
 
 LIMIT_DEFAULT = 100
 SHOWN_NAMES_MAX = 10
@@ -21,11 +21,15 @@ SHOWN_NAMES_MAX = 10
 Row = dict[str, Any]
 
 
+class NoSuchRunError(CommandError):
+    """No run has the given name."""
+
+
 def add_list_options(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], int], what: str) -> None:
     """Add `--limit`, `--json` and the connection flags. `what` is the plural noun for the rows."""
     parser.add_argument(
         "--limit",
-        type=_count,
+        type=positive_integer,
         default=LIMIT_DEFAULT,
         metavar="NUMBER",
         help=f"maximum number of {what} to show (default: %(default)s)",
@@ -55,7 +59,7 @@ def find_run(space: SpaceReader, text: str | None) -> str | None:
             raise CommandError(f"{len(found)} active runs are named {text!r}; pass one of their IDs: {ids}")
         if found:
             return str(found[-1]["id"])
-    raise CommandError(f"run {text!r} not found; list the active runs with `runstate runs`")
+    raise NoSuchRunError(f"run {text!r} not found; list the active runs with `runstate runs`")
 
 
 def find_queue(queues: Sequence[Row], text: str) -> str:
@@ -63,7 +67,7 @@ def find_queue(queues: Sequence[Row], text: str) -> str:
     for queue in queues:
         if text in (queue["id"], queue["name"]):
             return str(queue["id"])
-    known = ", ".join(queue["name"] for queue in queues[:SHOWN_NAMES_MAX])
+    known = ", ".join(sanitize(queue["name"]) for queue in queues[:SHOWN_NAMES_MAX])
     raise CommandError(
         f"queue {text!r} not found; " + (f"queues include: {known}" if queues else "this space has no queues")
     )
@@ -94,11 +98,18 @@ def show(
         if len(rows) == arguments.limit:
             print(f"showing the {which} {len(rows)}; raise --limit to see more", file=sys.stderr)
     else:
-        print(empty, file=sys.stderr)
+        print(sanitize(empty), file=sys.stderr)
     return 0
 
 
-def _count(text: str) -> int:
+def first_line(text: str) -> str:
+    """Return the first line of an error, for a table cell."""
+    first, *rest = text.strip().splitlines() or [""]
+    return f"{first} …" if rest else first
+
+
+def positive_integer(text: str) -> int:
+    """An argparse `type` for a count."""
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)

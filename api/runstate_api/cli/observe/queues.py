@@ -11,7 +11,7 @@ from runstate_api.cli.observe.listing import Row, add_list_options, show
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "DEAD", "BLOCKED BY")
+HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "FAILED", "DEAD", "BLOCKED BY")
 
 
 def register(commands: "Commands") -> None:
@@ -20,7 +20,7 @@ def register(commands: "Commands") -> None:
         help="list queues with their backlog and what blocks them",
         description="List queues with their backlog and what blocks them. OLDEST is how long the oldest ready message "
         "has waited. LONGEST is the age of the longest running attempt, and TYPICAL is the usual duration of an "
-        "attempt. DEAD is the number of dead letters.",
+        "attempt. FAILED is the number of tasks that `runstate failed` lists, and DEAD is the number of dead letters.",
     )
     add_list_options(queues, _run, "queues")
 
@@ -48,6 +48,7 @@ def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
         queue["leased"],
         age(queue["longestSince"], now) if "longestSince" in queue else None,
         format_duration(queue["usualMs"] / 1000) if "usualMs" in queue else None,
+        queue.get("failed"),
         queue["dead"],
         blocked_by(queue, now),
     )
@@ -55,6 +56,8 @@ def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
 
 def blocked_by(queue: Row, now: datetime) -> str:
     """Describe why a queue's ready messages are not being delivered, or return "" if nothing blocks them."""
+    if queue.get("paused"):
+        return "paused"
     reasons = [
         f"{need['count']} waiting: {with_relative_times(shortage['message'], now)}"
         for need in queue["needs"]

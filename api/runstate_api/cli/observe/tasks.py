@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, find_queue, find_run, show
+from runstate_api.cli.observe.listing import (
+    Row,
+    add_list_options,
+    add_run_option,
+    find_queue,
+    find_run,
+    first_line,
+    show,
+)
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -21,7 +29,8 @@ def register(commands: "Commands") -> None:
         "tasks",
         help="list tasks",
         description="List a space's tasks. By default, show running tasks and then pending ones. Use `runstate "
-        "explain TASK` to see why a task has not started.",
+        "explain TASK` to see why a task has not started. "
+        "LABEL describes the input, or is the task's key if it has no label.",
     )
     tasks.add_argument(
         "--state",
@@ -46,7 +55,7 @@ def _run(arguments: argparse.Namespace) -> int:
             task["id"],
             task["state"],
             names.get(task["mailboxId"]),
-            task["taskKey"],
+            task.get("label") or task["taskKey"],
             age(task["createdAt"], space.now),
             task["attempt"],
             task.get("holder"),
@@ -56,8 +65,8 @@ def _run(arguments: argparse.Namespace) -> int:
     )
     which = "" if arguments.state == "ALL" else f"{arguments.state.lower()} "
     empty = f"no {which}tasks found" + ("" if not which else "; use --state all to include every state")
-    headings = ("ID", "STATE", "QUEUE", "KEY", "AGE", "ATTEMPT", "HOLDER", "DETAILS")
-    return show(arguments, rows, headings, cells, cut=("QUEUE", "KEY", "HOLDER", "DETAILS"), empty=empty)
+    headings = ("ID", "STATE", "QUEUE", "LABEL", "AGE", "ATTEMPT", "HOLDER", "DETAILS")
+    return show(arguments, rows, headings, cells, cut=("QUEUE", "LABEL", "HOLDER", "DETAILS"), empty=empty)
 
 
 def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None, queue_id: str | None) -> Iterator[Row]:
@@ -68,11 +77,14 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
 
 def _details(task: Row, space: SpaceReader) -> str:
     """Return a short detail about the task's current state."""
+    if "retriedAs" in task:
+        return f"retried as {task['retriedAs']}"
     if "endedAt" in task:
-        reason = task.get("outcomeReason") or ""
-        return f"ended {relative(task['endedAt'], space.now)}" + (f": {reason}" if reason else "")
+        reason = first_line(task.get("outcomeReason") or "")
+        return f"ended {age(task['endedAt'], space.now)} ago" + (f": {reason}" if reason else "")
     if "leaseExpiresAt" in task:
         return f"lease expires {relative(task['leaseExpiresAt'], space.now)}"
-    if "delayedUntil" in task:
-        return f"ready {relative(task['delayedUntil'], space.now)}"
-    return f"retrying after error: {task['lastError']}" if "lastError" in task else ""
+    details = [f"ready {relative(task['delayedUntil'], space.now)}"] if "delayedUntil" in task else []
+    if "lastError" in task:
+        details.append(f"retrying after error: {first_line(task['lastError'])}")
+    return "; ".join(details)

@@ -110,9 +110,7 @@ def _capacity(overview: Overview) -> list[Line]:
             left = f"cooldown ends {relative(quota['cooldownUntil'], overview.now)}"
         rows.append(("quota", quota["name"], used, left, _waiting(quota)))
     for budget in overview.budgets:
-        spent, reserved, left = (
-            budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")
-        )
+        spent, reserved, left = budget_amounts(budget)
         used = f"{spent} spent, {reserved} reserved"
         rows.append(("budget", budget["name"], used, f"{left} {budget['currency']} left", ""))
     if not rows:
@@ -135,8 +133,13 @@ def _cluster(overview: Overview) -> list[Line]:
     return [("strong" if cluster["health"] == "HEALTHY" else "bad", heading), ("", members)]
 
 
+def budget_amounts(budget: Row) -> list[str]:
+    """Return a budget's spent, reserved and available amounts in major units."""
+    return [budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")]
+
+
 def money(minor: str, budget: Row) -> str:
-    """Format minor units in major units, for nodes of a release without exact amounts."""
+    """Format minor units in major units."""
     return f"{Decimal(minor).scaleb(-budget['scale']):f}"
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age, relative
 from runstate_api.cli.observe.listing import Row, add_list_options, show
+from runstate_api.cli.observe.queues import blocked_by
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -27,11 +28,10 @@ def register(commands: "Commands") -> None:
     waits = commands.add_parser(
         "waits",
         help="list waiters and the holders that block them",
-        description="List the waiters for pools, quotas and claims, incomplete barriers, and once keys in progress. "
-        "Use `runstate explain ID` for the details of a waiter. For tasks that are waiting in a queue, see `runstate "
-        "queues`.",
+        description="List the waiters for pools, quotas and claims, incomplete barriers, once keys in progress, "
+        "and queues with work that has not started. Use `runstate explain ID` for the details of a waiter or queue.",
     )
-    waits.add_argument("--type", choices=tuple(TYPES), help="show only this type of resource")
+    waits.add_argument("--type", choices=(*TYPES, "queue"), help="show only this type of resource")
     add_list_options(waits, _run, "waits")
 
 
@@ -40,18 +40,17 @@ def _run(arguments: argparse.Namespace) -> int:
     rows = list(islice(_rows(space, arguments.type), arguments.limit))
     cells = [_cells(row, space.now) for row in rows]
     headings = ("RESOURCE", "POSITION", "WAITER", "AGE", "HELD BY", "ID")
-    empty = (
-        f"no {arguments.type} waiters found"
-        if arguments.type
-        else "no waiters found; for queued tasks, see `runstate queues`"
-    )
+    empty = f"no {arguments.type} waiters found" if arguments.type else "no waiters or queued tasks found"
     return show(arguments, rows, headings, cells, cut=("RESOURCE", "WAITER", "HELD BY"), empty=empty)
 
 
 def _rows(space: SpaceReader, type_: str | None) -> Iterator[Row]:
     """Yield every wait, with a `type` field added."""
+    if type_ in (None, "queue"):
+        queues = space.rows("/ops/queues", "queues")
+        yield from ({"type": "queue", **queue} for queue in queues if queue["ready"] or queue["delayed"])
     cursor = None
-    while True:
+    while type_ != "queue":
         page = space.get("/ops/waits", cursor=cursor)
         for name, field in TYPES.items():
             if type_ in (None, name):
@@ -63,13 +62,24 @@ def _rows(space: SpaceReader, type_: str | None) -> Iterator[Row]:
 
 def _cells(row: Row, now: datetime) -> tuple[object, ...]:
     match row["type"]:
+        case "queue":
+            counts = ", ".join(f"{row[state]} {state}" for state in ("ready", "delayed") if row[state])
+            oldest = age(row["oldestReadyAt"], now) if "oldestReadyAt" in row else None
+            return f"queue {row['name']}", None, counts, oldest, blocked_by(row, now) or None, row["mailboxId"]
         case "barrier":
             name, since = row.get("name") or row["barrierId"], row.get("lastArrivalAt")
             arrivals = f"{row['arrived']} of {row['target']}"
             return f"barrier {name}", None, arrivals, since and age(since, now), None, row["barrierId"]
         case "once":
             ends = relative(row["leaseExpiresAt"], now)
-            return f"once {row['key']}", None, None, age(row["since"], now), f"{row['holder']} ({ends})", None
+            return (
+                f"once {row['key']}",
+                None,
+                None,
+                age(row["since"], now),
+                f"{row['holder']} ({ends})",
+                None,
+            )
     return (
         f"{row['type']} {format_resource(row)}",
         row["position"],

@@ -44,5 +44,13 @@ def test_a_type_that_is_misspelt_is_pointed_out(space: Space) -> None:
     assert "unknown event type" not in space.run("events", "--types", "claim.*,task.failed").err
 
 
+def test_money_is_shown_in_major_units(space: Space) -> None:
+    budget = space.do("PUT", "/budgets/by-name/llm", {"currency": "USD", "scale": 2, "limitMinor": "5000"})["id"]
+    space.do("POST", f"/budgets/{budget}/reserve", {"scopeId": space.scope(), "holder": "w", "amount": "0.20"})
+    shown = space.run("events", "--types", "budget.reserved").out
+    assert "amount=0.20" in shown
+    assert "Minor" not in shown
+
+
 def test_nothing_is_said(space: Space) -> None:
     assert space.run("events", "--types", "task.failed").err == "no matching events found in the retention period\n"

@@ -1,6 +1,7 @@
 """`runstate explain`: the summary sentence and details for tasks, waiters, runs and queues."""
 
 import json
+import re
 
 import pytest
 
@@ -32,7 +33,43 @@ def test_a_task_that_failed_and_is_tried_again(space: Space) -> None:
     )
     shown = space.run("explain", task).out
     assert shown.startswith("The task 't' has not started: it is delayed and becomes ready in ")
-    assert "Attempts: 1; last error: no�[2J" in shown
+    assert "\nLast reported error:\n  no�[2J\n" in shown
+
+
+def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: Space) -> None:
+    run, queue = space.scope(), space.queue(maxAttempts=3)
+    task = space.submit(run, queue, "q:943c6d3c", input={"url": "https://example.com/ü\x9b2J"}, label="page 7")
+    space.fail_next(run, queue, "ann", retry=True, error="TimeoutError: slow")
+    space.admit(run, queue, "bob")
+    space.server.advance(60)
+    space.fail_next(run, queue, "cleo", error="KeyError: 'title'\nsee above", traceback="Traceback:\n\tparse\x1b[2J")
+    lines = space.run("explain", task).out.splitlines()
+    assert re.fullmatch(r"The task 'page 7' failed \w+ ago, after 3 attempts", lines[0])
+    assert lines[1:13] == [
+        *("", "Input:", '  {"url": "https://example.com/ü�2J"}'),
+        *("", "Error:", "  KeyError: 'title'", "  see above"),
+        *("", "Traceback:", "  Traceback:", "      parse�[2J", ""),
+    ]
+    assert [(row[0], row[1], row[-1]) for row in (re.split(r"  +", line) for line in lines[14:])] == [
+        ("1", "ann", "TimeoutError: slow"),
+        ("2", "bob", "lease expired"),
+        ("3", "cleo", "KeyError: 'title' …"),
+    ]
+    shown = json.loads(space.run("explain", "page 7", "--json").out)
+    assert shown["task"]["input"] == {"url": "https://example.com/ü\x9b2J"}
+    assert [attempt["outcome"] for attempt in shown["attempts"]] == ["failed", "lease expired", "failed"]
+
+
+def test_an_earlier_error_is_not_blamed_for_an_expired_lease(space: Space) -> None:
+    run, queue = space.scope(), space.queue(maxAttempts=2)
+    task = space.submit(run, queue, input="x" * 60_000)
+    space.fail_next(run, queue, retry=True, error="first")
+    space.admit(run, queue)
+    space.server.advance(60)
+    shown = space.run("explain", task).out
+    assert "\nLast reported error:\n  first\n" in shown
+    assert shown.endswith("lease expired\n")
+    assert "(shortened; --json prints all of it)" in shown
 
 
 def test_who_waits_for_a_key(space: Space) -> None:

@@ -33,6 +33,16 @@ def test_who_waits_for_what_and_who_has_it(space: Space) -> None:
     assert (waiting["type"], waiting["holder"]) == ("quota", "dan")
 
 
+def test_queued_tasks_count_as_waiting(space: Space) -> None:
+    run, queue = space.scope(), space.queue("crawl")
+    space.queue("empty")
+    for key, delay in (("a", 0), ("b", 0), ("c", 600)):
+        space.submit(run, queue, key, delaySeconds=delay)
+    (line,) = space.run("waits").out.splitlines()[1:]
+    assert line.split()[:7] == ["queue", "crawl", "-", "2", "ready,", "1", "delayed"]
+    assert [row["mailboxId"] for row in json.loads(space.run("waits", "--type", "queue", "--json").out)] == [queue]
+
+
 def test_nobody_is_said(space: Space) -> None:
-    assert space.run("waits").err == "no waiters found; for queued tasks, see `runstate queues`\n"
+    assert space.run("waits").err == "no waiters or queued tasks found\n"
     assert space.run("waits", "--type", "claim").err == "no claim waiters found\n"

@@ -1,0 +1,1 @@
+"""Commands that change a space's work and limits, using an API key."""

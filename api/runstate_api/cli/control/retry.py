@@ -1,0 +1,86 @@
+"""`runstate retry`: run failed tasks again, each as a new generation."""
+
+import argparse
+import json
+import sys
+from typing import TYPE_CHECKING
+
+from runstate_api.cli.client.http import ApiResponseError
+from runstate_api.cli.client.space_reader import segment
+from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.control.changes import configure_command, report
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import sanitize
+from runstate_api.cli.observe.failed import add_failure_options, failure_filter, find_failed_task
+from runstate_api.cli.observe.listing import Row
+
+if TYPE_CHECKING:
+    from runstate_api.cli.core.types import Commands
+
+
+def register(commands: "Commands") -> None:
+    retry = commands.add_parser(
+        "retry",
+        help="run failed tasks again",
+        description="Run failed tasks again. Each gets a new task with the same key and input and all its attempts, "
+        "and the failed task stays as a record. Retrying the same task twice creates only one new task. Tasks of a "
+        "run that has ended cannot be retried: naming one is an error, and --all skips them.",
+    )
+    retry.add_argument("tasks", metavar="TASK", nargs="*", help="ID, label or key of a task, from `runstate failed`")
+    retry.add_argument("--all", action="store_true", help="retry every failed task that matches --queue and --run")
+    add_failure_options(retry, "retry")
+    configure_command(retry, _run)
+
+
+def _run(arguments: argparse.Namespace) -> int:
+    if arguments.all == bool(arguments.tasks):
+        raise CommandError("pass either the tasks to retry or --all; `runstate failed` lists them", EXIT_USAGE)
+    space = SpaceWriter.from_arguments(arguments)
+    space.require_feature_level(2, "`runstate retry`")
+    filters = failure_filter(arguments, space)
+    return _retry_all(arguments, space, filters) if arguments.all else _retry_named(arguments, space, filters)
+
+
+def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
+    changed, skipped, body = 0, 0, filters
+    while True:
+        try:
+            page = space.change("POST", "/failed-tasks/retry", body)
+        except CommandError as error:
+            if not changed:
+                raise
+            raise CommandError(f"retried {_tasks(changed)}, then failed: {error}") from None
+        changed, skipped = changed + page["changed"], skipped + page["skipped"]
+        if page["nextCursor"] is None:
+            break
+        body = filters | {"cursor": page["nextCursor"]}
+    summary = f"retried {_tasks(changed)}" if changed or skipped else "no failed tasks to retry"
+    if skipped:
+        summary += f"; skipped {skipped} that cannot be retried now (`runstate retry TASK` gives the cause)"
+    return report(arguments, {"changed": changed, "skipped": skipped}, summary)
+
+
+def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
+    """Retry each task. Names are resolved first, and a task that cannot be retried does not stop the others."""
+    ids = {find_failed_task(space, text, filters): text for text in arguments.tasks}
+    retried = []
+    for id_, text in ids.items():
+        try:
+            response = space.change("POST", f"/tasks/{segment(id_)}/retry", {})
+        except ApiResponseError as error:
+            if error.code == "FORBIDDEN":
+                raise
+            print(sanitize(f"runstate: failed to retry {text}: {error}"), file=sys.stderr)
+            continue
+        retried.append({"retryOf": id_, **response})
+        if not arguments.json:
+            outcome = "retried as" if response["created"] else "already has a later task,"
+            state = f"generation {response['generation']}, {response['state'].lower()}"
+            print(sanitize(f"{text} {outcome} {response['taskId']} ({state})"))
+    if arguments.json:
+        print(json.dumps(retried, indent=2))
+    return 0 if len(retried) == len(ids) else EXIT_FAILED
+
+
+def _tasks(count: int) -> str:
+    return f"{count} task{'s' * (count != 1)}"

@@ -1,0 +1,109 @@
+"""The input, attempts, error and traceback of a task, for `runstate explain`.
+
+A task stores only its last error. Earlier attempts are rebuilt from its events, which can be purged before the task is.
+"""
+
+import json
+from collections.abc import Iterator
+from datetime import datetime
+
+from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
+from runstate_api.cli.core.durations import age, format_duration, relative
+from runstate_api.cli.core.table import table, terminal_width
+from runstate_api.cli.observe.listing import Row, first_line
+
+HANDLER_ERROR = "handler_error: "
+INPUT_CHARACTERS_MAX = 2_000
+INLINE_CHARACTERS_MAX = 100
+EVENT_PAGES_MAX = 100  # each page examines a bounded number of the space's events
+
+# Maps the events that end an attempt to its outcome.
+OUTCOMES = {
+    "task.retried": "failed",
+    "task.failed": "failed",
+    "task.lapsed": "lease expired",
+    "task.succeeded": "succeeded",
+    "task.cancelled": "cancelled",
+    "task.expired": "deadline passed",
+}
+
+
+def fetch_attempts(space: SpaceReader, task: Row) -> list[Row]:
+    """Return the attempts that the retained events describe, oldest first."""
+    attempts: dict[int, Row] = {}
+    for event in _events(space, task) if task["attempt"] else ():
+        payload, at = event["payload"], event["createdAt"]
+        number = payload.get("attempt")
+        if event["type"] == "task.started":
+            attempts[number] = {"attempt": number, "holder": payload["holder"], "startedAt": at}
+        elif event["type"] in OUTCOMES and number in attempts and "endedAt" not in attempts[number]:
+            attempts[number] |= {"endedAt": at, "outcome": OUTCOMES[event["type"]]}
+            if error := payload.get("error") or reported_error(payload.get("reason", "")):
+                attempts[number]["error"] = error
+    # A delivery that was rolled back has a number, but does not count as an attempt.
+    return [attempt for number, attempt in attempts.items() if number <= task["attempt"]]
+
+
+def reported_error(reason: str) -> str:
+    """Return the worker's error from the reason why a task ended, or "" if it ended for another reason."""
+    return reason.removeprefix(HANDLER_ERROR) if reason.startswith(HANDLER_ERROR) else ""
+
+
+def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
+    """Yield the task's events, oldest first."""
+    cursor = None
+    for _ in range(EVENT_PAGES_MAX):
+        page = space.get("/events", aggregate=f"task:{task['id']}", limit=PAGE_ROWS, cursor=cursor)
+        yield from page["events"]
+        # The event of a final state, such as task.failed, is the last one that concerns an attempt.
+        if not page.get("more") or any(event["type"] == f"task.{task['state'].lower()}" for event in page["events"]):
+            return
+        cursor = page["nextCursor"]
+
+
+def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]:
+    """Yield the lines that describe a task from `GET /tasks/{id}`. The caller sanitizes them."""
+    if task["deadline"] is not None and "endedAt" not in task:
+        yield f"Its deadline is {relative(task['deadline'], now)}"
+    if "retryOf" in task:
+        yield f"It is generation {task['generation']}, a retry of {task['retryOf']}"
+    if "retriedAs" in task:
+        yield f"It was retried as {task['retriedAs']}"
+    if "input" in task:
+        yield from _block("Input", _format_input(task["input"]))
+    if "lastError" in task:
+        final = task["state"] == "FAILED" and reported_error(task.get("outcomeReason", ""))
+        yield from _block("Error" if final else "Last reported error", task["lastError"])
+    if task.get("traceback"):
+        yield from _block("Traceback", task["traceback"])
+    if attempts:
+        rows = [_attempt_cells(attempt, now) for attempt in attempts]
+        headings = ("ATTEMPT", "WORKER", "STARTED", "TOOK", "OUTCOME")
+        yield from ("", *table(headings, rows, width=terminal_width(), cut=("WORKER", "OUTCOME")).split("\n"))
+    if len(attempts) < task["attempt"]:
+        yield f"Attempts: {task['attempt']}; the events of {task['attempt'] - len(attempts)} were not found"
+
+
+def _attempt_cells(attempt: Row, now: datetime) -> tuple[object, ...]:
+    took = None
+    if "endedAt" in attempt:
+        elapsed = datetime.fromisoformat(attempt["endedAt"]) - datetime.fromisoformat(attempt["startedAt"])
+        seconds = max(elapsed.total_seconds(), 0)
+        took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
+    outcome = first_line(attempt.get("error") or attempt.get("outcome", "running"))
+    return attempt["attempt"], attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
+
+
+def _format_input(value: object) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    if len(text) > INLINE_CHARACTERS_MAX:
+        text = json.dumps(value, ensure_ascii=False, indent=2)
+    if len(text) > INPUT_CHARACTERS_MAX:
+        return f"{text[:INPUT_CHARACTERS_MAX]}…\n(shortened; --json prints all of it)"
+    return text
+
+
+def _block(title: str, text: str) -> Iterator[str]:
+    """Yield a titled text. Its lines are indented, so that they cannot pass for the command's own output."""
+    yield from ("", f"{title}:")
+    yield from (f"  {line}".rstrip() for line in text.expandtabs(4).splitlines())

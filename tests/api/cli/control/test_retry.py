@@ -1,0 +1,64 @@
+"""`runstate retry`."""
+
+import json
+
+import pytest
+
+
+def failed_task(space, run, queue, key, **more):
+    space.submit(run, queue, key, input=f"page {key}", **more)
+    return space.fail_next(run, queue)
+
+
+def failures(space):
+    return [task["id"] for task in space.do("GET", "/failed-tasks")["tasks"]]
+
+
+def test_retries_by_id_label_or_key_and_only_once(space):
+    run, queue = space.scope(), space.queue()
+    first, _, _, untouched = (failed_task(space, run, queue, key) for key in "abcd")
+    retried = json.loads(space.run("retry", first, "page b", "c", "--json").out)
+    assert [(task["generation"], task["created"]) for task in retried] == [(2, True)] * 3
+    assert failures(space) == [untouched]
+    again = space.run("retry", first)
+    assert again.out == f"{first} already has a later task, {retried[0]['taskId']} (generation 2, pending)\n"
+    assert f"It is generation 2, a retry of {first}" in space.run("explain", retried[0]["taskId"]).out
+
+
+def test_an_ambiguous_or_unknown_name_retries_nothing(space):
+    queue = space.queue()
+    ids = [failed_task(space, space.scope(name), queue, "a") for name in ("monday", "tuesday")]
+    assert (
+        f"2 failed tasks are named 'page a'; pass one of their IDs: {', '.join(ids)}"
+        in space.run("retry", "page a").err
+    )
+    assert "no failed task has the ID, label or key 'nope'" in space.run("retry", ids[0], "nope").err
+    assert failures(space) == ids
+    assert space.run("retry", "page a", "--run", "monday").status == 0
+    assert failures(space) == ids[1:]
+
+
+def test_a_task_of_an_ended_run_is_an_error_that_spares_the_others(space):
+    ended, active, queue = space.scope("ended"), space.scope("active"), space.queue()
+    ids = [failed_task(space, run, queue, "a") for run in (ended, active)]
+    space.do("POST", f"/scopes/{ended}/cancel", {})
+    result = space.run("retry", *ids)
+    assert result.status == 70
+    assert "run 'ended' is CANCELLED; submit its input in an active run" in result.err
+    assert result.out.startswith(f"{ids[1]} retried as tsk_")
+    assert space.run("retry", "--all").out.startswith("retried 0 tasks; skipped 1 that cannot be retried")
+
+
+def test_all_follows_the_cursor_within_its_filter(space):
+    run, queue, other = space.scope(), space.queue("crawl"), space.queue("other")
+    for number in range(101):
+        failed_task(space, run, queue, str(number))
+    untouched = failed_task(space, run, other, "x")
+    assert json.loads(space.run("retry", "--all", "--queue", "crawl", "--json").out) == {"changed": 101, "skipped": 0}
+    assert failures(space) == [untouched]
+
+
+@pytest.mark.parametrize("arguments", [(), ("--queue", "q"), ("tsk_1", "--all")])
+def test_needs_either_tasks_or_all(space, arguments):
+    result = space.run("retry", *arguments)
+    assert (result.status, "either the tasks to retry or --all" in result.err) == (64, True)
