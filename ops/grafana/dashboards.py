@@ -220,6 +220,11 @@ WORK = Dashboard(
                 {_legend("queue"): _largest("runstate_queue_leased")},
             ),
             Panel(
+                "Failed jobs",
+                "Failed tasks that have not been retried. List them with `runstate failed`.",
+                {_legend("queue"): _largest("runstate_queue_failed")},
+            ),
+            Panel(
                 "Dead letters",
                 "Messages that failed permanently. Requeue or discard them.",
                 {_legend("queue"): _largest("runstate_queue_dead")},

@@ -103,6 +103,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'a ready message in {{ or $labels.queue "a queue" }} has not been delivered for {{ $value | humanizeDuration }}'
+      - alert: RunstateJobsFailed
+        # Only recent failures count, because those of an ended run cannot be retried and are kept for a week.
+        expr: runstate_queue_failed - min_over_time(runstate_queue_failed[1h]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ printf "%.0f" $value }} more failed jobs in {{ or $labels.queue "some queues" }} within an hour'
       - alert: RunstateDeadMessages
         expr: runstate_queue_dead > 0
         for: 5m

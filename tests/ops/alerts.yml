@@ -116,3 +116,16 @@ tests:
         exp_alerts:
           - exp_labels: {job: runstate, space: s, severity: warning}
             exp_annotations: {summary: "27 leases expired in s within 10 minutes"}
+
+  - name: new failed jobs raise an alert, and old or retried ones do not
+    interval: 1m
+    input_series:
+      - {series: 'runstate_queue_failed{job="runstate", queue="new"}', values: "2x5 5x90"}
+      - {series: 'runstate_queue_failed{job="runstate", queue="retried"}', values: "0x5 3x2 0x90"}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RunstateJobsFailed
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: new, severity: warning}
+            exp_annotations: {summary: "3 more failed jobs in new within an hour"}
+      - {eval_time: 75m, alertname: RunstateJobsFailed}

@@ -79,6 +79,7 @@ FAMILIES = (
     Family("queue_delayed", "queue", "delayed", "Messages and tasks that are delayed until a later time."),
     Family("queue_leased", "queue", "leased", "Messages and tasks that are leased to a worker."),
     Family("queue_dead", "queue", "dead", "Dead letters kept in the queue."),
+    Family("queue_failed", "queue", "failed", "Failed tasks that have not been retried."),
     Family(
         "queue_oldest_seconds",
         "queue",

@@ -25,6 +25,7 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DEAD_IN_QUEUE,
     DELAYED,
+    FAILED_IN_QUEUE,
     LEASED,
     PENDING_IN_RUN,
     READY,
@@ -129,10 +130,10 @@ def _space(view: View, space: Space) -> Utilization:
 def _queue(view: View, queue: Queue) -> Utilization:
     rows = view.rows(MESSAGES)
     ready, delayed, leased = (rows.total(STATE_COUNTS, (queue.id, state)) for state in (READY, DELAYED, LEASED))
-    dead = rows.count(DEAD_IN_QUEUE, queue.id)
-    amounts = {"ready": ready, "delayed": delayed, "leased": leased, "dead": dead}
+    dead, failed = rows.count(DEAD_IN_QUEUE, queue.id), rows.count(FAILED_IN_QUEUE, queue.id)
+    amounts = {"ready": ready, "delayed": delayed, "leased": leased, "dead": dead, "failed": failed}
     amounts["oldest_ms"] = _oldest_ready_age_ms(view, queue) if ready else 0
-    return Utilization(queue.space, queue.name, (ready + dead, delayed + leased), amounts)
+    return Utilization(queue.space, queue.name, (ready + dead + failed, delayed + leased), amounts)
 
 
 def _oldest_ready_age_ms(view: View, queue: Queue) -> int:

@@ -38,7 +38,7 @@ def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver
     send(scope_id=runs[0])
     driver.advance(2_000)  # without an entry
     level = found(driver)["queue", "jobs"]
-    assert level.amounts == {"ready": 2, "delayed": 1, "leased": 1, "dead": 1, "oldest_ms": 7_000}
+    assert level.amounts == {"ready": 2, "delayed": 1, "leased": 1, "dead": 1, "failed": 0, "oldest_ms": 7_000}
 
 
 def test_quotas_pools_and_budgets_tell_what_is_used_and_who_waits(driver: Driver) -> None:

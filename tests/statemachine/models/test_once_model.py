@@ -72,7 +72,7 @@ class OnceModel(RuleBasedStateMachine):
             made = self.driver.do("scopes.create", deadline=None if at_ms is None else time_text(at_ms))
             self.runs[made["id"]] = Run(at_ms)
         self.tokens: list[tuple[str, str, str]] = []  # run, key, token
-        self.outcomes: dict[tuple[str, str, int], tuple[str, Any]] = {}  # per key, until it is purged
+        self.outcomes: dict[tuple[str, str, int], tuple[str, Any]] = {}  # per key, until it is forgotten or purged
         self.forgotten = 0
 
     # ------------------------------------------------------------------ effects of time
@@ -254,6 +254,25 @@ class OnceModel(RuleBasedStateMachine):
         else:
             assert result.code == "STALE_CLAIM"
 
+    @rule(number=RUNS, name=NAMES, sent=FINGERPRINTS, failed_only=st.sampled_from([False, False, True]))
+    def forget(self, number: int, name: str, sent: str | None, failed_only: bool) -> None:
+        self.tick()
+        run_id, run = self.run(number)
+        result = self.driver.do("once.forget", key=name, scope_id=run_id, fingerprint=sent, failed_only=failed_only)
+        key = run.keys.get(name, Key())
+        if self.ended(run):
+            assert result.code == self.ended(run)
+        elif len({key.fingerprint, sent} - {None}) == 2:
+            assert result.body == {"state": "MISMATCH", "fingerprint": key.fingerprint}
+        elif (failed_only and key.state != "FAILED") or (key.state, key.attempts, key.lapses) == ("OPEN", 0, 0):
+            assert result.body == {"state": "ABSENT"}
+        elif key.state == "HELD":
+            assert result.body == {"state": "HELD"}
+        else:
+            assert result.body == {"state": "FORGOTTEN", "generation": key.generation}
+            run.keys[name] = Key(key.generation, used_ms=self.driver.wall_ms, fingerprint=key.fingerprint)
+            self.outcomes.pop((run_id, name, self.forgotten), None)
+
     def finish(self, run_id: str, name: str, key: Key, state: str, content: Any) -> None:
         assert (run_id, name, self.forgotten) not in self.outcomes or key.state == "HELD"
         key.state, key.used_ms = state, self.driver.wall_ms
@@ -295,7 +314,7 @@ class OnceModel(RuleBasedStateMachine):
 
     @invariant()
     def an_outcome_stands(self) -> None:
-        """Every caller gets a key's final outcome until the key is purged."""
+        """Every caller gets a key's final outcome until the key is forgotten or purged."""
         for (run_id, name, forgotten), (state, content) in getattr(self, "outcomes", {}).items():
             if forgotten == self.forgotten and name in self.runs[run_id].keys:
                 answer = self.driver.ask("once.get", key=name, scope_id=run_id)

@@ -73,6 +73,7 @@ class Task:
         wanted: Its requirements, or None for the queue's defaults.
         limited: Whether it names the work limit.
         place: Its ready time and sequence number.
+        successor: The task that a retry replaced it with.
     """
 
     id: str
@@ -95,6 +96,8 @@ class Task:
     slot: bool = False
     reserved: list[Reserved] = field(default_factory=list)
     tokens: list[str] = field(default_factory=list)
+    generation: int = 1
+    successor: Task | None = None
 
     @property
     def ended(self) -> bool:
@@ -263,10 +266,38 @@ class TasksModel:
         if task is None:
             return
         again = self.driver.do("tasks.submit", scope_id=task.run, mailbox_id=self.box, task_key=task.key)
+        while task.successor is not None:
+            task = task.successor
         if task.run in self.ended:
             assert again.code == "SCOPE_CANCELLED"
         else:
             assert again.body == {"taskId": task.id, "state": task.state, "created": False}
+
+    def retry(self, which: int, *states: str) -> None:
+        self.tick()
+        task = self.picked(which, *states)
+        if task is None:
+            return
+        answer, created = self.driver.do("tasks.retry", task_id=task.id), self.retryable(task)
+        if created:
+            now = self.now()
+            same = task.key, task.run, task.wanted, task.limited, task.priority
+            task.successor = Task(answer["taskId"], *same, (now, len(self.tasks)), now, task.deadline_ms)
+            task.successor.generation = task.generation + 1
+            self.tasks.append(task.successor)
+        if (new := task.successor) is None:
+            assert answer.code == "CONFLICT"
+        else:
+            assert answer.body == {
+                "taskId": new.id,
+                "state": new.state,
+                "generation": new.generation,
+                "created": created,
+            }
+
+    def retryable(self, task: Task) -> bool:
+        in_time = task.deadline_ms is None or task.deadline_ms > self.now()
+        return task.state == "FAILED" and task.successor is None and task.run not in self.ended and in_time
 
     def admit(self, run: int, below: bool, seconds: int, take_back: int) -> None:
         self.tick()
@@ -317,6 +348,8 @@ class TasksModel:
         assert attempt == task.attempt
         task.until_ms, task.token, task.holder, task.through = self.now() + seconds * 1000, token, holder, through
         task.tokens.append(token)
+        deliveries = sum(len(one.tokens) for one in self.tasks if one.key == task.key)
+        assert int(token.split(".")[1]) == deliveries, "the lease generation must increase across retries"
 
     def complete(self, which: int) -> None:
         self.tick()
@@ -452,7 +485,13 @@ class TasksModel:
 
     def the_sums_are_those_of_all(self) -> None:
         told = self.driver.ask("ops.run", scope_id=self.root)["tasks"]
-        assert {state: count for state, count in told.items() if count} == Counter(t.state for t in self.tasks)
+        current = [task for task in self.tasks if task.successor is None]
+        assert {state: count for state, count in told.items() if count} == Counter(t.state for t in current)
+        listed = self.driver.ask("tasks.list-failed", scope_id=self.root)
+        failed = [(task.id, self.retryable(task)) for task in current if task.state == "FAILED"]
+        assert ([(one["id"], one["retryable"]) for one in listed["tasks"]], listed["total"]) == (failed, len(failed))
+        alerted = sum(one["count"] for one in self.driver.ask("ops.attention")["attention"] if one["kind"] == "FAILED")
+        assert alerted == sum(map(self.retryable, self.tasks))
         box = self.driver.ask("mailboxes.get", mailbox_id=self.box)
         assert box["ready"] + box["delayed"] == sum(task.state == "PENDING" for task in self.tasks)
         assert box["leased"] == sum(task.state == "RUNNING" for task in self.tasks)
@@ -469,7 +508,7 @@ class Chance:
         random, model = self.random, self.model
         which, run, asked = random.randrange(8), random.randrange(3), random.choice([0, 0, 0, 1, 2])
         below = bool(random.randrange(4))
-        match random.randrange(26):
+        match random.randrange(29):
             case 0 | 1 | 2 | 3:
                 self.submit(run)
             case 4 | 5 | 6 | 7 | 8:
@@ -496,6 +535,10 @@ class Chance:
             case 22 if not random.randrange(2):
                 total, limit = random.choice([1, 2, 2, 3]), random.randint(1, 3)
                 model.change_what_there_is(total, limit, random.randrange(3), random.choice(WANTED))
+            case 26 | 27:
+                model.retry(which, "FAILED")
+            case 28:
+                model.retry(which)
             case _:
                 model.pass_time(random.choice(STEPS_MS))
 

@@ -94,6 +94,15 @@ def _since_start(found: re.Match[str]) -> str:
     return f"T+{span_text(passed_ms)}" if 0 <= passed_ms <= 5_000 * 86_400_000 else found[0]
 
 
+def _resolved(value: Any, names: Names) -> Any:
+    """Replace each `"$name"` inside a JSON list."""
+    if isinstance(value, list):
+        return [_resolved(item, names) for item in value]
+    if isinstance(value, dict):
+        return {field: _resolved(item, names) for field, item in value.items()}
+    return names.resolve(value) if isinstance(value, str) and value.startswith("$") else value
+
+
 def arguments(text: str, names: Names) -> dict[str, Any]:
     """Parse a line's `key=value` arguments. A value is `$name`, `T+5s`, JSON or a bare word.
 
@@ -107,6 +116,7 @@ def arguments(text: str, names: Names) -> dict[str, Any]:
         if rest[:1] in ('"', "{", "["):
             value, end = json.JSONDecoder().raw_decode(rest)
             rest = rest[end:]
+            value = _resolved(value, names) if isinstance(value, list) else value
         else:
             word, _, rest = rest.partition(" ")
             value = _value(word, names)

@@ -19,7 +19,8 @@ from runstate_statemachine.core.declarations import (
 
 SETTINGS = frozenset({Permission.RESOURCE_CONFIG})
 RESOURCES = ("allowances", "permits", "budgets", "mailboxes", "work-limits")
-CONFIGURED = {f"{resource}.{verb}" for resource in RESOURCES for verb in ("create", "declare", "change", "resize")}
+VERBS = ("create", "declare", "change", "resize", "delete", "pause", "resume")
+CONFIGURED = {f"{resource}.{verb}" for resource in RESOURCES for verb in VERBS}
 TAKEN_FROM_A_QUOTA = {"allowances.consume", "allowances.wait", "allowances.cool-down"}
 BY_FORCE = {"claims.revoke"}
 

@@ -119,6 +119,7 @@ def fail(
     error: str | None,
     traceback: str | UnsetType,
     delay_ms: int | None,
+    discard_input: bool,
     returned: bytes,
 ) -> Message:
     """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
@@ -129,6 +130,8 @@ def fail(
         return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]
     if not retry or message.attempt >= queue.max_attempts:
+        if discard_input and message.task:
+            report["payload"] = b""
         return lifecycle.give_up(context, message, reason or (ATTEMPTS if retry else REJECTED), **report)
     if delay_ms is None:
         delay_ms = _retry_delay_ms(context, queue, message)

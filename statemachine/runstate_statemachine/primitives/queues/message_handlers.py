@@ -168,6 +168,7 @@ class NackMessage(Request, frozen=True):
     delay_seconds: DelaySeconds | None = None
     delay_ms: DelayMs | None = None
     traceback: str | None = None
+    discard_input: bool = False
 
 
 class RenewMessage(Request, frozen=True):
@@ -280,19 +281,22 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
         *RELEASE_EVENTS,
         *TASK_END_GROUP_EVENTS,
     ),
-    later_fields={"delay_ms": 2, "traceback": 2},
+    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2},
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
     """Report that processing a message or task failed.
 
     With `retry: true`, the message is redelivered after `delayMs` or `delaySeconds`, by default after the queue's
     backoff. With `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead
-    letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB.
+    letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB. A task that fails keeps its
+    input for a retry, unless `discardInput` is true.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
     delay_ms = request.delay_ms
-    later = (traceback, delay_ms) if traceback or delay_ms is not None else ()  # level 1 digests must not change
+    later: tuple[object, ...] = (traceback, delay_ms, request.discard_input)
+    if later == ("", None, False):
+        later = ()  # the digests of feature level 1 must not change
     digest = _digest("nack", request.retry, error, request.delay_seconds, *later)
     if delay_ms is None and request.delay_seconds is not None:
         delay_ms = request.delay_seconds * 1000
@@ -305,6 +309,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             error=error,
             traceback=traceback or UNSET,
             delay_ms=delay_ms,
+            discard_input=request.discard_input,
             returned=digest,
         )
     return _settled_response(message)

@@ -146,7 +146,9 @@ def obstacle(view: View, task: Message) -> str | None:
     if task.state != FAILED:
         return f"it is {state_of(view, task)}, and only a FAILED task can be retried"
     if not task.payload:
-        return f"it failed before the cluster's feature level was raised, so its input was not kept; {_SUBMIT_AGAIN}"
+        return (
+            f"its input was not kept, because it failed at feature level 1 or was imported without it; {_SUBMIT_AGAIN}"
+        )
     run = destination(view, task.scope_id)
     if run is None:
         return "its task group has no parent run to retry it in; submit its input in an active run"
