@@ -1,4 +1,4 @@
-# These targets need Linux, make and Python 3.11 or newer, but no compiler.
+# These targets need make and Python 3.11 or newer, but no compiler. The tests and benchmarks need Linux.
 # The TypeScript SDK also needs Node and npm. Without them, the targets skip it and say so.
 # Stamp files in the virtual environment skip the installation steps that are already done.
 

@@ -19,8 +19,9 @@
 Inside the `with` block, this server is the default for the functions of `runstate`, for clients created without
 settings, and for child processes. The code under test needs no changes.
 
-The test server needs the `runstate-cluster` distribution, on Linux with Python 3.11 or newer. That distribution
-includes the SDK, so install it instead of `runstate-cluster-sdk`, never alongside it: run `pip install .` in a clone.
+The test server needs the `runstate-cluster` distribution, with Python 3.11 or newer. That distribution includes the
+SDK, so install it instead of `runstate-cluster-sdk`, never alongside it: run `pip install .` in a clone. It runs on
+Linux, and should run on macOS, which is tested only by simulation. On Windows, run the tests in WSL.
 
 Servers run in one subprocess, which keeps their modules and threads apart from the tests. The first server takes about
 half a second to start, and later ones a few milliseconds each.
@@ -179,6 +180,8 @@ class _ServerProcess:
     """The subprocess that hosts all test servers. `runstate_api.testing.server` defines its protocol."""
 
     def __init__(self) -> None:
+        if sys.platform == "win32":
+            raise ConfigError("the test server does not run on Windows; run the tests in WSL (`wsl --install`)")
         self.owner = os.getpid()
         self._lock = threading.Lock()
         self._numbers = count(1)
@@ -203,7 +206,7 @@ class _ServerProcess:
                     return response
         raise ConfigError(
             f"the test server exited with status {process.wait()}; see stderr for the cause. runstate.testing needs "
-            "the runstate-cluster distribution, on Linux with Python 3.11 or newer. If you have only the SDK, run "
+            "the runstate-cluster distribution, with Python 3.11 or newer. If you have only the SDK, run "
             "`pip uninstall runstate-cluster-sdk`, then `pip install .` in a clone of the repository."
         )
 

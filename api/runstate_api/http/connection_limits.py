@@ -103,6 +103,11 @@ def connections_allowed(limit: int = CONNECTIONS) -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = limit + RESERVED_FILES
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        wanted = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        while wanted > soft:
+            try:
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                soft = wanted
+            except (OSError, ValueError):  # macOS reports no hard limit, but enforces one
+                wanted //= 2
     return limit if soft == resource.RLIM_INFINITY else max(1, min(limit, soft - RESERVED_FILES))

@@ -115,6 +115,8 @@ def _enable_keepalive(listening: socket.socket) -> None:
     """Make the kernel close connections whose client has vanished or stopped reading. Accepted sockets inherit this."""
     seconds = round(TCP_TIMEOUT_SECONDS)
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, seconds)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, seconds // 3)
-    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * seconds)
+    # macOS calls the idle time TCP_KEEPALIVE, and has no TCP_USER_TIMEOUT.
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"
+    for name, value in ((idle, seconds), ("TCP_KEEPINTVL", seconds // 3), ("TCP_USER_TIMEOUT", 1000 * seconds)):
+        if hasattr(socket, name):
+            listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

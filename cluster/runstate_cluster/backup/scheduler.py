@@ -30,7 +30,7 @@ from runstate_cluster.backup.format import BackupError
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.proposer import Unavailable
 from runstate_cluster.replica.status import NodeStatus
-from runstate_cluster.runtime.filesystem import free_bytes, sync_directory
+from runstate_cluster.runtime.filesystem import free_bytes, sync_directory, sync_file
 from runstate_cluster.runtime.metrics import Metrics
 
 T = TypeVar("T")
@@ -209,7 +209,7 @@ class BackupScheduler:
     def _publish(self, unfinished: Path, path: Path) -> None:
         """Sync the backup, rename it to its final name and delete the oldest backups."""
         with unfinished.open("rb") as file:
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         unfinished.rename(path)
         sync_directory(self._folder)
         for _, old in self._backups()[: -self._kept]:

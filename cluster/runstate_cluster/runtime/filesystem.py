@@ -1,5 +1,10 @@
-"""File system helpers: durable writes, disk space, and detection of network file systems."""
+"""File system helpers: durable writes, disk space, and detection of network file systems.
 
+Make data durable only with these functions. On macOS, `os.fsync` leaves it in the drive's volatile cache.
+"""
+
+import errno
+import fcntl
 import os
 from pathlib import Path
 
@@ -7,14 +12,44 @@ from pathlib import Path
 NETWORK_FILE_SYSTEMS = frozenset(
     ("afs", "beegfs", "ceph", "cifs", "fuse.s3fs", "fuse.sshfs", "glusterfs", "lustre", "nfs", "nfs4", "smb3", "smbfs")
 )
-_MOUNTS = Path("/proc/self/mountinfo")
+_MOUNTS = Path("/proc/self/mountinfo")  # only on Linux
+_UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+_FILL_CHUNK_BYTES = 1 << 20
+
+
+def sync_file(descriptor: int) -> None:
+    """Make the content and metadata of an open file or directory durable."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            # Some network file systems lack it. After an I/O error, fsync could report success for lost data.
+            if error.errno not in _UNSUPPORTED:
+                raise
+    os.fsync(descriptor)
+
+
+def sync_data(descriptor: int) -> None:
+    """Like `sync_file`, but skip metadata such as timestamps where the system can."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(descriptor)
+    else:
+        sync_file(descriptor)
+
+
+def flush_drive_cache(path: str) -> None:
+    """Complete the sync of a file that a library has synced in the usual way. Only macOS needs this."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        with open(path, "rb") as file:
+            sync_file(file.fileno())
 
 
 def sync_directory(path: Path) -> None:
     """Fsync a directory. Syncing a new file does not make its name durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 
@@ -26,7 +61,7 @@ def write_durably(path: Path, content: bytes) -> None:
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     temporary.rename(path)
     sync_directory(path.parent)
 
@@ -55,7 +90,12 @@ def preallocate(path: Path, size_bytes: int) -> None:
     temporary = path.with_name(path.name + ".new")
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
-        os.posix_fallocate(descriptor, 0, size_bytes)
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(descriptor, 0, size_bytes)
+        else:
+            while size_bytes > 0:
+                size_bytes -= os.write(descriptor, bytes(min(size_bytes, _FILL_CHUNK_BYTES)))
+            sync_file(descriptor)
         temporary.rename(path)
     except OSError:
         temporary.unlink(missing_ok=True)

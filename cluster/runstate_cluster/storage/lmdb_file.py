@@ -18,6 +18,7 @@ from contextlib import contextmanager
 import lmdb
 from lmdb.verify import VerifyError, verify
 
+from runstate_cluster.runtime.filesystem import flush_drive_cache
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
 
@@ -45,7 +46,8 @@ class LmdbFile:
         Raises SnapshotError if it is corrupt or cannot be opened.
         """
         self.path = path
-        data_file = os.path.join(path, DATA_FILE)
+        self._draft = draft
+        self._data_file = data_file = os.path.join(path, DATA_FILE)
         if os.path.exists(data_file) and (problem := first_problem(data_file)) is not None:
             raise SnapshotError(f"the snapshot in {path} is corrupt: {problem}")
         try:
@@ -64,6 +66,8 @@ class LmdbFile:
         try:
             with self._env.begin(write=True) as transaction:
                 yield _Transaction(transaction)
+            if not self._draft:  # LMDB writes the commit's meta page with O_DSYNC, which on macOS stops at the cache
+                flush_drive_cache(self._data_file)
         except lmdb.MapFullError as error:
             raise SnapshotError(
                 f"the snapshot in {self.path} has reached its maximum size (the LMDB map is full)"
@@ -81,6 +85,7 @@ class LmdbFile:
         """Make a draft durable."""
         try:
             self._env.sync(True)
+            flush_drive_cache(self._data_file)
         except (lmdb.Error, OSError) as error:
             raise SnapshotError(f"failed to sync the snapshot in {self.path}: {error}") from error
 

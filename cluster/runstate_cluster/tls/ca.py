@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from runstate_cluster.config.addresses import parse_address
-from runstate_cluster.runtime.filesystem import make_directory, sync_directory
+from runstate_cluster.runtime.filesystem import make_directory, sync_directory, sync_file
 
 MEMBERS = "ca"
 CLIENTS = "https-ca"
@@ -144,7 +144,7 @@ def _write(
             with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
         sync_directory(folder)
     except OSError as error:
         raise AuthorityError(f"failed to write to {folder}: {error.strerror}") from error

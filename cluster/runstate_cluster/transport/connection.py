@@ -7,6 +7,7 @@ handles the handshake and all Raft messages.
 
 import asyncio
 import socket
+from contextlib import suppress
 from typing import Any, Protocol, cast
 
 from runstate_cluster.tls.contexts import CertificateInfo, peer_certificate
@@ -56,7 +57,8 @@ class Connection(asyncio.Protocol):
         self.opened_at = self.heard_at = self.sent_at = self._loop.time()
         connected: socket.socket | None = transport.get_extra_info("socket")
         if connected is not None and connected.family in (socket.AF_INET, socket.AF_INET6):
-            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(OSError):  # macOS rejects options on a connection that the peer has already reset
+                connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         address: Any = transport.get_extra_info("peername")
         if isinstance(address, tuple):
             self.host, self.remote = address[0], f"{address[0]}:{address[1]}"

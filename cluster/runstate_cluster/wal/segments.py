@@ -13,6 +13,8 @@ import os
 import re
 from pathlib import Path
 
+from runstate_cluster.runtime.filesystem import sync_data, sync_file
+
 SEGMENT_BYTES = 4 << 20
 _FILL_CHUNK_BYTES = 1 << 20
 _SEGMENT = re.compile(r"log-([1-9][0-9]*)-([1-9][0-9]*)")
@@ -106,7 +108,7 @@ class Segments:
         self.sizes[number] = size
         os.rename(spare, self._file(number))
         assert self._directory is not None
-        os.fsync(self._directory)
+        sync_file(self._directory)
         return size
 
     def _fill(self, file: Path, size: int) -> None:
@@ -116,7 +118,7 @@ class Segments:
         try:
             for start in range(0, size, _FILL_CHUNK_BYTES):
                 _write(opened, bytes(min(_FILL_CHUNK_BYTES, size - start)), start)
-            os.fsync(opened)
+            sync_file(opened)
         except OSError:
             file.unlink()  # the disk may be full
             raise
@@ -125,7 +127,7 @@ class Segments:
 
     def write(self, number: int, offset: int, data: bytes) -> None:
         """Write and fsync."""
-        os.fdatasync(self.write_without_sync(number, offset, data))
+        sync_data(self.write_without_sync(number, offset, data))
 
     def write_without_sync(self, number: int, offset: int, data: bytes) -> int:
         """Write, and return the descriptor for the caller to fsync. It stays open until another segment is written."""

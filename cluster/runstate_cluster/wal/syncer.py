@@ -4,13 +4,13 @@ The thread only calls fdatasync on a file that is already written, so it shares 
 asynchronous I/O would avoid the thread, but it is slower because its fsync waits for a kernel worker.
 """
 
-import os
 import threading
 from collections.abc import Callable
 
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.fatal import SyncWatchdog
+from runstate_cluster.runtime.filesystem import sync_data
 from runstate_cluster.wal.log import Wal
 
 FLUSH = failpoints.declare("journal.flush", "a transaction is written and about to be synced in the background")
@@ -42,7 +42,7 @@ class WalSyncer:
             failure = None
             try:
                 self._points.reach(FLUSH)
-                os.fdatasync(file)
+                sync_data(file)
             except OSError as error:
                 failure = error
             seconds = self._watch.end()  # measured here, to exclude event loop delays

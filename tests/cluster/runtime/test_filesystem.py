@@ -1,10 +1,20 @@
 """Durable file writes, and detection of network file systems."""
 
+import errno
+import fcntl
+import os
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
-from runstate_cluster.runtime.filesystem import make_directory, network_file_system, write_durably
+from runstate_cluster.runtime.filesystem import (
+    make_directory,
+    network_file_system,
+    preallocate,
+    sync_data,
+    write_durably,
+)
 
 MOUNTS = """\
 22 28 0:20 / /proc rw,nosuid - proc proc rw
@@ -57,3 +67,26 @@ def test_directories_are_made_for_their_owner(tmp_path: Path) -> None:
     make_directory(tmp_path / "a" / "b" / "c")
     make_directory(tmp_path / "a" / "b" / "c")
     assert (tmp_path / "a" / "b").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize(("number", "falls_back"), [(errno.ENOTSUP, True), (errno.EIO, False)])
+def test_only_an_unsupported_full_sync_falls_back_to_fsync(
+    monkeypatch: pytest.MonkeyPatch, number: int, falls_back: bool
+) -> None:
+    def fail(descriptor: int, command: int) -> None:
+        raise OSError(number, os.strerror(number))
+
+    synced: list[int] = []
+    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr(fcntl, "fcntl", fail)
+    monkeypatch.setattr(os, "fsync", synced.append)
+    with nullcontext() if falls_back else pytest.raises(OSError, match="Input/output"):
+        sync_data(7)
+    assert synced == [7] * falls_back
+
+
+def test_preallocation_without_fallocate_occupies_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(os, "posix_fallocate")
+    preallocate(tmp_path / "ballast", 1_500_000)
+    found = (tmp_path / "ballast").stat()
+    assert found.st_size == 1_500_000 <= found.st_blocks * 512

@@ -12,6 +12,8 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
+from runstate_cluster.runtime.filesystem import sync_file
+
 BASE_URL = "RUNSTATE_BASE_URL"
 ENDPOINTS = "RUNSTATE_ENDPOINTS"
 API_KEY = "RUNSTATE_API_KEY"
@@ -58,5 +60,5 @@ def write_private(path: Path, text: str) -> None:
         os.fchmod(file.fileno(), 0o600)
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     os.replace(new, path)
