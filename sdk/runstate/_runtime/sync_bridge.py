@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from runstate._native import greenlet_starter, start_thread, uses_gevent
+from runstate._runtime import holds
 from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
 from runstate.signals import Flag, call_in
 
@@ -50,12 +51,13 @@ def run_coroutine(call: Coroutine[Any, Any, T]) -> T:
 def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.AbstractEventLoop]) -> T:
     """Run a coroutine in a new thread, and wait for it. If the wait is interrupted, cancel it and wait again."""
     outcome: Future[T] = Future()
-    context, interrupted = copy_context(), Flag()
+    context, interrupted, caller = copy_context(), Flag(), holds.current_caller(blocking=True)
 
     def run() -> None:
         try:
             loop = new_loop()
             task = context.run(loop.create_task, call)
+            task.add_done_callback(caller)  # shows deadlock detection who waits
             interrupted.add_callback(lambda: call_in(loop, task.cancel))
             outcome.set_result(_run(loop, task))
         except BaseException as error:
@@ -141,6 +143,7 @@ def resolve_awaitable(value: Any, loop: asyncio.AbstractEventLoop | None = None)
     if loop is None:
         return run_coroutine(call)
     outcome = asyncio.run_coroutine_threadsafe(call, loop)
+    outcome.add_done_callback(holds.current_caller(blocking=True))
     wait_until_done(outcome)
     return outcome.result()
 
