@@ -182,6 +182,7 @@ def test_a_change_is_told_and_audited(driver: Driver) -> None:
         "limitMinor": "90",
         "limit": "0.90",
         "softLimitMinor": "5",
+        "softLimit": "0.05",
         "resetEvery": "NEVER",
     }
     audited = [row["operation"] for row in driver.ask("audit.list")["audit"]]
