@@ -18,7 +18,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 # `Blocking*` classes are omitted because they mirror the async ones.
 SECTIONS = {
     "Context, jobs and status": (
-        "context RunInfo RunContext Signal Queue Job RunEvent RunState WorkerStatus Waiting RunStatus"
+        "context RunInfo RunContext BudgetContext Signal OnceFunction Queue Backoff Job RunEvent RunState WorkerStatus "
+        "Waiting RunStatus"
     ),
     "Clients": "AsyncRunstate resolve_config Options Config",
     "Runs": "ScopesAPI ScopeHandle ScopeStatus",
@@ -47,14 +48,14 @@ SECTIONS = {
         "BudgetExceededError StoppedError ScopeCancelledError DeadlineExceededError BarrierCancelledError "
         "LeaseLostError TimeoutError RateLimitError OperationsExhaustedError ResourceExhaustedError "
         "CursorExpiredError OnceFailedError TaskFailedError UnavailableError UnsupportedError InternalError "
-        "is_runstate_error map_error"
+        "DeadlockError NonRetryableError is_runstate_error map_error"
     ),
     "Test server": "Server server",
 }
 # Members that only the SDK itself uses, although their names have no underscore.
-INTERNAL_MEMBERS = {"Options.changed", "Queue.address", "Queue.task"}
+INTERNAL_MEMBERS = {"Options.changed", "Queue.address"}
 # Classes that users instantiate. The SDK creates all the others.
-CONSTRUCTED = {"AsyncRunstate"}
+CONSTRUCTED = {"AsyncRunstate", "Backoff"}
 MAX_SIGNATURE_WIDTH = 100
 
 INTRODUCTION = """\

@@ -76,6 +76,7 @@ from runstate.signals import Signal
 from runstate.units import Amount, Duration, Per
 from runstate.units import from_minor as minor_to_decimal
 from runstate.units import to_minor as decimal_to_minor
+from runstate.verbs.budget import BudgetContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.jobs import Job
 from runstate.verbs.once import OnceFunction
@@ -146,6 +147,7 @@ __all__ = [
     "BlockingScopeHandle",
     "BlockingTaskTicket",
     "BlockingTimerHandle",
+    "BudgetContext",
     "BudgetExceededError",
     "BudgetRef",
     "BudgetRequirement",

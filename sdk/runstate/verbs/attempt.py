@@ -16,7 +16,7 @@ from typing import Any
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.charges import Bill
 from runstate._operations.deliveries import LeasedMessage, format_error
-from runstate._operations.lookup import get_by_name
+from runstate._operations.lookup import get_by_name, with_named
 from runstate._operations.refusals import is_refusal
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop
@@ -68,11 +68,15 @@ class Attempt(CallHooks):
         held = self._received.message["reservations"] if admitted else []
         charge = Charge(space, budget, run_id, held)
         rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
+
+        async def reserve_own(current: Mapping[str, Any]) -> Charge:
+            own = await reserve(space, current, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
+            return Charge(space, current, run_id, [own["reservationId"]])
+
         if not held or (rounded_down and await space.feature_level() < 2):
             # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
             await charge.settle(0)
-            own = await reserve(space, budget, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
-            charge = Charge(space, budget, run_id, [own["reservationId"]])
+            charge = await with_named(space, "budgets", name, reserve_own)
         return Bill(charge, amount, needs.cost, self.progress)
 
     async def _budget_requirements(self) -> list[Mapping[str, Any]]:

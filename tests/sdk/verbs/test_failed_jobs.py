@@ -188,7 +188,7 @@ def test_forget_waits_for_a_running_call(client):
 
     with ThreadPoolExecutor() as pool:
         first = pool.submit(slow)
-        eventually(lambda: calls)
+        eventually(lambda: calls, within_seconds=10, what="the work to start")
         forgetting = pool.submit(slow.forget)
         threading.Timer(0.2, release.set).start()
         assert (first.result(10), forgetting.result(10), slow()) == (1, True, 2)

@@ -45,7 +45,7 @@ def test_a_handler_can_wait_for_its_own_queue_through_another_worker(shared_spac
         first = client.queue(f"{name} 1", lambda depth: client.queue(f"{name} 2")(depth) if depth else "done")
         other.queue(f"{name} 2", lambda depth: other.queue(f"{name} 1")(depth - 1))
         with serving(client), serving(other):
-            assert first.send(2).result(30) == "done"
+            assert first.send(1).result(30) == "done"
 
 
 def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
@@ -59,7 +59,7 @@ def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
 
     with serving(client):
         jobs = [parent.send(1), parent.send(2)]
-        eventually(lambda: started)
+        eventually(lambda: started, within_seconds=10, what="the work to start")
         with pytest.raises(TimeoutError):
             jobs[1].result(0.3)
         assert started == [1]

@@ -175,7 +175,7 @@ def test_priority_and_delay_order_the_jobs(client, name, memory_server):
     queue.send("normal")
     asyncio.run(queue.asend("high", priority=1))
     with serving(client):
-        eventually(lambda: len(started) == 3)
+        eventually(lambda: len(started) == 3, within_seconds=10, what="the work to start")
         memory_server.advance("5m")
         queue.send("delayed").result(10)
     assert started == ["high", "normal", "low", "delayed"]
