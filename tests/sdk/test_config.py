@@ -1,6 +1,7 @@
 """Settings come from code or the environment, and errors name the missing or invalid option."""
 
 import pickle  # noqa: TID251  users hand handles to other processes
+from pathlib import Path
 
 import pytest
 
@@ -111,3 +112,11 @@ def test_a_handle_finds_its_client_again_in_another_process() -> None:
     assert handle._space.session is again._space.session
     assert handle._space.session.config.endpoints == ("http://a", "http://b")
     assert handle._space.session.id != first._space.session.id
+
+
+def test_the_payload_store_is_a_url_or_an_absolute_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RUNSTATE_PAYLOAD_STORE", "s3://bucket/prefix")
+    assert resolve_config().payload_store == "s3://bucket/prefix"
+    assert resolve_config(payload_store=Path("payloads")).payload_store == str(Path.cwd() / "payloads")
+    with pytest.raises(ConfigError, match="payload_store: must be a URL"):
+        resolve_config(payload_store="")

@@ -247,3 +247,10 @@ def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: 
         with ClientProgram(version, "together_ends.py", space, node, tmp_path, name=version) as program:
             seen.append(program.finish())
     assert seen[0] == seen[1]
+
+
+def test_a_run_ends_at_a_given_time(client: Runstate, run: str) -> None:
+    end = (datetime.now(UTC) + timedelta(days=20)).replace(microsecond=0)
+    for name, deadline in (("datetime", end), ("timestamp", end.isoformat())):
+        run_id = client.run(f"{run}-{name}", deadline=deadline).run_id()
+        assert datetime.fromisoformat(client.scope(run_id).status()["deadline"]) == end
