@@ -34,7 +34,7 @@ async def retry_failed(space: Space, locate: Locate) -> int:
     retried, cursor = 0, None
     while True:
         page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body | drop_none(cursor=cursor))).body
-        retried, cursor = retried + page["changed"], page["nextCursor"]
+        retried, cursor = retried + int(page["changed"]), page["nextCursor"]
         if cursor is None:
             return retried
 

@@ -34,7 +34,8 @@ from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs import failed_jobs
 from runstate.verbs.declarations import declare
-from runstate.verbs.gather import GatherCall, Group, Need, Progress
+from runstate.verbs.gather import GatherCall, Need, Progress
+from runstate.verbs.gather_group import Group
 from runstate.verbs.jobs import Address, Job, JobCodecs, ajob_error
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.retries import RetryPolicy, delay_fields, parse_delay
@@ -209,9 +210,15 @@ class Queue(Generic[I, R]):
             StoppedError: The run ended first.
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
         """
-        options: dict[str, Any] = {"need": need, "timeout": timeout, "return_exceptions": return_exceptions}
-        callbacks: dict[str, Any] = {"accept": bind_to_caller(accept), "progress": bind_to_caller(progress)}
-        return run_coroutine(self.agather(list(inputs), **options, **callbacks))
+        call = self.agather(
+            list(inputs),
+            need=need,
+            accept=bind_to_caller(accept),
+            timeout=timeout,
+            progress=bind_to_caller(progress),
+            return_exceptions=return_exceptions,
+        )
+        return run_coroutine(call)
 
     @overload
     async def agather(
