@@ -53,7 +53,7 @@ SECTIONS = {
     "Test server": "Server server",
 }
 # Members that only the SDK itself uses, although their names have no underscore.
-INTERNAL_MEMBERS = {"Options.changed", "Queue.address"}
+INTERNAL_MEMBERS = {"Options.changed", "Queue.address", "Queue.task"}
 # Classes that users instantiate. The SDK creates all the others.
 CONSTRUCTED = {"AsyncRunstate", "Backoff"}
 MAX_SIGNATURE_WIDTH = 100

@@ -111,14 +111,13 @@ class Queue(Generic[I, R]):
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
-        schedule, (key, data) = _parse_schedule(priority, delay), self._encode(input)
-        task = _task_fields(key, data, payloads.pack(self._store, data, "the input"))
+        schedule, task = _parse_schedule(priority, delay), self.task(input)
         with self.run.monitor():
             return run_sync(self._submit(task, *schedule))
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
-        schedule, task = _parse_schedule(priority, delay), await self._pack(*self._encode(input))
+        schedule, task = _parse_schedule(priority, delay), await self._atask(input)
         with self.run.monitor():
             return await run_async(self._submit(task, *schedule))
 
@@ -258,7 +257,7 @@ class Queue(Generic[I, R]):
         given = list(inputs)
         if not given:
             return []
-        tasks = [await self._pack(*self._encode(input)) for input in given]
+        tasks = [await self._atask(input) for input in given]
         incremental = need != "all" or accept is not None or bool(progress)
         group = Group(self.run.space, self.address, incremental=incremental)
         call = GatherCall(group, self.codecs, given, tasks, need, accept, progress, aligned=return_exceptions)
@@ -280,7 +279,13 @@ class Queue(Generic[I, R]):
         data = self.codecs.input.encode(input)
         return work_key(self.name, [data if self.settings.key is None else input], self.settings.key), data
 
-    async def _pack(self, key: str, data: Any) -> dict[str, Any]:
+    def task(self, input: I) -> dict[str, Any]:
+        """Return a job's key and input as request fields. A large input is written to the payload store."""
+        key, data = self._encode(input)
+        return _task_fields(key, data, payloads.pack(self._store, data, "the input"))
+
+    async def _atask(self, input: I) -> dict[str, Any]:
+        key, data = self._encode(input)
         return _task_fields(key, data, await payloads.apack(self._store, data, "the input"))
 
     async def address(self) -> Address:
@@ -378,5 +383,5 @@ def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callab
         warnings.warn(
             f"queue {name!r}: a job for {old.name} may get the result of {new.name}, a different handler of the same "
             "queue. Give each its own queue name.",
-            stacklevel=4,
+            stacklevel=5,
         )
