@@ -1,5 +1,6 @@
 """A user program that asserts the SDK's inferred types. It is checked in strict mode and never run."""
 
+from collections.abc import AsyncIterator, Iterator
 from datetime import datetime
 from typing import Any, Literal
 
@@ -119,6 +120,29 @@ def render(url: str) -> bytes:
 @runstate.limit("q", max=60, per="minute")
 async def search(query: str) -> list[str]:
     return [query]
+
+
+@runstate.budget("b", reserve=lambda prompt: len(prompt) / 1000, cost=lambda chunks: len(chunks) / 100)
+@runstate.slots("p", units=lambda prompt: 1)
+@runstate.limit("q", units=len)
+def words(prompt: str) -> Iterator[str]:
+    yield prompt
+
+
+@runstate.slots("p")
+async def awords(prompt: str) -> AsyncIterator[str]:
+    yield prompt
+
+
+async def blocks_and_streams() -> None:
+    assert_type(words("a"), Iterator[str])
+    assert_type(awords("a"), AsyncIterator[str])
+    words(1)  # type: ignore[arg-type]
+    with runstate.limit("q") as context, runstate.budget("b", reserve=1) as call:
+        assert_type(context, runstate.RunContext)
+        call.report_cost("0.5")
+    async with runstate.limit("q"), runstate.budget("b", reserve=1) as call:
+        assert_type(call.signal.is_set(), bool)
 
 
 async def verbs() -> None:

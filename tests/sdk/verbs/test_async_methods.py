@@ -146,3 +146,22 @@ def test_function_with_both_modes_returns_what_each_call_asks_for(rs):
             assert ask(background=False) is threading.current_thread()
 
     asyncio.run(main())
+
+
+def test_result_that_is_awaitable_and_iterable_keeps_both_uses(rs):
+    class Paginator:
+        def __await__(self):
+            return double(1).__await__()
+
+        async def __aiter__(self):
+            yield held(rs)
+
+    pages = rs.budget("x", reserve=1)(rs.slots("x", timeout=5)(rs.limit("x")(lambda: Paginator())))
+
+    async def main():
+        assert await pages() == 2
+        assert [page async for page in pages()] == [1]
+        assert await asyncio.gather(pages(), pages()) == [2, 2]
+
+    asyncio.run(main())
+    assert (held(rs), money(rs)) == (0, ("4.00", "0.00"))

@@ -3,7 +3,10 @@
 import asyncio
 import inspect
 import io
+import pickle  # noqa: TID251
 import sqlite3
+import subprocess
+import sys
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 
@@ -276,3 +279,13 @@ def test_once_and_queue_reject_generators(rs):
                 verb(function)
     with pytest.raises(ConfigError, match=r"unfinished generator.*in a list"):
         rs.once(lambda: costs(), name="costs")()
+
+
+@pytest.mark.slow
+def test_stream_that_is_open_at_exit_is_charged_and_released(rs):
+    program = "import pickle, sys; rs = pickle.load(sys.stdin.buffer); "
+    program += "stream = rs.budget('x', reserve=1)(rs.slots('x', lambda: (yield)))(); next(stream)"
+    done = subprocess.run(
+        [sys.executable, "-c", program], input=pickle.dumps(rs), capture_output=True, check=True, timeout=60
+    )
+    assert (done.stderr, held(rs), money(rs)) == (b"", 0, ("1.00", "0.00"))

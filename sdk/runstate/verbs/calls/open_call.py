@@ -115,6 +115,8 @@ class OpenCall:
 
     def fail(self, error: BaseException) -> None:
         """Finish the call with an error."""
+        if not self.is_open:  # as at interpreter shutdown, when the private loop cannot start again
+            return
         if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
             self.drop()
         elif self._claim():

@@ -21,7 +21,7 @@ from types import CodeType, FrameType, FunctionType, MemberDescriptorType, Metho
 from typing import Any
 
 from runstate._operations.lease_guard import is_async
-from runstate.verbs.calls.results import has_any, is_stream_manager, is_unfinished
+from runstate.verbs.calls.results import has_any, has_only_protocols, is_unfinished
 
 _DEPTH = 8  # functions followed from a wrapper to an `async def`
 _SHAPES = 256  # kinds of arguments remembered for one function
@@ -34,13 +34,13 @@ _ANNOTATION = re.compile(r"([\w.]+\.)?(Awaitable|Coroutine)(\[.*\])?")
 FORWARDING: set[CodeType] = set()  # the code of SDK wrappers, whose result is of the same kind as that of `__wrapped__`
 
 
-class Returns(enum.Enum):
-    """What a call returns."""
+class Returns(enum.IntEnum):
+    """What a call returns. If a function returns several kinds, the first in this order is the safest to expect."""
 
     VALUE = enum.auto()
-    COROUTINE = enum.auto()
+    ASYNC_OBJECT = enum.auto()  # for `async with`, `async for` or `await`, but neither of the next two
     FUTURE = enum.auto()
-    ASYNC_OBJECT = enum.auto()  # any other object for `await`, `async with` or `async for`
+    COROUTINE = enum.auto()
 
 
 class Predictor:
@@ -58,10 +58,10 @@ class Predictor:
         return seen or (Returns.COROUTINE if _returns_coroutine(self._function, args, _DEPTH) else Returns.VALUE)
 
     def observe(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool, value: Any) -> None:
-        """Remember the kind of a result. Similar arguments that lead to different kinds predict nothing."""
+        """Remember the kind of a result. Arguments that have ever led to a plain value predict one from then on."""
         shape, kind = _shape(args, kwargs, in_loop), self._classify(value)
-        if (shape in self._seen or len(self._seen) < _SHAPES) and self._seen.setdefault(shape, kind) is not kind:
-            self._seen[shape] = Returns.VALUE
+        if shape in self._seen or len(self._seen) < _SHAPES:
+            self._seen[shape] = min(kind, self._seen.get(shape, kind))
 
     def _classify(self, value: Any) -> Returns:
         if inspect.iscoroutine(value):
@@ -70,8 +70,8 @@ class Predictor:
             return Returns.FUTURE
         if not has_any(value, "__await__", "__aiter__", "__aenter__") or has_any(value, "__iter__", "__enter__"):
             return Returns.VALUE
-        replaceable = inspect.isasyncgen(value) or is_stream_manager(value) or (self._proxies and is_unfinished(value))
-        return Returns.ASYNC_OBJECT if replaceable else Returns.VALUE
+        replaceable = self._proxies or inspect.isasyncgen(value) or has_only_protocols(value)
+        return Returns.ASYNC_OBJECT if replaceable and is_unfinished(value) else Returns.VALUE
 
 
 def _shape(args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Hashable:

@@ -22,16 +22,15 @@ def is_stream(value: Any) -> bool:
     elif has_any(value, "__iter__", "__aiter__"):
         candidate = has_any(value, "close", "aclose") and not has_any(value, *_CONTAINER)
     else:
-        candidate = is_stream_manager(value)
+        candidate = has_any(value, "__enter__", "__aenter__") and (
+            "Stream" in value.__class__.__name__ or has_only_protocols(value)
+        )
     return candidate and not any(hasattr(value, name) for name in _OTHER_USES)
 
 
-def is_stream_manager(value: Any) -> bool:
-    """Return whether the value is a context manager with no other methods, or one whose class is named as a stream."""
-    if not has_any(value, "__enter__", "__aenter__"):
-        return False
-    kind = value.__class__
-    return "Stream" in kind.__name__ or all(name.startswith("_") for name in dir(kind))
+def has_only_protocols(value: Any) -> bool:
+    """Return whether the value's class has no public method, so that it is only for `with`, `await` or iteration."""
+    return all(name.startswith("_") for name in dir(value.__class__))
 
 
 def is_unfinished(value: Any) -> bool:

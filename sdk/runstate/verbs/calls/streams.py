@@ -315,15 +315,15 @@ _PROTOCOLS: dict[type[_Proxy], tuple[str, ...]] = {
 }
 
 
-@functools.cache
-def _proxy_class(bases: tuple[type[_Proxy], ...]) -> type[_Proxy]:
-    return type("Stream", bases, {})
+_proxy_classes: dict[tuple[type[_Proxy], ...], type[_Proxy]] = {}
 
 
 def make_proxy(follower: Follower) -> Any:
     """Return a proxy for the follower's stream."""
     bases = tuple(base for base, names in _PROTOCOLS.items() if has_any(follower.source, *names))
-    return _proxy_class(bases)(follower)
+    if bases not in _proxy_classes:
+        _proxy_classes[bases] = type("Stream", bases, {})
+    return _proxy_classes[bases](follower)
 
 
 def follow(follower: Follower) -> Any:
