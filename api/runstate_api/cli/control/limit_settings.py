@@ -8,11 +8,12 @@ import msgspec
 
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.listing import Row
+from runstate_api.cli.observe.listing import Row, positive_integer
 from runstate_api.cli.observe.top import money
 
 WINDOWS = {1: "second", 60: "minute", 3_600: "hour", 86_400: "day"}
 NEW_BUDGET = {"currency": "USD", "scale": 2}  # the SDK's defaults
+COUNT_MAX = 2**53 - 1
 MINOR_MAX = 2**63 - 1
 
 # Leading zeros are rejected because a shell expands an unquoted $100 to 00.
@@ -38,6 +39,13 @@ SLOTS = Kind("slots", "permits", ("max",))
 BUDGET = Kind("budget", "budgets", ("limit",))
 KINDS = {kind.name: kind for kind in (LIMIT, SLOTS, BUDGET)}
 SYNONYMS = {"quota": LIMIT.name, "pool": SLOTS.name}  # the names that `top` and `waits` show
+
+
+def count(text: str) -> int:
+    """An argparse `type` for `--max`."""
+    if (value := positive_integer(text)) > COUNT_MAX:
+        raise argparse.ArgumentTypeError(f"{text!r} must be at most {COUNT_MAX}")
+    return value
 
 
 def window(text: str) -> int:

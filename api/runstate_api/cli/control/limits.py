@@ -13,7 +13,7 @@ from runstate_api.cli.control.changes import add_confirmation_option, configure_
 from runstate_api.cli.control.limit_settings import BUDGET, KINDS, LIMIT, SLOTS, SYNONYMS, Kind, describe
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, positive_integer
+from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.observe.top import budget_amounts
 
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ def register(commands: "Commands") -> None:
     )
     set_.add_argument("name", metavar="NAME", help="name or ID of the limit, from `runstate limits`")
     for flag, type_, metavar, help_ in (
-        ("--max", positive_integer, "NUMBER", "units per window of a rate limit, or the number of slots"),
+        ("--max", limit_settings.count, "NUMBER", "units per window of a rate limit, or the number of slots"),
         ("--per", limit_settings.window, "DURATION", "window of a rate limit, such as minute, 10s or 1h30m"),
         ("--limit", limit_settings.amount, "AMOUNT", "limit of a budget in its currency, such as 50 or 12.50"),
     ):

@@ -70,7 +70,7 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
         except ApiResponseError as error:
             if error.code == "FORBIDDEN":
                 raise
-            print(sanitize(f"runstate: failed to retry {text}: {error}"), file=sys.stderr)
+            print(sanitize(f"runstate: {text}: {error}"), file=sys.stderr)
             continue
         retried.append({"retryOf": id_, **response})
         if not arguments.json:

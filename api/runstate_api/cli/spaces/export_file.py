@@ -61,7 +61,9 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         CommandError: The file is not an export, is incomplete, or has a line that cannot be imported.
     """
     lines = read_lines(file)
-    _, head = next(lines, (1, {}))
+    _, head = next(lines, (1, None))
+    if head is None:
+        raise CommandError(f"{file} is empty. {COPY_AGAIN}")
     if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
         raise CommandError(f"{file} is not a space export, or was written by a newer release")
     count, level, ids = 1, 1, set()

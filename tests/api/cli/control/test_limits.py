@@ -73,7 +73,9 @@ def test_set_rejects_with_the_cause_and_changes_nothing(limits, flags, expected)
     assert limits().out == before
 
 
-@pytest.mark.parametrize("flag", ["--limit=0", "--limit=00", "--limit=1,000", "--limit=-5", "--per=week", "--max=0"])
+@pytest.mark.parametrize(
+    "flag", ["--limit=0", "--limit=00", "--limit=1,000", "--limit=-5", "--per=week", "--max=0", f"--max={2**53}"]
+)
 def test_invalid_values_are_usage_errors(flag, capsys):
     with pytest.raises(SystemExit, match="64"):
         parser().parse_args(["limits", "set", "x", flag])

@@ -173,7 +173,7 @@ async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api:
 async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Path) -> None:
     connection, head = Connection((api.url,), OPERATOR_KEY), json.dumps(exported(api, api.space)[0] | {"lines": 2})
     cases = {
-        "": "is not a space export",
+        "": "is empty",
         "[]": "failed to parse line 1 of ",
         "{": "is truncated: it ends inside line 1",
         '{"type":"space","format":2}': "or was written by a newer release",
