@@ -22,7 +22,7 @@ def report(message: str, error: BaseException | None = None, *, brief: bool = Fa
     raised = None if error is None else (type(error), error, user_frames(error))
     logger.warning("%s", message, exc_info=raised)
     if logger.isEnabledFor(logging.WARNING) and not _has_handler() and sys.stderr is not None:
-        details = [] if raised is None or brief else traceback.format_exception(*raised)
+        details = [] if raised is None or raised[2] is None or brief else traceback.format_exception(*raised)
         with suppress(OSError, ValueError):  # stderr is closed
             sys.stderr.write("".join([f"runstate: {message}\n", *details]))
             sys.stderr.flush()
