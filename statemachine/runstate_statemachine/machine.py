@@ -250,6 +250,9 @@ class Machine:
             self.store.require_writable(mark)
             if changed > context.unmetered_changes and declared.access is _SPACE:
                 self._meter.add(context, new_work=new_work)
+        elif declared.always_stored and context.keyed is not None:
+            idempotency.ensure_capacity(context)
+            idempotency.keep(context, *context.keyed, status, body)
         return Outcome(status, "", body, context.index, context.position)
 
     def _decode(self, command: Command, declared: Operation) -> Any:

@@ -121,6 +121,8 @@ class Operation:
     Attributes:
         permissions: The API key needs at least one of these.
         idempotent: A retry is harmless by nature, so no idempotency record is stored.
+        always_stored: The response is stored even if nothing changed. Otherwise a delayed copy of the request could
+            act on work that the client started after it got the response.
         urgent: The operation renews, releases or stops work. It is proposed ahead of new work and is accepted even if
             the space or the disk is full.
         errors: The error codes that it can return in addition to the common ones.
@@ -148,6 +150,7 @@ class Operation:
     request: type[Request]
     response: type[Response]
     idempotent: bool
+    always_stored: bool
     urgent: bool
     errors: tuple[ErrorCode, ...]
     events: tuple[str, ...]
@@ -205,6 +208,7 @@ def operation(
     access: Access = Access.SPACE,
     permissions: frozenset[Permission] = WORK,
     idempotent: bool = False,
+    always_stored: bool = False,
     urgent: bool = False,
     errors: tuple[ErrorCode, ...] = (),
     events: tuple[str, ...] = (),
@@ -242,6 +246,7 @@ def operation(
             request=request,
             response=response,
             idempotent=idempotent,
+            always_stored=always_stored,
             urgent=urgent,
             errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
             events=events,

@@ -1,8 +1,9 @@
 """Stored responses of requests with an idempotency key, so that a retry gets the first response.
 
-A response is stored if the request changed something. It stays for 15 minutes of lease time, or until the client
-acknowledges it (`acknowledged_keys`). A response that holds a position in a wait queue (`wait_timeout`) starts to age
-when the wait times out. Each space has its own size limit, at which new keyed work is rejected; no record is evicted.
+A response is stored if the request changed something, or if its operation is declared `always_stored`. It stays for 15
+minutes of lease time, or until the client acknowledges it (`acknowledged_keys`). A response that holds a position in a
+wait queue (`wait_timeout`) starts to age when the wait times out. Each space has its own size limit, at which new keyed
+work is rejected; no record is evicted.
 
 At feature level 1, all spaces share one limit, at which records older than two minutes are evicted.
 """
@@ -170,7 +171,7 @@ def block_key(context: Context, key: str) -> None:
 def keep(
     context: Context, key: str, fingerprint: bytes, status: int, body: bytes, message_id: str | UnsetType = UNSET
 ) -> None:
-    """Store the response of a successful operation that changed something."""
+    """Store the response of a successful operation."""
     context.rows(RESPONSES).put(
         StoredResponse(
             space=context.space,

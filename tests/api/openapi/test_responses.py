@@ -57,7 +57,10 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
     await twice("POST", f"/mailboxes/{ids['mailboxes']}/messages", {**in_run, "payload": 1, "workKey": "acme"})
     await twice("POST", f"/mailboxes/{ids['mailboxes']}/recv", holder)
     await twice("POST", "/tasks", {**in_run, **queue, "taskKey": "acme", "input": 1})
-    await twice("POST", "/tasks/admit", holder | queue)
+    task = await call("POST", "/tasks/admit", holder | queue)
+    await call("POST", "/tasks/admit", holder | queue)
+    await call("POST", f"/messages/{task['messageId']}/nack", {"token": task["token"], "retry": False})
+    await twice("POST", f"/tasks/{task['taskId']}/retry", {})
     group = await call("POST", "/task-groups", {"parentScopeId": run, **queue, "condition": "ALL_TERMINAL"})
     await twice("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": "acme", "input": 1})
 

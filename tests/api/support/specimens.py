@@ -66,6 +66,8 @@ def _bare(type_: inspect.Type) -> inspect.Type:
 def example(type_: inspect.Type) -> Any:
     """Return a valid value of the type."""
     match type_:
+        case inspect.Metadata():
+            return example(type_.type)
         case inspect.BoolType():
             return True
         case inspect.IntType():

@@ -47,6 +47,7 @@ SILENT = {
     "claims.turn": BOOKKEEPING,
     "events.sweep": BOOKKEEPING,
     "once.forget": BOOKKEEPING,
+    "waits.report": BOOKKEEPING,
 }
 
 

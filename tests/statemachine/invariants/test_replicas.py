@@ -53,5 +53,6 @@ def log_of(path: Path) -> list[bytes]:
 def test_a_defect_in_everything_leaves_nothing(path: Path) -> None:
     expected = path.read_text(encoding="utf-8")
     found = Script(FaultyDriver()).run(expected)
-    index = re.compile(r"(logIndex|delayMs)=\d+")  # each entry appears twice; its index seeds the randomness
+    # Each entry appears twice, and its index also seeds the randomness.
+    index = re.compile(r'(logIndex|checkpoint|delayMs|againMs)="?\d+')
     assert index.sub("", found) == index.sub("", expected)

@@ -300,6 +300,7 @@ def release(context: Context, request: ReleaseOnce) -> OnceTried:
     "POST /once/forget",
     since=2,
     audited=True,
+    always_stored=True,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("once.forgotten", "once.lapsed", "once.exhausted"),
 )
@@ -307,7 +308,8 @@ def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
     """Clear the result or the failed attempts of a `once` key, so that the next caller runs the work again.
 
     The key keeps its fingerprint. Its next holder has a higher generation, and earlier tokens stay invalid. Send an
-    idempotency key, so that a retry of this request cannot clear the next result.
+    idempotency key, so that a retry of this request cannot clear the next result. Every response is stored, so ask
+    again with a new key after HELD.
     """
     run = runs.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((run.id, request.key))

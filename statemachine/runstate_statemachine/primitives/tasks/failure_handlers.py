@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, NamedTuple
 
-from msgspec import UNSET, Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
@@ -84,7 +84,7 @@ class FailedTask(Response, frozen=True):
 
     `queue` is the name of its queue. `runId` and `runName` identify the run in which a retry would start it, which
     differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
-    why that attempt failed. `retryable` is false if a retry would fail with CONFLICT.
+    why that attempt failed. `retryable` is false if a retry would fail with CONFLICT, and `obstacle` then says why.
     """
 
     id: str
@@ -100,6 +100,7 @@ class FailedTask(Response, frozen=True):
     error: str
     ended_at: str
     retryable: bool
+    obstacle: str | UnsetType = UNSET
 
 
 class FailedTasks(Response, frozen=True):
@@ -152,6 +153,7 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
 def _failed_task_view(view: View, task: Message) -> FailedTask:
     assert task.ended_at_ms is not None, task
     run = retries.destination(view, task.scope_id) or view.rows(RUNS)[task.scope_id]
+    obstacle = retries.obstacle(view, task)
     return FailedTask(
         id=task.task_id,
         label=task.display_name,
@@ -165,7 +167,8 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         attempt=task.attempt,
         error=failure_text(task),
         ended_at=time_text(task.ended_at_ms),
-        retryable=retries.obstacle(view, task) is None,
+        retryable=obstacle is None,
+        obstacle=obstacle or UNSET,
     )
 
 
@@ -202,6 +205,7 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     "POST /failed-tasks/retry",
     since=2,
     audited=True,
+    always_stored=True,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
 )

@@ -17,11 +17,11 @@ from msgspec import UNSET, Meta, UnsetType
 
 Label: TypeAlias = Annotated[str, Meta(max_length=200)]
 
-LENGTH_MAX = 80  # characters of a derived label
+LENGTH_MAX = 120  # characters of a derived label
 HEAD_LENGTH = 40
-TAIL_LENGTH = 30
+TAIL_LENGTH = 70  # longer, because URLs and paths mostly differ near the end
 ESCAPE_LENGTH_MAX = 12  # a surrogate pair
-WINDOW_BYTES = (HEAD_LENGTH + ESCAPE_LENGTH_MAX + 1) * ESCAPE_LENGTH_MAX  # read from each end of a long input
+WINDOW_BYTES = (TAIL_LENGTH + ESCAPE_LENGTH_MAX + 1) * ESCAPE_LENGTH_MAX  # read from each end of a long input
 
 _ESCAPE = re.compile(r"\\(?:u([dD][89abAB][0-9a-fA-F]{2})\\u([dD][c-fC-F][0-9a-fA-F]{2})|u([0-9a-fA-F]{4})|(.))")
 # Control characters, line separators, the marks that reorder text, and surrogates, together with adjacent spaces.

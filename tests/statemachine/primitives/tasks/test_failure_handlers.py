@@ -112,6 +112,14 @@ def test_a_bulk_retry_starts_one_task_for_failures_that_share_a_key(driver):
     assert (jobs.admit().status, jobs.admit().status) == (200, 204)
 
 
+def test_a_late_copy_of_an_empty_bulk_retry_leaves_later_failures_alone(driver):
+    jobs = Jobs(driver)
+    assert driver.do("tasks.retry-many", idempotency=("all", b"f"))["changed"] == 0
+    failed = jobs.fail("k")
+    assert driver.do("tasks.retry-many", idempotency=("all", b"f")).replayed
+    assert listed(driver) == [failed]
+
+
 def test_a_bulk_retry_rejects_the_cursor_of_a_list(driver):
     jobs = Jobs(driver)
     for key in "ab":

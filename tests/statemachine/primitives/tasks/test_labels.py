@@ -35,7 +35,7 @@ def test_a_given_label_wins_unless_it_is_blank():
     assert choose("\n", b"1") == "1"
 
 
-@pytest.mark.parametrize("length", [100, 60_000])
+@pytest.mark.parametrize("length", [LENGTH_MAX, 60_000])
 def test_long_inputs_are_told_apart_by_their_end_and_by_their_middle(length):
     filler = "x" * length
     ends = [choose(None, f'"https://example.com/{filler}/page/{n}"'.encode()) for n in range(200)]
