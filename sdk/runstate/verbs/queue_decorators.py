@@ -40,6 +40,7 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[I], str] | None = ...,
+        label: Callable[[I], str] | None = ...,
         backoff: Backoff | Duration | None = ...,
         timeout: Duration | None = ...,
         non_retryable: ErrorTypes | None = ...,
@@ -58,6 +59,7 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[I], str] | None = ...,
+        label: Callable[[I], str] | None = ...,
         backoff: Backoff | Duration | None = ...,
         timeout: Duration | None = ...,
         non_retryable: ErrorTypes | None = ...,
@@ -76,6 +78,7 @@ class WorkVerbs(Verbs):
         lease: Duration | None = ...,
         concurrency: int | None = ...,
         key: Callable[[Any], str] | None = ...,
+        label: Callable[[Any], str] | None = ...,
         backoff: Backoff | Duration | None = ...,
         timeout: Duration | None = ...,
         non_retryable: ErrorTypes | None = ...,
@@ -93,6 +96,7 @@ class WorkVerbs(Verbs):
         lease: Duration | None = None,
         concurrency: int | None = None,
         key: Callable[[Any], str] | None = None,
+        label: Callable[[Any], str] | None = None,
         backoff: Backoff | Duration | None = None,
         timeout: Duration | None = None,
         non_retryable: ErrorTypes | None = None,
@@ -116,6 +120,8 @@ class WorkVerbs(Verbs):
                 and 600 seconds.
             concurrency: The number of jobs that each worker process runs at once. Defaults to 1.
             key: Computes a job's deduplication key from its input. By default, the whole input is the key.
+            label: Computes the text that names a job in logs, events, the CLI and the console. By default, that is a
+                preview of the input, so pass this if inputs contain secrets.
             backoff: The delay between attempts, as a `Backoff` or as the first delay, which then doubles. Defaults to
                 the queue's `retry_delay_seconds` if it has one, and otherwise to 1 second. Use 0 to retry immediately.
             timeout: The time limit of each attempt. When it passes, the attempt fails, an async handler is cancelled
@@ -138,6 +144,7 @@ class WorkVerbs(Verbs):
             lease_seconds(lease),
             check_count(1 if concurrency is None else concurrency, "concurrency"),
             key,
+            label,
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
         )
         queue = OpenQueue(self._run, name, settings)

@@ -29,7 +29,7 @@ from runstate._runtime.threads import bind_to_caller
 from runstate._transport.retrying import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
-from runstate.errors import TaskFailedError
+from runstate.errors import ConfigError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs import failed_jobs
@@ -46,7 +46,7 @@ I = TypeVar("I")  # noqa: E741  the input of a job
 R = TypeVar("R")
 
 PRIORITY_MAX = 1_000_000
-LABEL_CHARACTERS = 80
+LABEL_CHARACTERS = 120
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,7 @@ class Settings:
     lease_seconds: int
     concurrency: int
     key: Callable[[Any], str] | None
+    label: Callable[[Any], str] | None
     retries: RetryPolicy
 
 
@@ -282,11 +283,24 @@ class Queue(Generic[I, R]):
     def task(self, input: I) -> dict[str, Any]:
         """Return a job's key and input as request fields. A large input is written to the payload store."""
         key, data = self._encode(input)
-        return _task_fields(key, data, payloads.pack(self._store, data, "the input"))
+        return self._fields(input, key, data, payloads.pack(self._store, data, "the input"))
 
     async def _atask(self, input: I) -> dict[str, Any]:
         key, data = self._encode(input)
-        return _task_fields(key, data, await payloads.apack(self._store, data, "the input"))
+        return self._fields(input, key, data, await payloads.apack(self._store, data, "the input"))
+
+    def _fields(self, input: I, key: str, data: Any, packed: Any) -> dict[str, Any]:
+        """Return a job's request fields. Without a label, the cluster derives one from the input that it receives."""
+        label = None
+        if self.settings.label is not None:
+            label = self.settings.label(input)
+            if not isinstance(label, str) or not label:
+                raise ConfigError(f"label: must return a non-empty string, not {label!r:.80}")
+        elif payloads.is_reference(packed):
+            label = json.dumps(data)
+        if label is not None and len(label) > LABEL_CHARACTERS:
+            label = f"{label[: LABEL_CHARACTERS - 3]}..."
+        return {"taskKey": key, "input": packed, **drop_none(label=label)}
 
     async def address(self) -> Address:
         """Join the run and declare the queue. Runs on the private loop.
@@ -367,13 +381,6 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
 def _parse_schedule(priority: int, delay: Duration | None) -> tuple[int, float]:
     seconds = 0.0 if delay is None else parse_delay(delay, "delay")
     return check_count(priority, "priority", -PRIORITY_MAX, PRIORITY_MAX), seconds
-
-
-def _task_fields(key: str, data: Any, packed: Any) -> dict[str, Any]:
-    """Return a job's request fields. The cluster derives a label from the input, unless that is only a reference."""
-    if not payloads.is_reference(packed):
-        return {"taskKey": key, "input": packed}
-    return {"taskKey": key, "input": packed, "label": f"{json.dumps(data)[:LABEL_CHARACTERS]}..."}
 
 
 def _warn_if_different(name: str, earlier: Callable[[Any], Any], handler: Callable[[Any], Any]) -> None:

@@ -51,6 +51,18 @@ def test_the_error_has_the_input_traceback_and_attempts(invert):
     assert 'raise ZeroDivisionError(f"bug with {number}")' in shown
 
 
+def test_a_custom_label_keeps_the_input_out_of_events_and_logs(client, caplog):
+    queue = client.queue("labelled", lambda _: 1 / 0, label=lambda request: request["url"], attempts=1)
+    events = client.events(types=["task.failed"])
+    with serving(client), pytest.raises(TaskFailedError) as caught:
+        queue({"token": "secret", "url": "acme.example"})
+    event = next(events)
+    assert caught.value.label == event.data["label"] == "acme.example"
+    assert "secret" not in f"{event} {caplog.text}"
+    with pytest.raises(ConfigError, match="label: must return a non-empty string"):
+        queue.send({"url": None})
+
+
 def test_retry_starts_a_generation_that_every_handle_follows(invert, broken):
     job, other = invert.send(0), invert.send(0)
     for _ in range(2):
