@@ -7,7 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from chaos.harness.http import call
 from chaos.harness.waiting import eventually
+from runstate.keys import work_key
+from runstate.testing import Server
 
 Do = Callable[..., dict[str, Any]]  # (method, path, body) → the body of a success
 HELD_SECONDS = 3600
@@ -33,7 +36,7 @@ class Swarm:
 
     def submit(self, key: str, queue: str, run: str, **more: object) -> str:
         body = {"scopeId": self.runs[run], "mailboxId": self.queues[queue], "taskKey": key, "input": {"company": key}}
-        self.tasks[key] = task_id = self.do("POST", "/tasks", body | more)["taskId"]
+        self.tasks[key] = task_id = self.do("POST", "/tasks", body | {"label": key} | more)["taskId"]
         return task_id
 
     def admit(self, holder: str, queue: str, run: str, seconds: int = HELD_SECONDS) -> dict[str, Any]:
@@ -42,6 +45,26 @@ class Swarm:
 
     def settle(self, given: dict[str, Any], how: str = "complete", **body: object) -> None:
         self.do("POST", f"/messages/{given['messageId']}/{how}", {"token": given["token"], **body})
+
+    def fail(self, value: object, queue: str, run: str, error: str, **report: object) -> str:
+        """Submit a job under a hashed key, as the SDKs do, and fail it permanently. The queue must be empty."""
+        key = work_key(queue, [value])
+        body = {"scopeId": self.runs[run], "mailboxId": self.queues[queue], "taskKey": key, "input": value}
+        task_id: str = self.do("POST", "/tasks", body)["taskId"]
+        self.settle(self.admit("crawler-1", queue, run), "nack", retry=False, error=error, **report)
+        return task_id
+
+
+def empty_swarm(server: Server, *, run: str, queue: str) -> Swarm:
+    """One run and one queue on an in-memory server."""
+
+    def do(method: str, path: str, body: object = None) -> dict[str, Any]:
+        reply = call(server.url, method, f"/v1/spaces/{server.space_id}{path}", body, key=server.api_key)
+        assert reply.status < 300, reply
+        return reply.body
+
+    runs = {run: do("PUT", f"/runs/{run}", {})["id"]}
+    return Swarm(do, runs, {queue: do("POST", "/mailboxes", {"name": queue})["id"]})
 
 
 def _who(holder: str) -> dict[str, str]:

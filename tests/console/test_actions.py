@@ -1,6 +1,6 @@
 """Console actions require confirmation, are sent once, and take effect on the server."""
 
-from playwright.sync_api import Browser, Request, expect
+from playwright.sync_api import Browser, Locator, Request, expect
 
 from chaos.harness.cluster import Cluster, Space
 from tests.console.screen import Screen, screen
@@ -108,6 +108,7 @@ def test_a_budget_is_raised_once_and_never_below_what_is_committed(console: Scre
         ("90", "at least the 95.00 EUR"),
         ("1.234", "at most 2 decimal"),
         ("much", "Enter an amount"),
+        ("250,50", "Enter an amount"),
     ):
         field.fill(text)
         console.button("Change limit").last.click()
@@ -118,6 +119,70 @@ def test_a_budget_is_raised_once_and_never_below_what_is_committed(console: Scre
     assert swarm.do("GET", f"/budgets/{budget}")["limitMinor"] == "25050"
     assert len(sent) == 1
     assert sent[0].headers["idempotency-key"]
+
+
+def expand(console: Screen, resource_id: str) -> Locator:
+    """Open a resource on the capacity page."""
+    console.open("capacity")
+    resource = console.main.locator(f"[data-key={resource_id}]")
+    resource.locator("summary").click()
+    return resource
+
+
+def test_a_quota_is_changed_and_deleted(console: Screen, swarm: Swarm) -> None:
+    quota = swarm.do("POST", "/allowances", {"name": "crawl-rate", "unitsLimit": 60, "windowSeconds": 60})["id"]
+    row = expand(console, quota)
+    row.get_by_role("button", name="Change limit…").click()
+    for text in ("0", "1.5", "1,20", ""):
+        console.dialog.get_by_label("Units per window").fill(text)
+        console.page.keyboard.press("Enter")
+        expect(console.dialog.get_by_role("alert")).to_contain_text("enter a whole number of at least 1")
+    console.dialog.get_by_label("Units per window").fill("7,200")
+    console.dialog.get_by_label("Window in seconds").fill("3600")
+    console.page.keyboard.press("Enter")
+    console.expect_toast("Limit of crawl-rate changed to 7\u202f200 per hour.")
+    changed = swarm.do("GET", f"/allowances/{quota}")
+    assert (changed["unitsLimit"], changed["windowSeconds"]) == (7200, 3600)
+    row.get_by_role("button", name="Delete…").click()
+    console.dialog.get_by_role("textbox").fill("crawl-rate")
+    console.button("Delete quota").click()
+    expect(row).to_have_count(0)
+
+
+def test_a_pool_is_resized_and_deleted_only_when_unused(console: Screen, swarm: Swarm) -> None:
+    pool = swarm.do("POST", "/permits", {"name": "tabs", "units": 2})["id"]
+    who = {"scopeId": swarm.runs["report"], "holder": "w", "holderSession": "w", "leaseSeconds": 3600}
+    grant = swarm.do("POST", f"/permits/{pool}/acquire", who)
+    row = expand(console, pool)
+    row.get_by_role("button", name="Change limit…").click()
+    console.dialog.get_by_label("Units").fill("8")
+    console.page.keyboard.press("Enter")
+    expect(row).to_contain_text("1 of 8 in use")
+    console.accepted.append("status of 409")
+    row.get_by_role("button", name="Delete…").click()
+    console.dialog.get_by_role("textbox").fill("tabs")
+    console.button("Delete pool").click()
+    expect(console.dialog.get_by_role("alert")).to_contain_text("1 held slot")
+    swarm.do("POST", f"/grants/{grant['grantId']}/release", {"token": grant["token"]})
+    console.button("Delete pool").click()
+    console.expect_toast("Deleted pool tabs.")
+    assert pool not in [one["id"] for one in swarm.do("GET", "/permits")["permits"]]
+
+
+def test_a_queue_is_paused_and_resumed(console: Screen, swarm: Swarm) -> None:
+    mailbox = swarm.do("POST", "/mailboxes", {"name": "thumbnails"})["id"]
+    console.open("queues")
+    row = console.main.locator(f"[data-key={mailbox}]")
+    row.get_by_role("button", name="Pause…").click()
+    console.button("Pause queue").click()
+    expect(row).to_contain_text("paused")
+    assert swarm.do("GET", f"/ops/queues/{mailbox}")["paused"]
+    row.get_by_role("link").click()
+    expect(console.heading).to_have_text("thumbnails paused")
+    console.button("Resume…").click()
+    console.button("Resume queue").click()
+    expect(console.heading).to_have_text("thumbnails")
+    assert not swarm.do("GET", f"/ops/queues/{mailbox}")["paused"]
 
 
 def test_a_key_that_may_only_read_is_told_what_it_lacks(
@@ -132,3 +197,13 @@ def test_a_key_that_may_only_read_is_told_what_it_lacks(
         expect(console.button("Cancel task…")).to_have_attribute(
             "title", "Requires an API key with the work permission"
         )
+        console.open("queues", swarm.queues["verify"])
+        expect(console.button("Pause…")).to_be_disabled()
+        console.open("capacity")
+        expect(console.button("Delete…").first).to_be_disabled()
+        expect(console.button("Change limit…").first).to_be_disabled()
+        swarm.queues["looked-at"] = swarm.do("POST", "/mailboxes", {"name": "looked-at"})["id"]
+        swarm.fail("acme", "looked-at", "nightly-eval", CAUSE)
+        console.open("")
+        expect(console.button("Retry…").first).to_be_disabled()
+        expect(console.button("Retry all…")).to_be_disabled()

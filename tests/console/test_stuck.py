@@ -3,22 +3,13 @@
 from playwright.sync_api import Browser, expect
 
 import runstate.testing
-from chaos.harness.http import call
 from tests.console.screen import screen
-from tests.console.swarm import Swarm
+from tests.console.swarm import empty_swarm
 
 
 def test_a_task_that_takes_far_too_long_is_told_everywhere(browser: Browser) -> None:
     with runstate.testing.server() as server:
-
-        def do(method: str, path: str, body: object = None) -> dict[str, object]:
-            reply = call(server.url, method, f"/v1/spaces/{server.space_id}{path}", body, key=server.api_key)
-            assert reply.status < 300, reply
-            return reply.body
-
-        swarm = Swarm(do)
-        swarm.runs["verify"] = str(do("PUT", "/runs/verify", {})["id"])
-        swarm.queues["verify"] = str(do("POST", "/mailboxes", {"name": "verify"})["id"])
+        swarm = empty_swarm(server, run="verify", queue="verify")
         for firm in ("acme", "hooli", "stark", "wonka", "tyrell"):
             swarm.submit(firm, "verify", "verify")
             given = swarm.admit("checker-1", "verify", "verify")

@@ -59,6 +59,7 @@ VIEWS: dict[str, list[str]] = {
         "441.1804 USD",
         "0 of 24 tasks outstanding",
     ],
+    "events?kind=cap": ["budget.settled llm-spend scout-2, 441.1804 USD"],
     "events": ["once.completed", "claim.acquired", "market-map-q3"],
     "cluster": ["Healthy", "Leader n1", "survives a crash, but not the loss of the disk"],
 }
@@ -118,11 +119,20 @@ def test_every_view_fits_a_phone(browser: Browser, cluster: Cluster, space: Spac
 def test_the_timeline_shows_who_took_over(console: Screen, swarm: Swarm) -> None:
     console.open("runs", swarm.runs["market-map-q3"])
     hop = console.page.get_by_role("img", name="Takeover: checker-4 from reader-7, claim company:globex, generation 3")
-    expect(hop).to_be_attached()
+    gained = console.page.get_by_role("button", name="checker-4: claim company:globex, generation 3")
+    arrow, bar = hop.bounding_box(), gained.bounding_box()
+    assert arrow
+    assert bar
+    tip_y = arrow["y"] + (0 if "up" in (hop.get_attribute("class") or "") else arrow["height"])
+    assert bar["y"] < tip_y < bar["y"] + bar["height"]  # checker-4 also has an earlier bar, on another track
     lost = console.page.get_by_role("button", name="reader-7: claim company:globex, generation 2")
     expect(lost).to_have_class("seg lost")
     lost.focus()
     expect(console.page.locator("#tip")).to_contain_text("lease expired")
+
+
+def test_a_lost_lease_that_was_taken_over_is_only_a_warning(console: Screen) -> None:
+    expect(console.main.locator(".alert", has_text="worker reader-7")).to_have_class("row alert warn")
 
 
 def test_events_are_found_by_kind_run_and_text(console: Screen, swarm: Swarm) -> None:

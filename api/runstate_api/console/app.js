@@ -6,7 +6,7 @@ import { now, tick } from './lib/clock.js';
 import { resetStream, subscribe, unsubscribe } from './lib/event_stream.js';
 import { set } from './lib/html.js';
 import { countFinished, resetThroughput } from './lib/throughput.js';
-import { countAlerts, fetchAlerts } from './components/alerts.js';
+import { countAlerts, expireAlerts, fetchAlerts } from './components/alerts.js';
 import { confirmations } from './components/confirmations.js';
 import { closeDialog, toast } from './components/dialog.js';
 import { signInPage } from './components/onboarding.js';
@@ -269,7 +269,11 @@ document.addEventListener('submit', (event) => {
   }
   if (event.target.matches('[data-login]')) submitKey(document.querySelector('#k').value.trim());
 });
-document.querySelector('#dlg').addEventListener('close', ({ target }) => target.returnValue === 'done' && refresh());
+document.querySelector('#dlg').addEventListener('close', ({ target }) => {
+  if (target.returnValue !== 'done') return;
+  expireAlerts();
+  refresh();
+});
 addEventListener('hashchange', () => session.whoami && visit());
 listen(actions, NAV);
 

@@ -1,7 +1,7 @@
 // The command palette, which finds a page, run, queue, task or claim by name, and the list of keyboard shortcuts.
 import { find } from './lib/api.js';
 import { h, set } from './lib/html.js';
-import { activeRuns, loadQueues, runName } from './lib/names.js';
+import { activeRuns, loadQueues, runName, taskName } from './lib/names.js';
 import { closeDialog, openDialog } from './components/dialog.js';
 import { to } from './components/widgets.js';
 
@@ -32,7 +32,7 @@ export async function goTo(views) {
     ...targets,
     ...runs.map((run) => [to('runs', run.id), runName(run.id), 'run']),
     ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),
-    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), hold.name, 'task']),
+    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'task']),
     ...held
       .filter((hold) => hold.kind === 'claim')
       .map((hold) => [to('claims', hold.scopeId, hold.name), hold.name, 'claim']),

@@ -1,11 +1,13 @@
 // Active alerts from `/ops/attention`, as rows that link to the affected resource.
 import { find } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
-import { amountOf, budgetShare, joinNames, pluralize } from '../lib/format.js';
+import { amountOf, budgetShare, joinNames, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
+import { taskName } from '../lib/names.js';
 import { icon, link, to } from './widgets.js';
 
 const FRESH_MS = 1500;
+const ERROR_LENGTH = 200;
 let [fetchedAt, response] = [0, null];
 
 /** Fetch the active alerts, or null if the node lacks the endpoint. Calls within FRESH_MS share one request. */
@@ -13,12 +15,15 @@ export function fetchAlerts() {
   if (Date.now() - fetchedAt > FRESH_MS) [fetchedAt, response] = [Date.now(), find('ops/attention')];
   return response;
 }
+/** Make the next call fetch the alerts again, after the user has changed something. */
+export const expireAlerts = () => (fetchedAt = 0);
 export const countAlerts = (report) => Object.values(report?.counts ?? {}).reduce((all, some) => all + some, 0);
 
 const TITLES = {
   DISK: () => 'Low disk space: new work is rejected',
   NODE: (n) => `Node ${n.name} is unreachable or not voting`,
-  STUCK: (n) => `${n.name} may be stuck`,
+  FAILED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'failed job')} to retry`,
+  STUCK: (n) => `${taskName(n)} may be stuck`,
   LOST: (n) => `Lease expired for worker ${n.name || n.id}`,
   STARVED: (n) =>
     n.id.startsWith('mbx_')
@@ -36,7 +41,7 @@ const DETAILS = {
   LOST: ({ lost }) => {
     const successors = [...new Set(lost.map((one) => one.takenBy).filter(Boolean))];
     const things = joinNames(
-      lost.map((one) => `${one.kind} ${one.name}`),
+      lost.map((one) => `${one.kind} ${taskName(one)}`),
       2,
     );
     const takeover = successors.length ? `; ${joinNames(successors, 2)} took over` : '';
@@ -46,6 +51,7 @@ const DETAILS = {
     const amount = (field, currency) => amountOf(n, field, n.scale, currency);
     return `${amount('spent')} spent and ${amount('reserved')} reserved of ${amount('limit', n.currency)}.`;
   },
+  FAILED: (n) => `Latest failure: ${shorten(n.reason, ERROR_LENGTH)}`,
   DEAD: (n) => n.reason && `Latest failure: ${n.reason}`,
   COOLDOWN: (n) =>
     h`Ends in ${left(n.until)}${n.reason && `: “${n.reason}”`}. ${pluralize(n.waiting ?? 0, 'waiter')}.`,

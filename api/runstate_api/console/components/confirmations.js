@@ -1,9 +1,11 @@
 // Actions that change state. Each opens a confirmation that describes its consequences, based on current data.
 import { at, change, find, get } from '../lib/api.js';
-import { budgetSum, minor, money, pluralize } from '../lib/format.js';
+import { pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { queueName } from '../lib/names.js';
+import { queueName, taskName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
+import { retryActions } from './failed_jobs.js';
+import { limitActions } from './limit_actions.js';
 
 async function cancelRun(runId) {
   const { run, tasks, workers, waiting, waitingAllowances, waitingClaims } = await get(at`ops/runs/${runId}`);
@@ -31,7 +33,7 @@ async function cancelRun(runId) {
 async function cancelTask(taskId) {
   const task = await get(at`tasks/${taskId}`);
   confirmAction({
-    title: `Cancel task ${task.taskKey}?`,
+    title: `Cancel task ${taskName(task)}?`,
     what: [
       `The task is cancelled immediately for ${
         task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. This cannot be undone.`,
@@ -46,8 +48,8 @@ async function cancelTask(taskId) {
     run: async (_, key) => {
       const { state } = await change('POST', at`tasks/${taskId}/cancel`, { reason: 'cancelled in the console' }, key);
       return state === 'CANCELLED'
-        ? `Task ${task.taskKey} cancelled.`
-        : `Task ${task.taskKey} had already ended: ${state.toLowerCase()}.`;
+        ? `Task ${taskName(task)} cancelled.`
+        : `Task ${taskName(task)} had already ended: ${state.toLowerCase()}.`;
     },
   });
 }
@@ -139,39 +141,41 @@ const discardOne = (messageId) =>
     },
   });
 
-async function changeLimit(budgetId) {
-  const budget = await get(at`budgets/${budgetId}`);
-  const { name, scale, currency } = budget;
-  const amount = (value) => money(value, scale, currency);
-  const unit = 10n ** BigInt(12 - scale);
-  const committed = (budgetSum(budget, 'spent', 'reserved') + unit - 1n) / unit;
+async function pauseQueue(mailboxId) {
+  const { name, ready, leased } = await get(at`mailboxes/${mailboxId}`);
   confirmAction({
-    title: `Change the limit of budget ${name}`,
+    title: `Pause queue ${name}?`,
     what: [
-      `The current limit is ${amount(budget.limitMinor)}.`,
-      `The new limit must cover the ${amount(committed)} already spent or reserved.`,
-      'Tasks blocked by this budget start as soon as enough is available.',
+      `Workers receive nothing from the queue until it is resumed. It has ${pluralize(ready, 'ready job')}.`,
+      leased > 0 && `The ${pluralize(leased, 'job')} in flight can finish.`,
+      'The queue still accepts new jobs. Deadlines still apply.',
     ],
-    field: {
-      label: `New limit in ${currency}`,
-      value: money(budget.limitMinor, scale).replaceAll('\u202f', ''),
-      check: (text) => {
-        const value = minor(text, scale);
-        if (value === null)
-          return scale ? `Enter an amount with at most ${pluralize(scale, 'decimal place')}.` : 'Enter a whole number.';
-        return BigInt(value) < committed ? `Enter at least the ${amount(committed)} already spent or reserved.` : null;
-      },
-    },
-    verb: 'Change limit',
+    verb: 'Pause queue',
     keep: 'Cancel',
     safe: true,
-    run: async (text, key) => {
-      const { limitMinor } = await change('PATCH', at`budgets/${budgetId}`, { limitMinor: minor(text, scale) }, key);
-      return `Limit of ${name} changed to ${amount(limitMinor)}.`;
+    run: async (_, key) => {
+      await change('POST', at`mailboxes/${mailboxId}/pause`, {}, key);
+      return `Queue ${name} paused.`;
+    },
+  });
+}
+
+async function resumeQueue(mailboxId) {
+  const { name, ready } = await get(at`mailboxes/${mailboxId}`);
+  confirmAction({
+    title: `Resume queue ${name}?`,
+    what: [`Delivery starts again immediately. The queue has ${pluralize(ready, 'ready job')}.`],
+    verb: 'Resume queue',
+    keep: 'Cancel',
+    safe: true,
+    run: async (_, key) => {
+      await change('POST', at`mailboxes/${mailboxId}/resume`, {}, key);
+      return `Queue ${name} resumed.`;
     },
   });
 }
 
 export const confirmations = {
-  cancelRun, cancelTask, forceRelease, requeue, discard, requeueOne, discardOne, changeLimit,
+  cancelRun, cancelTask, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
+  ...retryActions, ...limitActions,
 };

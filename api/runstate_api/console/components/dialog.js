@@ -30,41 +30,43 @@ export function toast(text) {
 
 /** Ask the user to confirm an action. The dismiss button has the focus.
  *  what: the consequences. verb, keep: labels of the confirm and dismiss buttons. safe: the action is not destructive.
- *  type: text that the user must type first. field: {label, value, check(text)}; check returns an error or null.
- *  run(text, idempotencyKey): performs the action and returns the text of the toast. */
-export function confirmAction({ title, what, type, field, verb, keep, safe, run }) {
-  const idempotencyKey = crypto.randomUUID(); // one per dialog, so a double click or a retry applies once
+ *  type: text that the user must type first. fields: {label, value, check(text, texts)}; check returns an error or
+ *  null. run(texts, idempotencyKey): performs the action and returns the text of the toast. */
+export function confirmAction({ title, what, type, fields = [], verb, keep, safe, run }) {
+  let idempotencyKey = crypto.randomUUID(); // one per request, so a double click or a retry applies once
   const audit = h`<p class="note">Using API key “${session.whoami.name ?? session.whoami.keyId}”.</p>`;
   const typed =
     type &&
     h`<label>Type <b class="id">${type}</b> to confirm<input type="text" autocomplete="off" spellcheck="false"
       data-typed="${type}"></label>`;
-  const input =
-    field &&
-    h`<label>${field.label}<input type="text" inputmode="decimal" autocomplete="off" value="${field.value}"
-      data-field></label>`;
+  const inputs = fields.map(
+    (field) => h`<label>${field.label}<input type="text" inputmode="decimal" autocomplete="off" value="${field.value}"
+      data-field></label>`,
+  );
   openDialog(h`<form data-confirm><h2 id="dlg-t">${title}</h2><ul
-    class="what">${what.filter(Boolean).map((line) => h`<li>${line}</li>`)}</ul>${typed}${input}
+    class="what">${what.filter(Boolean).map((line) => h`<li>${line}</li>`)}</ul>${typed}${inputs}
 <p class="badt" role="alert" id="dlg-e"></p>${audit}<div class="acts"><button type="button" class="btn"
   data-act="close" autofocus>${keep}</button><button class="btn ${safe ? 'prim' : 'danger'}" data-do
     ${type && 'disabled'}>${verb}</button></div></form>`);
   const [form, button, error] = ['form', '[data-do]', '#dlg-e'].map((selector) => dialog.querySelector(selector));
   form.addEventListener('input', ({ target }) => {
     if (target.dataset.typed) button.disabled = target.value !== target.dataset.typed;
+    else idempotencyKey = crypto.randomUUID();
   });
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
-    const text = form.querySelector('[data-field]')?.value.trim();
-    error.textContent = field?.check(text) ?? '';
+    const texts = [...form.querySelectorAll('[data-field]')].map((input) => input.value.trim());
+    error.textContent = fields.reduce((problem, field, i) => problem ?? field.check(texts[i], texts), null) ?? '';
     if (error.textContent) return;
     button.disabled = true;
     try {
-      toast(await run(text, idempotencyKey));
+      toast(await run(texts, idempotencyKey));
       dialog.close('done');
     } catch (failure) {
       error.textContent = failure.code
         ? `${failure.code}: ${failure.message}`
         : 'The node did not respond. The change may have been applied; it is safe to retry.';
+      if (failure.status < 500) idempotencyKey = crypto.randomUUID(); // rejected, so the next request is a new one
       button.disabled = false;
     }
   });

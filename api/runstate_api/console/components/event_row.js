@@ -1,13 +1,14 @@
 // One row of an event feed: the event's type, subject and summary, with its JSON in an expandable section.
 import { time } from '../lib/clock.js';
-import { amountOf, pluralize } from '../lib/format.js';
+import { amountOf, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { runName, runOf, shortId } from '../lib/names.js';
+import { budgetOf, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
 import { icon, link, to } from './widgets.js';
 
+const ERROR_LENGTH = 200; // characters; the event's JSON has the whole error
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$/;
-const CHANGED = /\.(finalized|paused|changed|resized|requeued|discarded)$/;
+const CHANGED = /\.(finalized|paused|resumed|changed|resized|deleted|requeued|discarded|resubmitted|forgotten)$/;
 const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$/;
 export const tookOver = ({ type, payload }) =>
   BEGUN.test(type) && payload.previousHolder != null && /LAPSED|REVOKED|undefined/.test(payload.previousEnd);
@@ -46,28 +47,34 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
   return payload.mailboxId ? to('queues', payload.mailboxId) : null;
 }
 
+/** The name of what the event is about. The key in a budget's event only identifies the request. */
 export const subject = ({ aggregate, payload }) =>
-  payload.taskKey ??
-  payload.workKey ??
-  payload.key ??
-  payload.name ??
-  runOf(aggregate.id)?.name ??
-  shortId(aggregate.id);
+  (aggregate.type === 'budget' ? payload.name : taskName(payload)) ||
+  (runOf(aggregate.id)?.name ?? shortId(aggregate.id));
+
+/** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */
+function amountIn({ aggregate, payload }, field) {
+  const { scale, currency } = budgetOf(aggregate.id) ?? payload;
+  if (scale == null && payload[field] == null) return `${payload[`${field}Minor`]} minor units`;
+  return amountOf(payload, field, scale, currency);
+}
 
 /** Summarize the payload: holder, attempt, amounts and reason. */
-function summary({ type, payload: p }) {
-  const generation = p.generation > 1 && /^(claim|once)/.test(type) ? `generation ${p.generation}` : '';
+function summary(event) {
+  const { type, payload: p } = event;
+  const generation = p.generation > 1 && /^(claim|once|task\.(re)?submitted)/.test(type) && `generation ${
+    p.generation}`;
   const attempt = p.attempt > 1 ? `attempt ${p.attempt}` : '';
   const amount = ['amount', 'charged', 'released'].find((field) => p[`${field}Minor`] != null);
   const parts = [
-    tookOver({ type, payload: p }) ? `${p.holder} took over from ${p.previousHolder}` : p.holder,
+    tookOver(event) ? `${p.holder} took over from ${p.previousHolder}` : p.holder,
     generation || attempt,
     p.units != null && type !== 'permit.created' && pluralize(p.units, 'unit'),
-    amount != null && amountOf(p, amount, p.scale ?? 0, p.currency),
-    p.limitMinor != null && `limit ${amountOf(p, 'limit', p.scale ?? 0, p.currency)}`,
+    amount != null && amountIn(event, amount),
+    p.limitMinor != null && `limit ${amountIn(event, 'limit')}`,
     type.startsWith('barrier') && p.target != null && `${p.arrived ?? 0} of ${p.target} arrived`,
     p.outcome && String(p.outcome).toLowerCase(),
-    p.reason ?? p.error,
+    shorten(p.error ?? p.reason ?? '', ERROR_LENGTH),
   ];
   return parts.filter(Boolean).join(', ');
 }
@@ -81,7 +88,9 @@ export const eventRow = (event) => {
   )}</span><div><code>${event.type}</code> <b>${url ? link(url, about) : about}</b> <span>${summary(
     event,
   )}</span></div>${
-    event.scopeId ? link(to('runs', event.scopeId), runName(event.scopeId), 'mut run') : h`<span class="run"></span>`
+    event.scopeId
+      ? link(to('runs', event.scopeId), nearestRunName(event.scopeId), 'mut run')
+      : h`<span class="run"></span>`
   }<details><summary aria-label="Show event JSON"></summary><pre>${JSON.stringify(event, null,
     1)}</pre></details></li>`;
 };

@@ -2,6 +2,7 @@
 // taken from the list of current holders.
 import { ms, now } from '../lib/clock.js';
 import { pluralize } from '../lib/format.js';
+import { taskName } from '../lib/names.js';
 import { tookOver } from './event_row.js';
 
 const BEGINS = ['claim.acquired', 'once.acquired', 'grant.acquired', 'task.started', 'message.delivered'];
@@ -22,13 +23,17 @@ const describe = ({ type, payload: p }) => {
   const kind = type.split('.')[0];
   if (kind === 'grant') return `${pluralize(p.units, 'unit')} of pool ${p.name}`;
   const which = p.generation ? `, generation ${p.generation}` : p.attempt > 1 ? `, attempt ${p.attempt}` : '';
-  return `${kind} ${p.key ?? p.taskKey ?? p.workKey ?? ''}${which}`;
+  return `${kind} ${taskName(p)}${which}`;
 };
+/** Describe a current lease from `/ops/runs`. */
+export const describeHold = (hold) =>
+  hold.kind === 'permit' ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}` : `${hold.kind} ${taskName(hold)}`;
 
 /** events: oldest first. held: `workers` from `/ops/runs`. stuck: IDs of tasks with a STUCK alert.
- *  Returns {segments, takeovers}: a segment is {who, what, name, from, to, end}, a takeover {from, to, at, what}. */
+ *  Returns {segments, takeovers}: a segment is {who, what, name, label, from, to, end, tookOver}. A takeover is
+ *  {from, to, at, what, lost, gained}; the last two are segments, and `lost` is absent if it predates the events. */
 export function leaseHistory(events, held, stuck = new Set()) {
-  const [open, segments, takeovers] = [new Map(), [], []];
+  const [open, latest, segments, takeovers] = [new Map(), new Map(), [], []];
   for (const event of events) {
     const [key, t, { payload }] = [thing(event), ms(event.createdAt), event];
     if (BEGINS.includes(event.type)) {
@@ -37,6 +42,8 @@ export function leaseHistory(events, held, stuck = new Set()) {
         who: payload.holder,
         what: describe(event),
         name,
+        label: taskName(payload),
+        tookOver: tookOver(event),
         id: event.aggregate.id,
         from: t,
         to: null,
@@ -44,8 +51,11 @@ export function leaseHistory(events, held, stuck = new Set()) {
       };
       open.set(key, segment);
       segments.push(segment);
-      if (tookOver(event))
-        takeovers.push({ from: payload.previousHolder, to: payload.holder, at: t, what: describe(event) });
+      if (segment.tookOver) {
+        const [from, lost] = [payload.previousHolder, latest.get(key)];
+        takeovers.push({ from, to: payload.holder, at: t, what: segment.what, lost, gained: segment });
+      }
+      latest.set(key, segment);
     } else if (ENDS[event.type] && open.has(key)) {
       Object.assign(open.get(key), { to: t, end: ENDS[event.type] });
       open.delete(key);
@@ -55,12 +65,11 @@ export function leaseHistory(events, held, stuck = new Set()) {
   for (const worker of held) {
     for (const hold of worker.holds ?? []) {
       if (known.has(`${worker.holder}/${hold.name}`)) continue;
-      const what =
-        hold.kind === 'permit' ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}` : `${hold.kind} ${hold.name}`;
       segments.push({
         who: worker.holder,
-        what,
+        what: describeHold(hold),
         name: hold.name,
+        label: taskName(hold),
         id: hold.id,
         from: ms(hold.since),
         to: null,

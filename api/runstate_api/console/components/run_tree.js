@@ -2,7 +2,7 @@
 import { all, at, find } from '../lib/api.js';
 import { pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { cacheRuns } from '../lib/names.js';
+import { cacheRuns, shortId } from '../lib/names.js';
 import { emptyState, icon, mut, state } from './widgets.js';
 
 const RUNS_MAX = 60;
@@ -41,7 +41,7 @@ function item(family, scope, selected, depth) {
   }" data-key="${scope.id}" data-run="${scope.id}"><div class="tw" data-d="${depth}"><span
     class="tog">${children.length > 0 && icon('go')}</span>${state(
     scope.effective,
-    scope.name ?? scope.id,
+    scope.name ?? shortId(scope.id),
   )}<span><span class="vh">${scope.effective.toLowerCase()}</span>${progress}</span></div>${
     children.length > 0 && h`<ul role="group">${children.map((child) => item(family, child, selected, depth + 1))}</ul>`
   }</li>`;

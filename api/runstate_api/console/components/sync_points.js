@@ -19,6 +19,7 @@ const DESCRIPTIONS = {
   'once.failed': (p) => `Failed: ${p.error}`,
   'once.released': (p) => `Released by ${p.holder} before it started. The next caller runs it.`,
   'once.lapsed': (p) => `The lease of ${p.holder} expired. The next caller runs it.`,
+  'once.forgotten': () => 'The stored outcome was forgotten. The next caller runs it again.',
   'once.exhausted': (p) => `Failed permanently: ${p.error}`,
 };
 const STATES = {

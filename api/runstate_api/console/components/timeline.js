@@ -28,6 +28,7 @@ export function timeline(held, decisions, from) {
   const drawn = rows.map(([who, segments]) => [who, tracked(merged(segments, begin, until))]);
   const [top, below] = [new Map(), (bars) => Math.max(...bars.map((bar) => bar.track)) + 1];
   drawn.reduce((y, [who, bars]) => (top.set(who, y), y + below(bars) * TRACK_PX), 0);
+  const tracks = new Map(drawn.flatMap(([, bars]) => bars.map((bar) => [bar.segment, bar.track])));
   const takeovers = (who) =>
     held.takeovers.filter(({ from, to, at }) => from === who && top.has(to) && to !== who && at > begin);
   const marks = decisions.filter((event) => Date.parse(event.createdAt) > begin);
@@ -40,7 +41,7 @@ export function timeline(held, decisions, from) {
       h`<li data-key="${who}"><span class="id" title="${who}">${who}</span><div class="lane"
         data-d="${below(bars)}">${bars.map(
         (one) => bar(one, percent, until),
-      )}${takeovers(who).map((takeover) => arrow(takeover, top.get(takeover.to) - top.get(who), percent))}</div></li>`,
+      )}${takeovers(who).map((takeover) => arrow(takeover, top, tracks, percent))}</div></li>`,
   )}</ol>
 ${hidden > 0 && emptyState(`${pluralize(hidden, 'more worker')} not shown.`)}
 <p class="tip" id="tip" aria-live="polite" data-preserve>Hover over a bar or use the arrow keys for details.</p>
@@ -62,22 +63,23 @@ function merged(segments, begin, until) {
   const found = [];
   for (const segment of segments) {
     const last = found.at(-1);
-    const small = segment.to - segment.from < least && segment.end === 'done';
+    const small = segment.to - segment.from < least && segment.end === 'done' && !segment.tookOver;
     if (small && last?.small && segment.from - last.to < least) {
       Object.assign(last, { to: segment.to, count: last.count + 1 });
       last.what = `${last.count} short leases`;
-    } else found.push({ ...segment, small, count: 1 });
+    } else found.push({ ...segment, segment, small, count: 1 });
   }
   return found;
 }
 
-/** Assign each bar to the first free track, so that concurrent leases do not overlap. */
+/** Assign each bar to the first free track, so that concurrent leases do not overlap.
+ *  A takeover gets an extra track if none is free, so that its arrow never points into another bar. */
 function tracked(bars) {
   const ends = [];
   for (const bar of bars) {
-    const free = ends.findIndex((end) => end <= bar.from);
-    bar.track = free >= 0 ? free : Math.min(ends.length, TRACKS_MAX - 1);
-    ends[bar.track] = bar.to;
+    const free = ends.findIndex((end, track) => end <= bar.from && (track < TRACKS_MAX || bar.tookOver));
+    bar.track = free >= 0 ? free : bar.tookOver ? ends.length : Math.min(ends.length, TRACKS_MAX - 1);
+    ends[bar.track] = Math.max(ends[bar.track] ?? 0, bar.to);
   }
   return bars;
 }
@@ -86,17 +88,22 @@ function bar(segment, percent, until) {
   const length = span(segment.to - segment.from);
   const tip = `${segment.what}  ·  ${clock(segment.from)}, ${length}, ${ENDS[segment.end]}`;
   const width = Math.max(0, percent(segment.to) - percent(segment.from)).toFixed(2);
-  const named = /lost|stuck/.test(segment.end) && width > NAMED_PERCENT && segment.name;
+  const named = /lost|stuck/.test(segment.end) && width > NAMED_PERCENT && segment.label;
   return h`<button class="seg ${segment.end}" data-x="${percent(segment.from)}" data-w="${width}"
     data-d="${segment.track}" data-tip="${tip}" aria-label="${
     segment.who
   }: ${tip}" tabindex="${segment.to === until ? 0 : -1}">${named}</button>`;
 }
 
-const arrow = (takeover, down, percent) =>
-  h`<span class="takeover ${down < 0 && 'up'}" role="img" data-x="${percent(takeover.at)}"
-    data-rise="${Math.abs(down)}px"
-    aria-label="Takeover: ${takeover.to} from ${takeover.from}, ${takeover.what}"></span>`;
+/** An arrow from the end of the lost lease's bar to the start of the new one. top: the offset of each worker's lane. */
+function arrow({ from, to, at, what, lost, gained }, top, tracks, percent) {
+  const track = tracks.get(lost) ?? 0;
+  const down = top.get(to) - top.get(from) + (tracks.get(gained) - track) * TRACK_PX;
+  const start = percent(Math.min(lost?.to ?? at, at));
+  return h`<span class="takeover ${down < 0 && 'up'}" role="img" data-x="${start}"
+    data-w="${(percent(at) - start).toFixed(2)}" data-d="${track}" data-rise="${Math.abs(down)}px"
+    aria-label="Takeover: ${to} from ${from}, ${what}"></span>`;
+}
 
 function mark(event, percent, i) {
   const tip = `${clock(Date.parse(event.createdAt))}  ${event.type} ${subject(event)}`;

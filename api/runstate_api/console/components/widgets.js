@@ -9,7 +9,7 @@ const STATES = {
   SUCCEEDED: 'ok', COMPLETED: 'ok', DONE: 'ok', RELEASED: 'ok', ACKED: 'ok',
   FAILED: 'bad bad', DEAD: 'bad bad', LOST: 'lost bad',
   CANCELLED: 'off', EXPIRED: 'off', REVOKED: 'off bad',
-  STUCK: 'warn warn', LATE: 'warn warn', DECIDED: 'mark', FIRED: 'mark',
+  STUCK: 'warn warn', LATE: 'warn warn', PAUSED: 'pause warn', DECIDED: 'mark', FIRED: 'mark',
 };
 export const state = (name, word = name.toLowerCase()) => {
   const [shape, colour] = (STATES[name] ?? 'wait').split(' ');
@@ -51,11 +51,11 @@ export const head = (title, sub, right) =>
 export const section = (title, body, aside, cls = '') =>
   h`<section class="${cls}"><div class="sechead"><h2>${title}</h2>${aside}</div>${body}</section>`;
 
-/** A table. rows: [key, cells]. A column title starts with "#" for numbers or "~" for long text.
+/** A table. rows: [key, cells]. A column title starts with "#" for numbers, "~" for long text or "!" for buttons.
  *  ARIA roles are explicit because rows are restyled as cards on a phone. */
 export const table = (columns, rows, cls = '') => {
-  const n = (column) => ({ '#': 'n', '~': 't' })[column[0]] ?? '';
-  const title = (column) => column.replace(/^[#~]/, '');
+  const n = (column) => ({ '#': 'n', '~': 't', '!': 'do' })[column[0]] ?? '';
+  const title = (column) => column.replace(/^[#~!]/, '');
   const cell = (value, i) => h`<td role="cell" data-l="${title(columns[i])}" class="${n(columns[i])}">${value}</td>`;
   return h`<table role="table" class="${cls}"><thead><tr role="row">${columns.map(
     (c) => h`<th role="columnheader" scope="col" class="${n(c)}">${title(c)}</th>`,

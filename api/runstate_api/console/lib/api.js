@@ -4,10 +4,12 @@ import { syncClock } from './clock.js';
 
 const KEY = 'runstate-key';
 /** whoami: the key's identity, null until signed in. lastResponseAt: when the node last sent data, in browser time.
- *  entry: the highest Raft log index seen in a response. */
-export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0 };
+ *  entry: the highest Raft log index seen in a response. featureLevel: the cluster's, from the last response. */
+export const session = { whoami: null, lastResponseAt: Date.now(), entry: 0, featureLevel: 1 };
 export const storedKey = () => sessionStorage.getItem(KEY);
 export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
+/** Whether the cluster can retry jobs, pause queues, and remember or delete limits. */
+export const hasLevel2 = () => session.featureLevel >= 2;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {
@@ -35,6 +37,7 @@ export async function send(method, path, { body, idempotencyKey, key = storedKey
   });
   session.lastResponseAt = Date.now();
   session.entry = Math.max(session.entry, parseInt(response.headers.get('X-Raft-Index')) || 0);
+  session.featureLevel = Number(response.headers.get('X-Feature-Level') ?? session.featureLevel);
   syncClock(response.headers.get('Date'), true);
   if (!response.ok) throw new ApiError(response.status, (await response.json()).error);
   return response;
@@ -48,16 +51,20 @@ export const inSpace = (path, query = {}) => {
   return `v1/spaces/${encodeURIComponent(session.whoami.spaceId)}/${path}${search}`;
 };
 
-export async function get(path, query) {
-  const body = await (await send('GET', inSpace(path, query))).json();
+/** A reviver that keeps a number as it was written if JavaScript would change it, such as a 64-bit ID in an input. */
+export const exactNumbers = (_, value, context) =>
+  typeof value === 'number' && context && context.source !== String(value) ? JSON.rawJSON(context.source) : value;
+
+export async function get(path, query, reviver) {
+  const body = JSON.parse(await (await send('GET', inSpace(path, query))).text(), reviver);
   syncClock(body.now);
   return body;
 }
 
 /** Like `get`, but returns null on 404: the resource was purged, or an older node lacks the endpoint. */
-export async function find(path, query) {
+export async function find(path, query, reviver) {
   try {
-    return await get(path, query);
+    return await get(path, query, reviver);
   } catch (error) {
     if (error.status === 404) return null;
     throw error;

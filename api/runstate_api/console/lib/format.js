@@ -6,6 +6,9 @@ export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1)
 /** "1 task", "3 tasks". */
 export const pluralize = (n, one, more = `${one}s`) => `${num(n)} ${n === 1 ? one : more}`;
 
+/** Cut text to at most `most` characters. */
+export const shorten = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
+
 /** Format an amount given in minor units, without converting it to a float. */
 export function money(minor, scale = 2, currency = '') {
   const digits = String(minor).padStart(scale + 1, '0');
@@ -27,11 +30,12 @@ export const budgetSum = (budget, ...fields) =>
 /** The sum of these fields as a percentage of the budget's limit. */
 export const budgetShare = (budget, ...fields) => share(budgetSum(budget, ...fields), budgetSum(budget, 'limit'));
 
-/** Parse an amount into minor units. Returns null if the text is not a valid amount. */
+/** Parse an amount into minor units. Returns null if the text is not a valid amount.
+ *  A separator is accepted only between thousands, so that "1,50" is not read as 150. */
 export function minor(text, scale) {
-  const found = /^(\d+)(?:\.(\d*))?$/.exec(text.replace(/[\s\u202f,_]/g, ''));
+  const found = /^(\d+|[1-9]\d{0,2}(?:[\s,_]\d{3})+)(?:\.(\d*))?$/.exec(text);
   const part = found?.[2] ?? '';
-  return found && part.length <= scale ? String(BigInt(found[1] + part.padEnd(scale, '0'))) : null;
+  return found && part.length <= scale ? String(BigInt(found[1].replace(/\D/g, '') + part.padEnd(scale, '0'))) : null;
 }
 
 /** A percentage, computed with BigInt because amounts can exceed the precision of a float. */

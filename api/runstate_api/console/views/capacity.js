@@ -1,11 +1,12 @@
 // Capacity page: the utilization, holders and waiters of pools, quotas, budgets and work limits.
-import { at, find, get, hasPermission } from '../lib/api.js';
+import { at, find, get } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { amountOf, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadRuns, runName } from '../lib/names.js';
 import { budgetGauge, inCooldown, nearlySpent, perWindow, poolGauge, quotaGauge } from '../components/gauges.js';
-import { bar, button, detailList, emptyState, head, link, mut, section, to } from '../components/widgets.js';
+import { limitButtons } from '../components/limit_actions.js';
+import { bar, detailList, emptyState, head, link, mut, section, to } from '../components/widgets.js';
 
 const WAITERS_SHOWN = 20;
 
@@ -46,7 +47,8 @@ function pool(one, waits) {
     one.grantCount > held.length && emptyState(`and ${one.grantCount - held.length} more`)
   }</div><div><h3>Waiters</h3>${waiterList(waiters)}${blocking && h`<p
     class="note">The first waiter, ${waiters[0].holder}, needs ${
-      pluralize(waiters[0].units, 'unit')}. Later waiters are blocked until it is served.</p>`}</div></div>`;
+      pluralize(waiters[0].units, 'unit')}. Later waiters are blocked until it is served.</p>`}</div></div>${
+    limitButtons('pool', one.id)}`;
   return part(
     one.id,
     one.name,
@@ -62,7 +64,8 @@ function quota(one, waits) {
   const words = inCooldown(one)
     ? h`<p>No units are granted until the cooldown ends in <b>${left(one.cooldownUntil)}</b>.</p>`
     : h`<p>${pluralize(one.remaining, 'unit')} remaining in this window.</p>`;
-  const body = h`<div class="two"><div>${words}</div><div><h3>Waiters</h3>${waiterList(waiters)}</div></div>`;
+  const body = h`<div class="two"><div>${words}</div><div><h3>Waiters</h3>${waiterList(waiters)}</div></div>${
+    limitButtons('quota', one.id)}`;
   return part(
     one.id,
     one.name,
@@ -81,14 +84,12 @@ function budget(one, reservations) {
     ? h`<p>${pluralize(stale.length, 'stale reservation')} (open for over an hour). ${stale[0].holder} holds ${
       amount('reserved', stale[0])}.</p>`
     : emptyState('No stale reservations.');
-  const change = button('changeLimit', 'Change limit…', '', [one.id],
-    !hasPermission('resource_config') && 'resource_config');
   const body = h`<div class="two">${detailList([
     [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount('spent')],
     [h`<i class="sw res"></i>Reserved`, amount('reserved')],
     [h`<i class="sw"></i>Available`, amount('available')],
     one.resetsAt && ['Resets', h`in ${left(one.resetsAt)}`],
-  ])}<div>${note}${change}</div></div>`;
+  ])}<div>${note}</div></div>${limitButtons('budget', one.id)}`;
   return part(
     one.id,
     one.name,
@@ -122,7 +123,8 @@ const show = ({
   workLimits,
   waits,
   reservations,
-}) => h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order.')}
+}) => h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
+  'Select a resource for its details and settings.')}
 ${kind(
   'Pools',
   'concurrency limits',

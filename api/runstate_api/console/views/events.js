@@ -2,7 +2,7 @@
 import { find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
-import { activeRuns, loadRuns, runName, runOf } from '../lib/names.js';
+import { activeRuns, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
 import { eventRow, kindOf } from '../components/event_row.js';
 import { button, emptyState, head } from '../components/widgets.js';
 
@@ -39,7 +39,7 @@ async function load(_, { kind = '', run, find: text, more }) {
     found.push(...events.filter((event) => matches(event, { find: text })));
     cursor = notable ? page?.nextCursor : page.more && page.nextCursor;
   } while (cursor && found.length < wanted && pages < PAGES_MAX * (Number(more) || 1));
-  const active = await activeRuns();
+  const [active] = await Promise.all([activeRuns(), loadBudgets()]);
   await loadRuns([run, ...found.map((event) => event.scopeId)]);
   const last = found.reduce((newest, event) => (event.eventId > newest ? event.eventId : newest), '');
   return {

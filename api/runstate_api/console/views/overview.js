@@ -1,12 +1,14 @@
-// Overview page: alerts, active runs, notable events and capacity. An empty space shows the getting-started page.
+// Overview page: alerts, failed jobs, active runs, notable events and capacity.
+// An empty space shows the getting-started page.
 import { at, find, get } from '../lib/api.js';
 import { ago, left, now } from '../lib/clock.js';
 import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { activeRuns, loadRuns } from '../lib/names.js';
+import { activeRuns, loadBudgets, loadRuns } from '../lib/names.js';
 import { finishedByMinute } from '../lib/throughput.js';
 import { alertRow, countAlerts, fetchAlerts } from '../components/alerts.js';
 import { eventRow } from '../components/event_row.js';
+import { failedJobs, loadFailures } from '../components/failed_jobs.js';
 import { gaugeSummary } from '../components/gauges.js';
 import { onboardingPage } from '../components/onboarding.js';
 import { bar, emptyState, head, link, mut, section, spark, state, table, to } from '../components/widgets.js';
@@ -14,13 +16,13 @@ import { bar, emptyState, head, link, mut, section, spark, state, table, to } fr
 const RUNS_SHOWN = 8;
 const MINUTES_DRAWN = 5; // minimum number of points for the throughput chart
 
-async function load() {
+async function load(_, query) {
   const [
-    alertReport, active, history, holders, rate, { permits }, { allowances }, { budgets }, first,
+    alertReport, active, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
   ] = await Promise.all([
     fetchAlerts(), activeRuns(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
     finishedByMinute(),
-    get('permits'), get('allowances'), get('budgets'), get('events', { limit: 1 }),
+    get('permits'), get('allowances'), loadBudgets(), get('events', { limit: 1 }), loadFailures({}, query),
   ]);
   const roots = active.filter((run) => !run.parentId).reverse();
   const [shown] = await Promise.all([
@@ -29,11 +31,11 @@ async function load() {
   ]);
   const empty = !first.events.length && !active.length;
   const runs = shown.filter(Boolean);
-  return { alertReport, roots, history, holders, rate, permits, allowances, budgets, runs, empty };
+  return { alertReport, roots, history, holders, rate, permits, allowances, budgets, runs, empty, failures };
 }
 
 /** A table row with a run's progress and worker count. Also used by the Runs page. */
-export function runRow({ run, workers, tasks }) {
+export function runRow({ run, workers, tasks, onceKeys }) {
   const n = (name) => tasks[name] ?? 0;
   const total = Object.values(tasks).reduce((all, some) => all + some, 0);
   const failed = n('FAILED') + n('EXPIRED');
@@ -46,7 +48,7 @@ export function runRow({ run, workers, tasks }) {
       state(run.effective),
       total
         ? bar(words, [part(n('SUCCEEDED')), 'done'], [part(n('RUNNING')), 'acc'], [part(failed), 'bad'])
-        : mut('no tasks'),
+        : mut(onceKeys ? pluralize(onceKeys, 'once key') : '–'),
       total ? h`${num(n('SUCCEEDED'))}${mut(` / ${num(total)}`)}` : '–',
       workers.length || '–',
       h`${ago(run.createdAt)} ago`,
@@ -80,6 +82,7 @@ function show(data) {
   return h`${head(title, sentence(data), figure)}
 ${alerts.length > 0 && h`<ol class="rows" aria-label="Alerts, most severe first">${alerts.map(alertRow)}</ol>`}
 ${alertReport?.partial && emptyState('This space is too large to check in full, so some alerts may be missing.')}
+${failedJobs(data.failures)}
 <div class="split"><div>${section(
     'Active runs',
     runs.length

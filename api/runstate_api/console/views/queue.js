@@ -1,23 +1,25 @@
-// Queue page: depth, blocking reason, settings, and dead letters grouped by failure reason.
+// Queue page: depth, blocking reason, settings, failed jobs, and dead letters grouped by failure reason.
 import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { loadQueues, queueName } from '../lib/names.js';
+import { loadQueues, queueName, taskName } from '../lib/names.js';
+import { failedJobs, loadFailures } from '../components/failed_jobs.js';
 import {
-  banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, table, to,
+  banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, state, table, to,
 } from '../components/widgets.js';
-import { blockedReason } from './queues.js';
+import { blockedReason, pauseButton } from './queues.js';
 
 const CAUSES_SHOWN = 12;
 const MESSAGES_SHOWN = 20;
 
-async function load([mailboxId]) {
-  const [queue, mailbox, causes] = await Promise.all([
+async function load([mailboxId], query) {
+  const [queue, mailbox, causes, failures] = await Promise.all([
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
+    loadFailures({ mailboxId }, query),
     loadQueues(),
   ]);
   if (queue) recordDepths([queue]);
@@ -29,6 +31,7 @@ async function load([mailboxId]) {
     queue: { ...mailbox, mailboxId, ...queue },
     causes: shown.map((cause, i) => ({ ...cause, messages: dead[i].messages })),
     all: causes,
+    failures,
   };
 }
 
@@ -37,7 +40,7 @@ function group({ reason, count, messages }, i, queue) {
   const rows = messages.map((message) => [
     message.id,
     [
-      link(to('messages', message.id), message.workKey ?? message.id, 'key id'),
+      link(to('messages', message.id), taskName(message), 'key id'),
       message.attempt,
       h`${ago(message.endedAt)} ago`,
     ],
@@ -62,7 +65,7 @@ const describeRequirements = ({ requirements, workLimit, could }) => {
   return `${joinNames(things)}${could ? ' (available)' : ''}`;
 };
 
-function show({ queue, causes, all }) {
+function show({ queue, causes, all, failures }) {
   const why = blockedReason(queue);
   const sub = h`${num(queue.ready)} ready, ${num(queue.leased)} in flight${queue.delayed > 0 && `, ${
     num(queue.delayed)} delayed`}.${
@@ -73,8 +76,10 @@ function show({ queue, causes, all }) {
   );
   const trend = depthHistory(queue.mailboxId);
   return h`${crumbs(link(to('queues'), 'Queues'))}
-${head(queue.name, sub)}
+${head(h`${queue.name} ${queue.paused && state('PAUSED')}`, sub, pauseButton(queue))}
+${queue.paused && banner(h`<b>Paused:</b> the queue accepts jobs, but delivers none until it is resumed.`)}
 ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
+${failedJobs(failures)}
 <div class="split"><div>${section(
     'Dead letters',
     causes.length
@@ -96,7 +101,7 @@ ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
       queue.longestSince && ['Longest running', ago(queue.longestSince)],
       queue.lastTakenAt && ['Last delivery', h`${ago(queue.lastTakenAt)} ago`],
       queue.backlogLimit != null && ['Backlog limit', num(queue.backlogLimit)],
-      ['Retry delay', queue.retryDelaySeconds ? span(queue.retryDelaySeconds * 1000) : 'none'],
+      queue.retryDelaySeconds > 0 && ['Retry delay', span(queue.retryDelaySeconds * 1000)],
       ['ID', id(queue.mailboxId)],
     ]),
   )}</div></div>`;

@@ -1,11 +1,11 @@
-// Queues page: the depth, dead letters and blocking reason of each queue.
-import { all, find } from '../lib/api.js';
+// Queues page: the depth, failed jobs, dead letters and blocking reason of each queue.
+import { all, find, hasLevel2, hasPermission } from '../lib/api.js';
 import { ago, now, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadQueues } from '../lib/names.js';
-import { emptyState, head, link, mut, spark, state, table, to } from '../components/widgets.js';
+import { button, emptyState, head, link, mut, spark, state, table, to } from '../components/widgets.js';
 
 const UNTAKEN_MS = 30000; // exceeds the longest long poll, so no worker is polling
 
@@ -16,9 +16,9 @@ async function load() {
   return { queues };
 }
 
-/** Why ready messages are not being delivered, or null if the queue is not blocked. */
+/** Why ready messages are not being delivered, or null if the queue is paused or not blocked. */
 export function blockedReason(queue) {
-  if (!queue.ready) return null;
+  if (!queue.ready || queue.paused) return null;
   const untaken = queue.untakenSince && now() - Date.parse(queue.untakenSince);
   if (untaken > UNTAKEN_MS) return `no worker has polled for ${span(untaken)}`;
   const kept = (queue.needs ?? []).find((wanted) => !wanted.could);
@@ -27,6 +27,13 @@ export function blockedReason(queue) {
   return kept.shortages.length ? `${count} blocked: ${kept.shortages[0].message}` : `${count} cannot start yet`;
 }
 
+/** The button that pauses or resumes a queue. */
+export function pauseButton({ mailboxId, paused }) {
+  const [action, label] = paused ? ['resumeQueue', 'Resume…'] : ['pauseQueue', 'Pause…'];
+  return hasLevel2() && button(action, label, '', [mailboxId], !hasPermission('resource_config') && 'resource_config');
+}
+
+const failures = (n) => (n ? h`<b class="badt">${num(n)}</b>` : (n ?? '–'));
 const row = (queue) => {
   const why = blockedReason(queue);
   return [
@@ -34,23 +41,27 @@ const row = (queue) => {
     [
       h`${link(to('queues', queue.mailboxId), queue.name, 'key')}${
         queue.mode === 'INBOX' && h`<small>inbox (strict FIFO)</small>`}`,
-      why ? state('STUCK', why) : mut('–'),
+      queue.paused ? state('PAUSED') : why ? state('STUCK', why) : mut('–'),
       spark(depthHistory(queue.mailboxId), 'Ready'),
       num(queue.ready),
       num(queue.leased),
       ago(queue.oldestReadyAt),
-      queue.dead ? h`<b class="badt">${num(queue.dead)}</b>` : 0,
+      failures(queue.failed),
+      failures(queue.dead),
       queue.usualMs != null ? (queue.usualMs < 1000 ? '< 1 s' : span(queue.usualMs)) : '–',
+      ...(hasLevel2() ? [pauseButton(queue)] : []),
     ],
   ];
 };
 
 function show({ queues }) {
-  const sum = (name) => queues.reduce((total, queue) => total + queue[name], 0);
+  const sum = (name) => queues.reduce((total, queue) => total + (queue[name] ?? 0), 0);
   const oldest = queues.map((queue) => queue.oldestReadyAt).filter(Boolean).sort()[0];
   const sub = h`${num(sum('ready'))} ready, ${num(sum('leased'))} in flight, ${pluralize(sum('dead'), 'dead letter')}.${
+    sum('failed') > 0 && ` ${pluralize(sum('failed'), 'failed job')}.`}${
+    sum('paused') > 0 && ` ${pluralize(sum('paused'), 'paused queue')}.`}${
     oldest && h` Oldest ready message: ${ago(oldest)}.`}`;
-  const severity = (queue) => (blockedReason(queue) ? 2 : 0) + (queue.dead ? 1 : 0);
+  const severity = (queue) => (queue.paused || blockedReason(queue) ? 2 : 0) + (queue.dead || queue.failed ? 1 : 0);
   const sorted = [...queues].sort(
     (a, b) => severity(b) - severity(a) || b.ready - a.ready || (a.name < b.name ? -1 : 1),
   );
@@ -61,12 +72,14 @@ function show({ queues }) {
     '#Ready',
     '#In flight',
     '#Oldest',
+    '#Failed',
     '#Dead letters',
     '#Typical duration',
+    ...(hasLevel2() ? ['!Action'] : []),
   ];
   return h`${head('Queues', queues.length ? sub : pluralize(0, 'queue'))}
 ${queues.length
-  ? table(columns, sorted.map(row))
+  ? table(columns, sorted.map(row), 'queues')
   : emptyState('A queue is created when a client first uses its name.')}`;
 }
 

@@ -1,11 +1,12 @@
-// Run page: status summary, run tree, timeline, and tabs for waiters, tasks, workers and synchronization.
+// Run page: status, failed jobs, run tree, timeline, and tabs for waiters, tasks, workers and synchronization.
 import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, left, ms } from '../lib/clock.js';
-import { joinNames, pluralize } from '../lib/format.js';
+import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { ancestors, cacheRuns, loadQueues, loadRuns, queueName, runName } from '../lib/names.js';
+import { ancestors, cacheRuns, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { alertTitle, fetchAlerts } from '../components/alerts.js';
-import { LEASE_EVENT_TYPES, leaseHistory } from '../components/lease_history.js';
+import { failedJobs, loadFailures } from '../components/failed_jobs.js';
+import { describeHold, LEASE_EVENT_TYPES, leaseHistory } from '../components/lease_history.js';
 import { tree, treeOf } from '../components/run_tree.js';
 import { syncPoints } from '../components/sync_points.js';
 import { timeline } from '../components/timeline.js';
@@ -19,36 +20,49 @@ const EVENTS_MAX = 1000;
 const TASKS_A_STATE = 25;
 const STATES = ['FAILED', 'RUNNING', 'PENDING', 'EXPIRED', 'CANCELLED', 'SUCCEEDED'];
 
-async function load([runId], { tab }) {
+let opened = {}; // {runId, tab}: the tab shown if the URL names none. It is chosen once, so that it does not jump.
+
+/** The first tab that has something to show. */
+function defaultTab(view) {
+  if (waitersOf(view).length) return 'waits';
+  return taskCount(view) ? 'tasks' : view.onceKeys ? 'meeting' : 'waits';
+}
+const taskCount = (view) => Object.values(view.tasks).reduce((a, b) => a + b, 0);
+
+async function load([runId], query) {
   const scope = await get(at`scopes/${runId}`);
   cacheRuns([scope]);
   await loadRuns([scope.parentId]);
-  const [view, waits, alertReport, held, decisions, family] = await Promise.all([
+  const [view, waits, alertReport, held, decisions, family, failures] = await Promise.all([
     get(at`ops/runs/${runId}`),
     find('ops/waits', { limit: 1000 }),
     fetchAlerts(),
     find('events', { scopeId: runId, types: LEASE_EVENT_TYPES, order: 'newest', limit: EVENTS_MAX }),
     find('ops/history', { scopeId: runId, kind: 'DECISION', limit: 50 }),
     treeOf(ancestors(runId)[0] ?? scope),
+    loadFailures({ scopeId: runId }, query),
   ]);
   const inside = new Set(family.below(runId));
   const alerts = (alertReport?.attention ?? []).filter((alert) => inside.has(alert.scopeId));
   view.waitingBarriers = (waits?.waitingBarriers ?? []).filter((barrier) => inside.has(barrier.scopeId));
+  if (opened.runId !== runId) opened = { runId, tab: defaultTab(view) };
+  const tab = Object.hasOwn(TABS, query.tab) ? query.tab : opened.tab;
   // Fetch a tab's data only while that tab is open.
   const details = {
-    tasks: tab === 'tasks' && (await tasks([...inside])),
+    tasks: tab === 'tasks' && (await tasks([...inside], view.tasks)),
     meeting: tab === 'meeting' && (await syncPoints(runId)),
   };
-  return { scope, view, alerts, held, decisions, family, details, first: await firstPending(view, [...inside]) };
+  const first = await firstPending(view, [...inside]);
+  return { scope, view, alerts, held, decisions, family, failures, tab, details, first };
 }
 
-/** Tasks of the run and its descendants, in the order of STATES. */
-async function tasks(ids) {
+/** Tasks of the run and its descendants, in the order of STATES, without those that a retry has replaced. */
+async function tasks(ids, counts) {
   const queries = ids.slice(0, 8).flatMap((scopeId) =>
-    STATES.map((state) => ({ scopeId, state, limit: TASKS_A_STATE })));
+    STATES.filter((state) => counts[state]).map((state) => ({ scopeId, state, limit: TASKS_A_STATE })));
   const [pages] = await Promise.all([Promise.all(queries.map((query) => find('tasks', query))), loadQueues()]);
   const rank = (task) => STATES.indexOf(task.state);
-  return pages.flatMap((page) => page?.tasks ?? []).sort((a, b) => rank(a) - rank(b));
+  return pages.flatMap((page) => page?.tasks ?? []).filter((task) => !task.retriedAs).sort((a, b) => rank(a) - rank(b));
 }
 
 /** The oldest pending task and what blocks it. This usually explains why a run has not finished. */
@@ -68,10 +82,12 @@ function statusBanner({ view, alerts, first }) {
   const parts = [];
   if (open) parts.push(`${pluralize(open, 'task')} remaining: ${n('RUNNING')} running, ${n('PENDING')} pending.`);
   else if (Object.keys(view.tasks).length) parts.push('All tasks have ended, but no client has completed the run.');
+  if (n('FAILED')) parts.push(h` <b>${pluralize(n('FAILED'), 'job')} failed.</b>`);
+  if (view.onceKeys) parts.push(` ${pluralize(view.onceKeys, 'once key')}, listed under Synchronization.`);
   if (first?.why?.reasons.length) {
     const [reason] = first.why.reasons;
     parts.push(
-      h` The oldest pending task is ${link(to('tasks', first.task.id), first.task.taskKey)}: ${reason.message}.`,
+      h` The oldest pending task is ${link(to('tasks', first.task.id), taskName(first.task))}: ${reason.message}.`,
     );
   }
   if (waits.length) parts.push(` ${pluralize(waits.length, 'waiter')} on pools, quotas, claims or barriers.`);
@@ -80,15 +96,12 @@ function statusBanner({ view, alerts, first }) {
     parts.push(
       view.workers.length ? `${pluralize(view.workers.length, 'active worker')}.` : 'No active workers or waiters.',
     );
-  return banner(h`<b>Status:</b> ${parts}`, alerts.length || waits.length ? 'warn' : 'wait');
+  return banner(h`<b>Status:</b> ${parts}`, alerts.length || waits.length || n('FAILED') ? 'warn' : 'wait');
 }
 
 const workerRow = ({ holder, keys, earliestLeaseExpiry, holds }) => {
   const late = holds?.some(isLate);
-  const things =
-    holds?.map((hold) =>
-      hold.kind === 'permit' ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}` : `${hold.kind} ${hold.name}`,
-    ) ?? keys;
+  const things = holds?.map(describeHold) ?? keys;
   return [
     holder,
     [
@@ -102,14 +115,20 @@ const workerRow = ({ holder, keys, earliestLeaseExpiry, holds }) => {
 const taskRow = (task) => [
   task.id,
   [
-    link(to('tasks', task.id), task.taskKey, 'key id'), state(task.state), task.attempt || '–',
+    link(to('tasks', task.id), taskName(task), 'key'), state(task.state), task.attempt || '–',
     task.holder ? id(task.holder) : '–',
     link(to('queues', task.mailboxId), queueName(task.mailboxId)), h`${ago(task.createdAt)} ago`,
   ],
 ];
 
-const TASK_COLUMNS = ['Task', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted'];
+const TASK_COLUMNS = ['~Task', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted'];
 const WORKER_COLUMNS = ['Worker', 'State', '~Leases', '#Next expiry'];
+
+function taskTable({ view, details: { tasks } }) {
+  if (!tasks.length) return emptyState('No tasks.');
+  return h`${table(TASK_COLUMNS, tasks.map(taskRow), 'tasks')}${
+    tasks.length < taskCount(view) && emptyState(`Showing ${tasks.length} of ${num(taskCount(view))}.`)}`;
+}
 
 const NO_WAITERS = 'No clients are waiting on a pool, quota, claim or barrier. Pending tasks are listed under Tasks.';
 
@@ -119,16 +138,14 @@ const TABS = {
     return waits.length ? h`<ul class="rows">${waits.map((wait) => waiterRow(wait,
       view.run.id))}</ul>` : emptyState(NO_WAITERS);
   }],
-  tasks: ['Tasks', ({ view }) => Object.values(view.tasks).reduce((a, b) => a + b, 0), ({ details }) =>
-    details.tasks?.length ? table(TASK_COLUMNS, details.tasks.map(taskRow)) : emptyState('No tasks.')],
+  tasks: ['Tasks', ({ view }) => taskCount(view), taskTable],
   workers: ['Workers', ({ view }) => view.workers.length, ({ view }) =>
     view.workers.length ? table(WORKER_COLUMNS, view.workers.map(workerRow)) : emptyState('No active workers.')],
   meeting: ['Synchronization', () => '', ({ details }) => details.meeting],
 };
 
-function show(data, _, query) {
-  const { scope, view, held, decisions, family, alerts } = data;
-  const tab = TABS[query.tab] ? query.tab : 'waits';
+function show(data) {
+  const { scope, view, held, decisions, family, alerts, failures, tab } = data;
   const over = scope.effective !== 'ACTIVE';
   const stuck = new Set(alerts.filter((alert) => alert.kind === 'STUCK').map((alert) => alert.id));
   const events = (held?.events ?? []).toReversed();
@@ -138,9 +155,10 @@ function show(data, _, query) {
   const acts = h`<div class="acts">${link(`${to('events')}?run=${scope.id}`, 'Events', 'btn')}${
     !over && button('cancelRun', 'Cancel run…', 'danger', [scope.id], !hasPermission('work') && 'work')}</div>`;
   return h`${crumbs(link(to('runs'), 'Runs'), ...ancestors(scope.id).map((run) => link(to('runs', run.id),
-    run.name ?? run.id)))}
+    runName(run.id))))}
 ${head(h`${runName(scope.id)} ${state(scope.effective)}`, sub, acts)}
 ${!over && statusBanner(data)}
+${failedJobs(failures)}
 <div class="split tree"><section class="side"><h2>Run tree</h2>${tree(family, scope.id)}</section>
 <div>${section('Timeline', timeline(leaseHistory(events, view.workers, stuck), decisions?.history ?? [], from),
   mut('by worker'))}

@@ -1,10 +1,11 @@
-// Task and message pages: status, attempts, input, result and requirements.
-import { at, find, get, hasPermission } from '../lib/api.js';
+// Task and message pages: status, input, error, traceback, attempts, generations, result and requirements.
+import { at, exactNumbers, find, get, hasLevel2, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { ancestors, loadQueues, loadRuns, queueName, runName } from '../lib/names.js';
+import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { fetchAlerts } from '../components/alerts.js';
+import { retryButton } from '../components/failed_jobs.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
 } from '../components/widgets.js';
@@ -14,14 +15,15 @@ const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];
 const load =
   (kind) =>
   async ([workId]) => {
-    const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`);
-    const [why, past, message, needed, queue, budgets] = await Promise.all([
+    const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
+    const [why, past, message, needed, queue, budgets, successor] = await Promise.all([
       find(at`ops/explain/${workId}`),
       find('events', { aggregate: `${kind}:${workId}`, order: 'newest', limit: 200 }),
-      kind === 'task' ? find(at`messages/${work.messageId}`) : work,
+      kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
       fetchAlerts(),
       find(at`ops/queues/${work.mailboxId}`),
       work.requirements?.budgets?.length ? get('budgets') : { budgets: [] },
+      work.retriedAs && find(at`tasks/${work.retriedAs}`),
       loadQueues(),
       loadRuns([work.scopeId]),
     ]);
@@ -35,14 +37,20 @@ const load =
       alert,
       queue,
       budgets: budgets.budgets,
+      successor,
     };
   };
 
+const REASONS = {
+  attempts_exhausted: 'No attempts are left.', rejected: 'The worker rejected it without an error message.',
+};
+const reasonText = (reason) => REASONS[reason] ?? reason.replace(/^handler_error: /, '');
+
 const ENDS = {
   lapsed: ['LOST', 'lease expired', () => 'The worker did not renew its lease in time. A late result is rejected.'],
-  retried: ['FAILED', 'retried', (p) => p.error ?? 'The worker returned it to the queue for a retry.'],
-  failed: ['FAILED', 'failed', (p) => p.reason],
-  dead: ['FAILED', 'dead-lettered', (p) => p.reason],
+  retried: ['FAILED', 'returned to the queue', (p) => p.error ?? 'The worker reported no error.'],
+  failed: ['FAILED', 'failed', (p) => p.error ?? reasonText(p.reason)],
+  dead: ['FAILED', 'dead-lettered', (p) => reasonText(p.reason)],
   succeeded: ['SUCCEEDED', 'succeeded', () => 'The result was recorded.'],
   completed: ['SUCCEEDED', 'succeeded', () => 'The worker acknowledged the message.'],
   cancelled: ['CANCELLED', 'cancelled', (p) => p.reason ?? ''],
@@ -105,31 +113,55 @@ function statusBanner({ work, why, alert, queue }) {
   );
 }
 
+/** Links to the task that this one replaces, and to the one that replaces it. */
+function generations({ work, successor }) {
+  const before = work.retryOf && h`This is generation ${work.generation}, a retry of ${
+    link(to('tasks', work.retryOf), 'a failed task')}. `;
+  const after = successor
+    ? h`Retried as ${link(to('tasks', successor.id), `generation ${successor.generation}`)}: ${
+      successor.state.toLowerCase()}.`
+    : work.retriedAs && 'Retried as a task that is past its retention period.';
+  return (before || after) && banner(h`${before}${after}`, 'swap');
+}
+
+function outcomeBanner(work) {
+  const reason = work.outcomeReason ?? work.reason;
+  if (!reason) return null;
+  const failed = /FAILED|DEAD/.test(work.state);
+  return banner(h`<b>${failed ? 'Error' : 'Reason'}:</b> <span class="lines">${reasonText(reason)}</span>`,
+    failed ? 'bad' : 'off');
+}
+
+function actions({ kind, work }) {
+  if (kind !== 'task') return work.state === 'DEAD' && deadActs(work);
+  if (work.state === 'FAILED') return hasLevel2() && !work.retriedAs && retryButton(work.id, 'prim');
+  return OPEN.includes(work.state) &&
+    button('cancelTask', 'Cancel task…', 'danger', [work.id], !hasPermission('work') && 'work');
+}
+
+const json = (title, value) =>
+  value !== undefined && section(title, h`<pre class="lines" tabindex="0">${JSON.stringify(value, null, 1)}</pre>`);
+
 function show(data) {
   const { kind, work, events, message, alert, queue } = data;
   const open = OPEN.includes(work.state);
-  const name = work.taskKey ?? work.workKey ?? work.id;
+  const key = work.taskKey ?? work.workKey;
   const sub = work.holder
     ? h`Attempt ${work.attempt} on <b class="id">${work.holder}</b>, in queue ${inQueue(work)}.`
     : h`In queue ${inQueue(work)}${work.attempt > 0 && `, after ${pluralize(work.attempt, 'attempt')}`}.`;
-  const acts =
-    kind === 'task'
-      ? open && button('cancelTask', 'Cancel task…', 'danger', [work.id], !hasPermission('work') && 'work')
-      : work.state === 'DEAD' && deadActs(work);
   const entries = attempts(events, work, alert);
-  const payload = message?.payload;
+  const input = 'input' in work ? work.input : message?.payload;
   return h`${crumbs(...[...ancestors(work.scopeId), { id: work.scopeId }].map((run) => link(to('runs', run.id),
     runName(run.id))))}
-${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${name} ${
-  state(alert ? 'STUCK' : work.state)}`, sub, acts)}
+${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${taskName(work)} ${
+  state(alert ? 'STUCK' : work.state)}`, sub, actions(data))}
 ${open && statusBanner(data)}
-${(work.outcomeReason ?? work.reason) && banner(h`<b>Reason:</b> ${work.outcomeReason ?? work.reason}`,
-  /FAILED|DEAD/.test(work.state) ? 'bad' : 'off')}
-<div class="split"><div>${section('Attempts', entries.length ? historyList('Attempt', entries,
-  entryTimes) : emptyState('No attempts in the retention period.'), entries.length > 1 && mut('newest first'))}
-${payload !== undefined && section('Input', h`<pre tabindex="0">${JSON.stringify(payload, null, 1)}</pre>`)}
-${work.outcome !== undefined && section('Result', h`<pre tabindex="0">${JSON.stringify(work.outcome, null,
-  1)}</pre>`)}</div>
+${outcomeBanner(work)}
+${generations(data)}
+<div class="split"><div>${json('Input', input)}${json('Result', work.outcome)}
+${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
+${section('Attempts', entries.length ? historyList('Attempt', entries,
+  entryTimes) : emptyState('No attempts in the retention period.'), entries.length > 1 && mut('newest first'))}</div>
 <div class="side">${section('Requirements', requirementList(work.requirements ?? {}, work.workLimit,
   data.budgets))}${section(
     'Details',
@@ -141,6 +173,7 @@ ${work.outcome !== undefined && section('Result', h`<pre tabindex="0">${JSON.str
       queue?.usualMs != null && ['Typical duration', span(queue.usualMs)],
       work.subscribers != null && ['Subscribers', work.subscribers],
       ['Priority', work.priority],
+      key && ['Key', id(key)],
       ['ID', id(work.id)],
     ]),
   )}</div></div>`;

@@ -1,0 +1,147 @@
+// Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
+// A `filter` is {scopeId, mailboxId}. Either can be absent.
+import { at, change, find, get, hasLevel2, hasPermission } from '../lib/api.js';
+import { ago } from '../lib/clock.js';
+import { capitalize, joinNames, num, pluralize, shorten } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { queueName, runName, shortId, taskName } from '../lib/names.js';
+import { confirmAction } from './dialog.js';
+import { button, link, mut, section, table, to } from './widgets.js';
+
+const SHOWN = 10;
+const PAGE = 100;
+const PAGES_MAX = 10;
+const ERROR_LENGTH = 200; // characters; the task page shows the whole error
+const COLUMNS = ['~Job', 'Queue', 'Run', '~Error', '#Attempts', '#Failed'];
+
+/** Fetch failures, oldest first, until `wanted` of them can be retried, because those of ended runs stay listed for
+ *  days. Returns null if the node lacks the endpoint. `complete` is false if there are more. */
+async function fetchFailures(filter, wanted = Infinity) {
+  const tasks = [];
+  for (let [pages, cursor] = [1, null]; ; pages += 1) {
+    const page = await find('failed-tasks', { ...filter, limit: PAGE, cursor });
+    if (!page) return null;
+    tasks.push(...page.tasks);
+    cursor = page.nextCursor;
+    if (!cursor || pages === PAGES_MAX || tasks.filter((task) => task.retryable).length >= wanted)
+      return { tasks, total: page.total, complete: !cursor };
+  }
+}
+
+/** Load the data for `failedJobs`. query: the page's query, in which `failed` is the number of rows. */
+export async function loadFailures(filter, query) {
+  const wanted = Math.max(SHOWN, Number(query.failed) || 0);
+  const found = await fetchFailures(filter, wanted);
+  return found && { ...found, filter, wanted };
+}
+
+export const retryButton = (taskId, cls = '') =>
+  button('retryJob', 'Retry…', cls, [taskId], !hasPermission('work') && 'work');
+
+function row(task) {
+  const obstacle = hasLevel2() && task.obstacle && h`<small>Cannot be retried: ${task.obstacle}.</small>`;
+  const cells = [
+    link(to('tasks', task.id), taskName(task), 'key'),
+    link(to('queues', task.mailboxId), task.queue),
+    link(to('runs', task.runId), task.runName ?? shortId(task.runId)),
+    h`${shorten(task.error, ERROR_LENGTH)}${obstacle}`,
+    h`${task.attempt}${task.generation > 1 && h`<small>generation ${task.generation}</small>`}`,
+    h`${ago(task.endedAt)} ago`,
+  ];
+  return [task.id, hasLevel2() ? [...cells, task.retryable && retryButton(task.id)] : cells];
+}
+
+/** The section that lists failed jobs, those that can be retried first. It is omitted if there are none. */
+export function failedJobs(failures) {
+  if (!failures?.total) return null;
+  const { tasks, total, complete, filter, wanted } = failures;
+  const shown = tasks.toSorted((a, b) => b.retryable - a.retryable).slice(0, wanted);
+  const retryAll =
+    hasLevel2() &&
+    (!complete || tasks.some((task) => task.retryable)) &&
+    button('retryFailed', 'Retry all…', 'more', [filter], !hasPermission('work') && 'work');
+  const more =
+    shown.length < tasks.length || (!complete && shown.length === wanted)
+      ? button('query', 'Show more', 'quiet', ['failed', wanted * 5])
+      : h`To list them all, run <code>runstate failed</code>.`;
+  const foot = total > shown.length && h`<p class="mut">Showing ${num(shown.length)} of ${num(total)}. ${more}</p>`;
+  const columns = hasLevel2() ? [...COLUMNS, '!Action'] : COLUMNS;
+  return section('Failed jobs', h`${table(columns, shown.map(row))}${foot}`, h`${mut(num(total))}${retryAll}`,
+    'failed');
+}
+
+const RETRY_EFFECT = 'A retry is a new task with the same input and a fresh count of attempts.';
+
+async function retryJob(taskId) {
+  const task = await get(at`tasks/${taskId}`);
+  const name = taskName(task);
+  confirmAction({
+    title: `Retry ${name}?`,
+    what: [
+      RETRY_EFFECT,
+      task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
+      'Fix the cause and restart the workers first, or the job will fail again.',
+    ],
+    verb: 'Retry',
+    keep: 'Cancel',
+    safe: true,
+    run: async (_, key) => {
+      const { created, generation, state } = await change('POST', at`tasks/${taskId}/retry`, {}, key);
+      return created
+        ? `Retrying ${name} as generation ${generation}.`
+        : `${name} was already submitted again. State of that task: ${state.toLowerCase()}.`;
+    },
+  });
+}
+
+/** The most frequent values with their counts: "“a” (2) and “b” (1)". */
+function commonest(values) {
+  const counts = new Map();
+  for (const value of values) counts.set(value, (counts.get(value) ?? 0) + 1);
+  return joinNames([...counts].sort((a, b) => b[1] - a[1]).map(([value, n]) => `“${value}” (${num(n)})`), 2);
+}
+const obstacles = (tasks) => commonest(tasks.map((task) => task.obstacle).filter(Boolean));
+
+/** Retry every matching failure, in batches. An error says how many jobs were retried before it. */
+async function retryInBatches(filter, key) {
+  let [changed, skipped, cursor, batch] = [0, 0, null, 0];
+  try {
+    do {
+      const body = { ...filter, ...(cursor && { cursor }) };
+      const response = await change('POST', 'failed-tasks/retry', body, `${key}-${batch++}`);
+      [changed, skipped, cursor] = [changed + response.changed, skipped + response.skipped, response.nextCursor];
+    } while (cursor);
+  } catch (error) {
+    if (error.status && changed) error.message += ` (${pluralize(changed, 'job was', 'jobs were')} retried first)`;
+    throw error;
+  }
+  // The retries have been applied, so a failure to read the reasons must not be reported as theirs.
+  const left = skipped > 0 && (await fetchFailures(filter).catch(() => null));
+  const why = left && obstacles(left.tasks);
+  return `${pluralize(changed, 'job')} retried${skipped ? `; ${num(skipped)} skipped` : ''}${why ? `: ${why}` : ''}.`;
+}
+
+async function retryFailed(filter) {
+  const { tasks, total, complete } = await fetchFailures(filter);
+  const [ready, blocked] = [true, false].map((retryable) => tasks.filter((task) => task.retryable === retryable));
+  const where = filter.mailboxId
+    ? `queue ${queueName(filter.mailboxId)}`
+    : filter.scopeId ? `run ${runName(filter.scopeId)}` : 'this space';
+  const among = (text) => (complete ? capitalize(text) : `Among the oldest ${num(tasks.length)}, ${text}`);
+  const errors = commonest(ready.map((task) => shorten(task.error, ERROR_LENGTH / 2)));
+  confirmAction({
+    title: `Retry ${complete ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
+    what: [
+      RETRY_EFFECT,
+      errors && among(`the errors were ${errors}.`),
+      'Fix the cause and restart the workers first, or the jobs will fail again.',
+      blocked.length > 0 && among(`${pluralize(blocked.length, 'job')} will be skipped: ${obstacles(blocked)}.`),
+    ],
+    verb: 'Retry all',
+    keep: 'Cancel',
+    safe: true,
+    run: (_, key) => retryInBatches(filter, key),
+  });
+}
+
+export const retryActions = { retryJob, retryFailed };

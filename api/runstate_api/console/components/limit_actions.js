@@ -1,0 +1,134 @@
+// Actions that change or delete a pool, quota or budget, and the buttons that start them.
+import { at, change, get, hasLevel2, hasPermission } from '../lib/api.js';
+import { amountOf, budgetSum, minor, money, num, pluralize } from '../lib/format.js';
+import { h } from '../lib/html.js';
+import { confirmAction } from './dialog.js';
+import { perWindow } from './gauges.js';
+import { button } from './widgets.js';
+
+const WINDOW_SECONDS_MAX = 86400;
+const KINDS = {
+  pool: { path: 'permits', action: 'changePool', lost: () => 'Its size is deleted.' },
+  quota: { path: 'allowances', action: 'changeQuota', lost: () => 'Its settings, usage and cooldown are deleted.' },
+  budget: {
+    path: 'budgets',
+    action: 'changeBudget',
+    lost: (one) => `Its limit and its record of ${amountOf(one, 'spent', one.scale, one.currency)} spent are deleted.`,
+  },
+};
+
+/** The buttons of a resource. kind: a key of KINDS. At feature level 1, only a budget's limit can be changed. */
+export function limitButtons(kind, id) {
+  const without = !hasPermission('resource_config') && 'resource_config';
+  if (!hasLevel2() && kind !== 'budget') return null;
+  return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], without)}${
+    hasLevel2() && button('deleteLimit', 'Delete…', 'danger', [kind, id], without)}</div>`;
+}
+
+const effectOnPrograms = () =>
+  hasLevel2()
+    ? 'Workers need no restart. Programs that declare the old limit use the new one and log a warning, ' +
+      'unless they call ensure, which fails on any difference.'
+    : 'Programs that declare the old limit will fail at their next start. To prevent that, first raise the ' +
+      'feature level with “runstate cluster feature-level”.';
+
+const confirmChange = (kind, name, what, fields, run) =>
+  confirmAction({
+    title: `Change the limit of ${kind} ${name}`,
+    what: [...what, effectOnPrograms()],
+    fields,
+    verb: 'Change limit',
+    keep: 'Cancel',
+    safe: true,
+    run: async (texts, key) => `Limit of ${name} changed to ${await run(texts, key)}.`,
+  });
+
+const count = (text) => Number(minor(text, 0));
+const countField = (label, value, most = Number.MAX_SAFE_INTEGER) => ({
+  label,
+  value,
+  check: (text) => {
+    if (count(text) > most) return `${label}: enter at most ${num(most)}.`;
+    return count(text) >= 1 ? null : `${label}: enter a whole number of at least 1.`;
+  },
+});
+
+async function changePool(poolId) {
+  const { name, unitsTotal, unitsInUse } = await get(at`permits/${poolId}`);
+  const what = [
+    `The pool has ${pluralize(unitsTotal, 'unit')}, with ${num(unitsInUse)} in use.`,
+    'If you lower the limit, holders keep their units. Waiters that need more than the new limit are cancelled.',
+  ];
+  confirmChange('pool', name, what, [countField('Units', unitsTotal)], async ([units], key) => {
+    const pool = await change('PATCH', at`permits/${poolId}`, { units: count(units) }, key);
+    return pluralize(pool.unitsTotal, 'unit');
+  });
+}
+
+async function changeQuota(quotaId) {
+  const quota = await get(at`allowances/${quotaId}`);
+  const rate = (one) => `${num(one.unitsLimit)} per ${perWindow(one)}`;
+  const what = [`The current limit is ${rate(quota)}, with ${num(quota.consumed)} used in this window.`];
+  const fields = [
+    countField('Units per window', quota.unitsLimit),
+    countField('Window in seconds', quota.windowSeconds, WINDOW_SECONDS_MAX),
+  ];
+  confirmChange('quota', quota.name, what, fields, async ([units, seconds], key) => {
+    const body = { unitsLimit: count(units), windowSeconds: count(seconds) };
+    return rate(await change('PATCH', at`allowances/${quotaId}`, body, key));
+  });
+}
+
+async function changeBudget(budgetId) {
+  const budget = await get(at`budgets/${budgetId}`);
+  const { name, scale, currency } = budget;
+  const amount = (value) => money(value, scale, currency);
+  const unit = 10n ** BigInt(12 - scale);
+  const committed = (budgetSum(budget, 'spent', 'reserved') + unit - 1n) / unit;
+  const amountField = (label, value, check) => ({
+    label,
+    value: money(value, scale).replaceAll('\u202f', ''),
+    check: (text, texts) => {
+      if (minor(text, scale) !== null) return check(BigInt(minor(text, scale)), texts);
+      return scale ? `Enter an amount with at most ${pluralize(scale, 'decimal place')}.` : 'Enter a whole number.';
+    },
+  });
+  const what = [
+    `The current limit is ${amount(budget.limitMinor)}.`,
+    `The new limit must cover the ${amount(committed)} already spent or reserved.`,
+    'Tasks blocked by this budget start as soon as enough is available.',
+  ];
+  const fields = [
+    amountField(`New limit in ${currency}`, budget.limitMinor, (value) =>
+      value < committed ? `Enter at least the ${amount(committed)} already spent or reserved.` : null),
+    budget.softLimitMinor &&
+      amountField(`Soft limit in ${currency} (0 for none)`, budget.softLimitMinor, (value, [limit]) =>
+        value > BigInt(minor(limit, scale)) ? 'The soft limit must not exceed the limit.' : null),
+  ];
+  confirmChange('budget', name, what, fields.filter(Boolean), async ([limit, soft], key) => {
+    const body = { limitMinor: minor(limit, scale), ...(soft && { softLimitMinor: minor(soft, scale) }) };
+    return amount((await change('PATCH', at`budgets/${budgetId}`, body, key)).limitMinor);
+  });
+}
+
+async function deleteLimit(kind, id) {
+  const path = at`${KINDS[kind].path}/${id}`;
+  const resource = await get(path);
+  confirmAction({
+    title: `Delete ${kind} ${resource.name}?`,
+    what: [
+      `${KINDS[kind].lost(resource)} This cannot be undone.`,
+      `A program that declares the ${kind} with its settings creates it again. One that only names it fails.`,
+      `The cluster refuses to delete a ${kind} that is in use.`,
+    ],
+    type: resource.name,
+    verb: `Delete ${kind}`,
+    keep: 'Cancel',
+    run: async (_, key) => {
+      await change('DELETE', path, undefined, key);
+      return `Deleted ${kind} ${resource.name}.`;
+    },
+  });
+}
+
+export const limitActions = { changePool, changeQuota, changeBudget, deleteLimit };

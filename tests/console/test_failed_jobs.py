@@ -1,0 +1,126 @@
+"""Finding and retrying failed jobs, and the console at feature level 1. Each test has its own in-memory server."""
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Browser, expect
+
+import runstate.testing
+from runstate.keys import work_key
+from runstate.testing import Server
+from tests.console.screen import PHONE, Screen, screen
+from tests.console.swarm import HOSTILE, Swarm, empty_swarm
+
+PAGE = "https://shop.example/catalogue/fasteners/page-{}"
+ERROR = "KeyError: 'price'"
+
+
+@pytest.fixture
+def server(request: pytest.FixtureRequest) -> Iterator[Server]:
+    with runstate.testing.server(feature_level=getattr(request, "param", None)) as started:
+        yield started
+
+
+@pytest.fixture
+def swarm(server: Server) -> Swarm:
+    return empty_swarm(server, run="nightly", queue="crawl")
+
+
+@pytest.fixture
+def console(browser: Browser, server: Server) -> Iterator[Screen]:
+    """Not signed in, so that the first page has the test's data."""
+    with screen(browser, server.url) as shown:
+        yield shown
+
+
+def test_a_failed_job_is_found_read_and_retried(console: Screen, server: Server, swarm: Swarm) -> None:
+    value = {"url": PAGE.format(17), "id": 2**63 - 1, "note": HOSTILE}
+    failed = swarm.fail(value, "crawl", "nightly", f"ValueError: {HOSTILE}", traceback=f"line 9, in crawl\n{HOSTILE}")
+    console.sign_in(server.api_key)
+    row = console.main.locator(f".failed [data-key={failed}]")
+    for text in ("shop.example", "crawl", "nightly", f"ValueError: {HOSTILE}"):
+        expect(row).to_contain_text(text)
+    expect(console.main).not_to_contain_text(work_key("crawl", [value]), use_inner_text=True)
+    row.locator(".key").click()
+    for text in ('"id": 9223372036854775807', f"Error: ValueError: {HOSTILE}", f"line 9, in crawl {HOSTILE}"):
+        expect(console.main).to_contain_text(text)
+    console.button("Retry…").click()
+    expect(console.dialog).to_contain_text(HOSTILE)
+    expect(console.page.locator("main img, dialog img")).to_have_count(0)
+    console.dialog.get_by_role("button", name="Retry").click()
+    expect(console.main).to_contain_text("Retried as generation 2: pending.")
+    expect(console.button("Retry…")).to_have_count(0)
+    console.page.get_by_role("link", name="generation 2").click()
+    expect(console.main).to_contain_text("This is generation 2, a retry of a failed task.")
+    assert swarm.do("GET", f"/tasks/{failed}")["retriedAs"] in console.page.url
+
+
+def test_retry_all_follows_the_cursor_and_says_why_it_skips(console: Screen, server: Server, swarm: Swarm) -> None:
+    for name in ("stopped", "other"):
+        swarm.runs[name] = swarm.do("PUT", f"/runs/{name}", {})["id"]
+        swarm.fail(PAGE.format(name), "crawl", name, ERROR)
+    swarm.do("POST", f"/scopes/{swarm.runs['stopped']}/cancel")
+    for number in range(105):
+        swarm.fail(PAGE.format(number), "crawl", "nightly", ERROR)
+    console.sign_in(server.api_key)
+    console.open("runs", swarm.runs["other"])
+    console.button("Retry all…").click()
+    console.dialog.get_by_role("button", name="Retry all").click()
+    console.expect_toast("1 job retried.")
+
+    console.open("queues", swarm.queues["crawl"])
+    expect(console.main).to_contain_text("Showing 10 of 106.")
+    console.button("Show more").click()
+    expect(console.main).to_contain_text("Showing 50 of 106.")
+    console.button("Retry all…").click()
+    expect(console.dialog).to_contain_text("Retry 105 failed jobs in queue crawl?")
+    console.dialog.get_by_role("button", name="Retry all").click()
+    console.expect_toast("105 jobs retried; 1 skipped: “run 'stopped' is CANCELLED")
+    expect(console.main).to_contain_text("Cannot be retried: run 'stopped' is CANCELLED")
+    expect(console.button("Retry")).to_have_count(0)
+    assert swarm.do("GET", f"/mailboxes/{swarm.queues['crawl']}")["ready"] == 106
+
+
+def test_long_labels_errors_and_run_ids_stay_in_their_columns(console: Screen, server: Server, swarm: Swarm) -> None:
+    swarm.runs["child"] = swarm.do("POST", "/scopes", {"parentId": swarm.runs["nightly"]})["id"]
+    failed = swarm.fail("u" * 5000, "crawl", "child", "e" * 900, traceback="t" * 900)
+    beyond = """() => Math.max(0, ...[...document.querySelectorAll("main table, .tw > *")].map(
+        (one) => one.getBoundingClientRect().right - one.parentElement.getBoundingClientRect().right))"""
+    console.sign_in(server.api_key)
+    for path in ([""], ["runs", swarm.runs["nightly"]], ["queues"], ["tasks", failed], ["events"]):
+        console.open(*path)
+        for width in (PHONE["width"], 1000, 1360):
+            console.page.set_viewport_size({"width": width, "height": 800})
+            assert console.overflow() <= 0, (path, width)
+            assert console.page.evaluate(beyond) < 1, (path, width)
+
+
+def test_a_run_that_only_used_once_shows_its_keys(console: Screen, server: Server, swarm: Swarm) -> None:
+    server.client(run="nightly").once(lambda company: company, name="research")("acme")
+    console.sign_in(server.api_key)
+    expect(console.main.locator(f"[data-key={swarm.runs['nightly']}]")).to_contain_text("1 once key")
+    console.open("runs", swarm.runs["nightly"])
+    expect(console.page.get_by_role("tabpanel")).to_contain_text("All callers receive the stored result.")
+
+
+@pytest.mark.parametrize("server", [1], indirect=True)
+def test_feature_level_1_has_the_pages_without_the_new_controls(console: Screen, server: Server, swarm: Swarm) -> None:
+    failed = swarm.fail(PAGE.format(17), "crawl", "nightly", ERROR)
+    swarm.do("POST", "/permits", {"name": "tabs", "units": 2})
+    budget = swarm.do("POST", "/budgets", {"name": "llm", "currency": "USD", "scale": 2, "limitMinor": "5000"})["id"]
+    reserve = {"scopeId": swarm.runs["nightly"], "holder": "w", "amountMinor": "20"}
+    swarm.do("POST", f"/budgets/{budget}/reserve", reserve)
+    console.sign_in(server.api_key)
+    for path, text in (
+        ([""], f"{work_key('crawl', [PAGE.format(17)])[:14]}…"),
+        (["tasks", failed], ERROR),
+        (["runs", swarm.runs["nightly"]], ERROR),
+        (["queues", swarm.queues["crawl"]], ERROR),
+        (["queues"], "1 failed job."),
+        (["events"], "budget.reserved llm w, 0.20 USD"),
+        (["capacity"], "49.80 USD available"),
+    ):
+        console.open(*path)
+        expect(console.main).to_contain_text(text)
+        labels = console.main.locator("button.btn").all_text_contents()
+        assert [label for label in labels if label != "Cancel run…"] == ["Change limit…"] * (path == ["capacity"])
