@@ -24,7 +24,15 @@ from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import HoldView, Lease
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import ConflictError, LeaseLostError, RateLimitError, RunstateError, TimeoutError, UnavailableError
+from runstate.errors import (
+    ConflictError,
+    DeadlockError,
+    LeaseLostError,
+    RateLimitError,
+    RunstateError,
+    TimeoutError,
+    UnavailableError,
+)
 
 LEASE_SECONDS = 30
 
@@ -99,21 +107,32 @@ async def acquire(
         TimeoutError: `wait` is true and the resource was not granted within `timeout_ms`.
         DeadlockError: `wait` is true and the resource is held by work that waits for the caller.
     """
-    space, session = space.pin(), space.session
+    space, session, time = space.pin(), space.session, asyncio.get_running_loop().time
     body = {
         **request.body,
         "holder": session.holder,
         "holderSession": session.id,
         **drop_none(leaseSeconds=lease_seconds),
     }
+    cleanups: list[asyncio.Task[None]] = []
     if not wait:
-        return await _acquire_once(space, request, body)
-    with deadlocks.waiting(space, request.target, timeout_ms / 1000):
-        return await _wait_and_acquire(space, request, body, timeout_ms)
+        return await _acquire_once(space, request, body, cleanups)
+    deadline = time() + timeout_ms / 1000
+    try:
+        with deadlocks.waiting(space, request.target, timeout_ms / 1000):
+            return await _wait_and_acquire(space, request, body, cleanups, timeout_ms)
+    except DeadlockError:
+        if cleanups:  # leave the wait queue first, or what the caller releases next would go to its own waiter
+            await asyncio.wait(cleanups, timeout=deadline - time())
+        raise
 
 
 async def _wait_and_acquire(
-    space: Space, request: AcquireRequest, body: Mapping[str, Any], timeout_ms: float
+    space: Space,
+    request: AcquireRequest,
+    body: Mapping[str, Any],
+    cleanups: list[asyncio.Task[None]],
+    timeout_ms: float,
 ) -> Acquisition:
     time = asyncio.get_running_loop().time
     deadline = time() + timeout_ms / 1000
@@ -122,7 +141,8 @@ async def _wait_and_acquire(
         until, open_seconds = time() + seconds, min(seconds, WAIT_SECONDS_MAX)
         stays = {} if seconds == open_seconds else {"ttlSeconds": math.ceil(seconds)}
         try:
-            attempt = _acquire_once(space, request, {**body, **stays, "waitMs": int(open_seconds * 1000)}, open_seconds)
+            fields = {**body, **stays, "waitMs": int(open_seconds * 1000)}
+            attempt = _acquire_once(space, request, fields, cleanups, open_seconds)
             return await asyncio.wait_for(attempt, deadline - time() + OVERTIME_SECONDS)
         except asyncio.TimeoutError:
             raise _timeout(request, timeout_ms) from None
@@ -149,14 +169,20 @@ def _timeout(request: AcquireRequest, timeout_ms: float) -> TimeoutError:
 
 
 async def _acquire_once(
-    space: Space, request: AcquireRequest, body: Mapping[str, Any], hold_seconds: float = 0.0
+    space: Space,
+    request: AcquireRequest,
+    body: Mapping[str, Any],
+    cleanups: list[asyncio.Task[None]],
+    hold_seconds: float = 0.0,
 ) -> Acquisition:
+    """Send one acquire request. If its response is missed, add the task that cleans up after it to `cleanups`."""
     idempotency_key = space.new_key()
     try:
         acquisition = await _send_acquire(space, request, body, idempotency_key, hold_seconds=hold_seconds)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
-            private_loop().spawn(_release_orphan(space, request, body, idempotency_key))
+            cleanups.append(asyncio.create_task(_release_orphan(space, request, body, idempotency_key)))
+            private_loop().spawn(asyncio.wait_for(cleanups[-1], None))  # logs a failure, and delays shutdown
         raise
     space.acknowledge(idempotency_key)
     return acquisition

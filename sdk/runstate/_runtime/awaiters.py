@@ -80,9 +80,10 @@ def _task_leases(task: asyncio.Task[Any]) -> tuple[list[tuple[Any, bool]], bool]
     found: list[tuple[Any, bool]] = []
     unlimited = True
     for index, (coroutine, frame) in reversed(list(enumerate(chain))):
-        if _is(frame, "asyncio.tasks", "wait_for") and frame.f_locals["timeout"] is not None:
-            # The SDK's own timeouts are reported with the wait.
-            unlimited = unlimited and index > 0 and _module(chain[index - 1][1]).startswith("runstate.")
+        if _is(frame, "asyncio.tasks", "wait_for"):
+            own = index > 0 and _module(chain[index - 1][1]).startswith("runstate.")  # reported with the wait
+            unlimited = unlimited and (own or frame.f_locals["timeout"] is None)
+            continue
         leases, inside = holds.leases_of(frame), _blocks_inside_timeout(coroutine, frame)
         found += [(lease, unlimited and (inside is None or inside >= len(leases))) for lease in leases]
         unlimited = unlimited and inside is None
@@ -106,15 +107,16 @@ def _coroutines(awaitable: Any) -> Iterator[tuple[Any, FrameType]]:
 def _blocks_inside_timeout(coroutine: Any, frame: FrameType) -> int | None:
     """Return how many of the SDK's `with` blocks a frame has opened inside its innermost timeout, or None without one.
 
-    The value stack of a suspended frame has the exit method of each open block, outermost first.
+    The value stack of a suspended frame has the exit method of each open block, outermost first. From Python 3.14, it
+    has the function and the object separately.
     """
     count = None
     for value in gc.get_referents(coroutine if sys.version_info >= (3, 11) else frame):
         manager = type(value.__self__ if inspect.ismethod(value) else value)
-        if manager.__name__ in _TIMEOUT_TYPES and hasattr(manager, "__aexit__") | hasattr(manager, "__exit__"):
+        if manager.__name__ in _TIMEOUT_TYPES and (hasattr(manager, "__aexit__") or hasattr(manager, "__exit__")):
             count = 0
-        elif count is not None and inspect.ismethod(value) and manager.__module__.startswith("runstate."):
-            count += value.__name__ in ("__exit__", "__aexit__")
+        elif count is not None and (inspect.ismethod(value) or inspect.isfunction(value)):
+            count += value.__name__ in ("__exit__", "__aexit__") and str(value.__module__).startswith("runstate.")
     return count
 
 

@@ -41,8 +41,8 @@ class Hold:
     def __enter__(self) -> None:
         if self.lease is None:
             return
+        _inherited.set((*(lease for lease in inherited_leases() if lease is not self.lease), self.lease))
         _held.add(self.lease)
-        _inherited.set((*inherited_leases(), self.lease))
         frame = self._frame = _owner(sys._getframe(1))
         if frame is not None:
             _by_frame[id(frame)] = (*_by_frame.get(id(frame), ()), weakref.ref(self))

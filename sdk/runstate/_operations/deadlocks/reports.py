@@ -7,7 +7,8 @@ import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any, Protocol
+from itertools import islice
+from typing import Any, NamedTuple, Protocol
 
 from runstate._operations.deadlocks import local
 from runstate._runtime.loop import private_loop
@@ -38,6 +39,14 @@ class Wait(Protocol):
     def blocked_leases(self) -> dict[Lease, bool]: ...
 
     def fail(self, message: str, details: Mapping[str, Any]) -> None: ...
+
+
+class _GroupKey(NamedTuple):
+    """Waits that agree in these fields are reported as one, and fail together."""
+
+    certain: bool
+    seconds: float
+    target: tuple[tuple[str, Any], ...]
 
 
 _reporters: dict[Lease, Reporter] = {}
@@ -89,21 +98,32 @@ class Reporter:
     def __init__(self, lease: Lease, space: Space) -> None:
         self._lease = lease
         self.space = space
-        self._waits: dict[Wait, None] = {}  # an ordered set
+        self._groups: dict[_GroupKey, dict[Wait, None]] = {}  # each an ordered set
+        self._keys: dict[Wait, _GroupKey] = {}
         self._changed = asyncio.Event()
         self._checkpoint: str | None = None
         self._warned = False
 
-    def add(self, wait: Wait) -> None:
+    def add(self, wait: Wait, *, certain: bool) -> None:
         """Include a wait in the reports, unless it already is."""
-        if wait not in self._waits:
-            self._waits[wait] = None
-            self._changed.set()
+        key = _GroupKey(certain, wait.seconds, tuple(wait.target.items()))
+        if self._keys.get(wait) != key:
+            self.remove(wait)
+            if key not in self._groups:
+                self._changed.set()
+            self._keys[wait] = key
+            self._groups.setdefault(key, {})[wait] = None
 
     def remove(self, wait: Wait) -> None:
-        """Withdraw a wait that has ended."""
-        self._waits.pop(wait, None)
-        self._changed.set()
+        """Withdraw a wait, if it is included."""
+        if (key := self._keys.pop(wait, None)) is None:
+            return
+        group = self._groups[key]
+        if wait is next(iter(group)):
+            self._changed.set()
+        del group[wait]
+        if not group:
+            del self._groups[key]
 
     async def run(self) -> None:
         """Report until the lease ends or a report has withdrawn the last wait."""
@@ -123,32 +143,33 @@ class Reporter:
             del _reporters[self._lease]
             self._notify([])
 
-    def _current_waits(self) -> list[tuple[list[Wait], bool]]:
-        """Return the waits that block the lease now, and whether that is certain. Equal waits are grouped."""
-        groups: dict[tuple[Any, ...], list[Wait]] = {}
-        for wait in self._waits:
-            certain = wait.blocked_leases().get(self._lease)
-            if certain is not None:
-                groups.setdefault((certain, wait.seconds, *wait.target.items()), []).append(wait)
-                if len(groups) == WAITS_MAX:
+    def _current_waits(self) -> list[tuple[Wait, bool]]:
+        """Return the oldest wait of each group that still blocks the lease, and whether that is certain."""
+        found: list[tuple[Wait, bool]] = []
+        for key, group in list(islice(self._groups.items(), WAITS_MAX)):
+            while group:
+                oldest = next(iter(group))
+                if oldest.blocked_leases().get(self._lease) == key.certain:
+                    found.append((oldest, key.certain))
                     break
-        return [(group, key[0]) for key, group in groups.items()]
+                self.remove(oldest)  # its next check adds it again if necessary
+        return found
 
-    async def _report(self, waits: list[tuple[list[Wait], bool]]) -> float | None:
+    async def _report(self, waits: list[tuple[Wait, bool]]) -> float | None:
         """Send one report and act on the response. Returns the delay that the cluster asks for, if any."""
         # The checkpoint proves to the cluster that `waits` was observed after its previous response.
         checkpoint, self._checkpoint = self._checkpoint, None
         try:
             if await self.space.feature_level() < 2:
-                await self._check_locally([group[0] for group, certain in waits if certain])
+                await self._check_locally([wait for wait, certain in waits if certain])
                 return None
-            rows = [_row(group[0], certain) for group, certain in waits]
+            rows = [_row(wait, certain) for wait, certain in waits]
             body = {**local.proof(self._lease), "waits": rows, **drop_none(checkpoint=checkpoint)}
             response = (await self.space.request("POST", "/waits/report", body)).body
         except DeadlockError as error:
-            for group, _ in waits:
-                if str(group[0].id) == error.details["waitId"]:
-                    self._fail(group, error.message, {"cycle": error.details["cycle"]})
+            for wait, _ in waits:
+                if str(wait.id) == error.details["waitId"]:
+                    self._fail(wait, error.message, {"cycle": error.details["cycle"]})
             return None
         except RunstateError as error:
             logger.debug("failed to report the waits that block %s: %s", self._lease.label, error)
@@ -164,11 +185,12 @@ class Reporter:
         for wait in waits:
             leases = [lease for lease, certain in wait.blocked_leases().items() if certain]
             if (cycle := await local.find_cycle(self.space, self._lease, leases, wait.target)) is not None:
-                self._fail([wait], local.describe(cycle), {"cycle": cycle})
+                self._fail(wait, local.describe(cycle), {"cycle": cycle})
 
-    def _fail(self, waits: list[Wait], message: str, details: Mapping[str, Any]) -> None:
-        for wait in waits:
-            if wait in self._waits and wait.blocked_leases().get(self._lease):  # it may have ended during the request
+    def _fail(self, victim: Wait, message: str, details: Mapping[str, Any]) -> None:
+        """Fail a wait and its group, unless it has ended during the request."""
+        for wait in list(self._groups[self._keys[victim]]) if victim in self._keys else ():
+            if wait.blocked_leases().get(self._lease):
                 self.remove(wait)
                 wait.fail(message, details)
 

@@ -87,10 +87,10 @@ class Wait:
     def _check(self) -> None:
         shortest, longest = CHECK_SECONDS
         self._timer = self._loop.call_later(min(max(self._loop.time() - self._started, shortest), longest), self._check)
-        for lease in self.blocked_leases():
+        for lease, certain in self.blocked_leases().items():
             if (reporter := reports.reporter_for(lease, self.space)) is not None:
                 self._reporters.add(reporter)
-                reporter.add(self)
+                reporter.add(self, certain=certain)
 
     def fail(self, message: str, details: Mapping[str, Any]) -> None:
         """End the wait with a DeadlockError."""

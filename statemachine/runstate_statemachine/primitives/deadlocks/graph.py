@@ -35,6 +35,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES
 LEASE, WAIT = "lease", "wait"  # further kinds of nodes: `id` is the token, and `count` the wait's index in the report
 FREE = Target("free", "")  # a lease that is not blocked
 SAMPLE_SIZE = 32  # of a group's running members, its pending members and its oldest members
+HOLDERS_MAX = 256  # of a pool. Each one searches all others, so the total cost is quadratic.
 FAN_OUT_MAX = 32  # successors per node in the search for pending tasks
 NODES_MAX = 256  # in that search
 
@@ -81,6 +82,8 @@ def _expand_pool(view: View, node: Node) -> Needs:
     if pool is None or pool.space != view.space or node.count > pool.units:
         return _NOTHING
     needed = grants.total(pools.IN_USE, pool.id) + node.count - pool.units
+    if grants.count(pools.BY_DEADLINE, pool.id) > HOLDERS_MAX:
+        return _NOTHING
     return needed, ((_holder(view, grant.lease), grant.units) for grant in grants.ordered(pools.BY_DEADLINE, pool.id))
 
 
