@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
+import importlib
 import json
 import os
 import re
@@ -212,7 +213,7 @@ def _retry(store: str, action: str, operation: Callable[[Any, str], T]) -> T:
 def _open(store: str, failed: str) -> tuple[Any, str]:
     """Return the file system and the root path. fsspec caches file systems for each process."""
     try:
-        from fsspec.core import url_to_fs
+        url_to_fs = importlib.import_module("fsspec.core").url_to_fs  # optional, and has no type annotations
     except ImportError:
         raise ConfigError(
             f"{failed}: fsspec is not installed. Install it with: pip install 'runstate-cluster-sdk[payloads]'"
