@@ -292,6 +292,7 @@ async def receive(
             response["leaseExpiresAt"],
             (response["token"], 0),
         )
+        lease.grant_ids = response.get("grants", ())
         await space.leases.begin_after_wait(lease)
         space.leases.let_expire(lease)
     except LeaseLostError:
