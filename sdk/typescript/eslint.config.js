@@ -27,7 +27,7 @@ export default defineConfig(
     rules: {
       'no-restricted-imports': [
         'error',
-        { patterns: [...LAYERS.slice(index + 1).map((later) => `../${later}/*`), '../client.js', '../index.js'] },
+        { patterns: [...LAYERS.slice(index + 1).map((later) => `**/${later}/*`), '**/client.js', '**/index.js'] },
       ],
     },
   })),

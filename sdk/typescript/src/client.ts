@@ -21,10 +21,10 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { setup, type SetupOptions } from './verbs/declarations.js';
-import { once, type OnceOptions } from './verbs/once.js';
-import { queue, type Queue, type QueueOptions } from './verbs/queues.js';
+import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
+import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
 import { Run, type RunOptions } from './verbs/run.js';
-import { serve, type ServeOptions } from './verbs/serve.js';
+import { serve, type ServeOptions } from './verbs/queues/serve.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
 import { runEvents, type RunEvents, type RunStatus, status } from './verbs/watching.js';
 
@@ -51,7 +51,8 @@ export class Runstate implements AsyncDisposable {
    * make its side effects idempotent. The arguments and the result must be JSON, and the result at most 64 KiB. `this`
    * and captured variables are not part of the key: if the result depends on them, pass `key`.
    *
-   * A call throws the function's own error, and `OnceFailedError` once all attempts have failed.
+   * A call throws the function's own error, and `OnceFailedError` once all attempts have failed. A
+   * `NonRetryableError`, or a result that cannot be stored, uses them all.
    *
    * @example
    * const research = runstate.once(async (company: string) => lookUp(company), { name: 'research' });
@@ -59,7 +60,7 @@ export class Runstate implements AsyncDisposable {
   once<This, Args extends unknown[] = never[], R = unknown>(
     fn: (this: This, ...args: Args) => R,
     options: NoInfer<OnceOptions<This, Args>>,
-  ): (this: This, ...args: Args) => Promise<Stored<Awaited<R>>>;
+  ): OnceFunction<This, Args, Stored<Awaited<R>>>;
   once(fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
     return once(this.#run, fn, options);
   }
@@ -155,7 +156,7 @@ export class Runstate implements AsyncDisposable {
    * Runs a worker until the run ends, the signal aborts, or the process receives SIGTERM or Ctrl-C.
    *
    * The worker finishes its current jobs before it resolves. A second Ctrl-C returns them to the queue and exits. If a
-   * handler throws, the worker logs the error and the job is retried.
+   * handler throws, the worker logs the error and the job is retried after the queue's `backoff`.
    */
   serve(options: ServeOptions = {}): Promise<void> {
     return serve(this.#space.session, options);

@@ -13,6 +13,7 @@ const CLASSES: Readonly<Record<string, new (message: string, fields: errors.Erro
   CONFLICT: errors.ConflictError,
   CLAIM_HELD: errors.ConflictError,
   IDEMPOTENCY_CONFLICT: errors.ConflictError,
+  DEADLOCK: errors.DeadlockError,
   SCOPE_CANCELLED: errors.ScopeCancelledError,
   DEADLINE_EXCEEDED: errors.DeadlineExceededError,
   STALE_CLAIM: errors.LeaseLostError,

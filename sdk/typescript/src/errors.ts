@@ -1,5 +1,7 @@
 /** The error classes. Every error that the SDK throws, except an abort signal's reason, extends `RunstateError`. */
 
+import type { Job } from './verbs/queues/jobs.js';
+
 // OPERATIONS_EXHAUSTED is omitted because it clears only at the start of the next month.
 const RETRYABLE_CODES = new Set([
   'CLAIM_HELD',
@@ -98,13 +100,19 @@ export class NotFoundError extends RunstateError {
 /** The request conflicts with the object's settings or state. `code` and `details` give the cause. */
 export class ConflictError extends RunstateError {
   protected static override readonly defaults = { name: 'ConflictError', code: 'CONFLICT' };
-  declare name: 'ConflictError' | 'BudgetExceededError';
+  declare name: 'ConflictError' | 'BudgetExceededError' | 'DeadlockError';
 }
 
 /** The budget does not cover the amount. Request less, wait for reservations to settle, or raise the limit. */
 export class BudgetExceededError extends ConflictError {
   protected static override readonly defaults = { name: 'BudgetExceededError', code: 'INSUFFICIENT_BUDGET' };
   declare name: 'BudgetExceededError';
+}
+
+/** The work waits for itself, directly or through other work. The message names the cycle. */
+export class DeadlockError extends ConflictError {
+  protected static override readonly defaults = { name: 'DeadlockError', code: 'DEADLOCK' };
+  declare name: 'DeadlockError';
 }
 
 /** The run has ended. Release any leases and start no new work. */
@@ -167,7 +175,14 @@ export class CursorExpiredError extends RunstateError {
   declare name: 'CursorExpiredError';
 }
 
-/** A `once` function used all its attempts. The message is the function's last error. */
+/** Throw this error or a subclass in a queue handler or a `once` function to fail the work without a retry. */
+export class NonRetryableError extends RunstateError {
+  protected static override readonly defaults = { name: 'NonRetryableError', code: 'NON_RETRYABLE' };
+  // Subclasses may set any `name`, so this member tells the compiler that not every `RunstateError` is one of these.
+  declare private readonly nonRetryable: true;
+}
+
+/** A `once` function used all its attempts. The message is its last error. Its `forget` method lets it run again. */
 export class OnceFailedError extends RunstateError {
   protected static override readonly defaults = { name: 'OnceFailedError', code: 'ONCE_FAILED' };
   declare name: 'OnceFailedError';
@@ -181,8 +196,19 @@ export class OnceFailedError extends RunstateError {
   }
 }
 
+/** The optional fields of a `TaskFailedError`. */
+export interface TaskFailedFields<I = unknown, R = unknown> extends ErrorFields {
+  jobId?: string;
+  reason?: string;
+  job?: Job<R>;
+  input?: I;
+  label?: string;
+  attempts?: number;
+  traceback?: string;
+}
+
 /** A job failed, or a `gather` cannot get enough results. */
-export class TaskFailedError extends RunstateError {
+export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
   protected static override readonly defaults = { name: 'TaskFailedError', code: 'TASK_FAILED' };
   declare name: 'TaskFailedError';
 
@@ -190,11 +216,26 @@ export class TaskFailedError extends RunstateError {
   readonly jobId: string | undefined;
   /** Why it failed. */
   readonly reason: string;
+  /** The job, whose `retry` method runs it again. */
+  readonly job: Job<R> | undefined;
+  /** The job's input, if the cluster has kept it. */
+  readonly input: I | undefined;
+  /** A short, readable form of the input. */
+  readonly label: string | undefined;
+  /** The number of attempts that the job used. */
+  readonly attempts: number;
+  /** The worker's stack trace of the last error. */
+  readonly traceback: string | undefined;
 
-  constructor(message: string, fields: ErrorFields & { jobId?: string; reason?: string } = {}) {
+  constructor(message: string, fields: TaskFailedFields<I, R> = {}) {
     super(message, fields);
     this.jobId = fields.jobId;
     this.reason = fields.reason ?? message;
+    this.job = fields.job;
+    this.input = fields.input;
+    this.label = fields.label;
+    this.attempts = fields.attempts ?? 0;
+    this.traceback = fields.traceback;
   }
 }
 

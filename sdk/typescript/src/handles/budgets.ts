@@ -8,15 +8,7 @@
 import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
-import {
-  amountField,
-  type Budget,
-  budgetSettings,
-  type Exact,
-  reserve,
-  UPGRADE,
-  withExact,
-} from '../operations/budgets.js';
+import { amountField, type Budget, budgetSettings, type Exact, reserve, withExact } from '../operations/budgets.js';
 import { getByName } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -148,15 +140,7 @@ export class BudgetReservation {
     );
     const [space, budget, amount] = [this.#space, this.#budget, parseAmount(options.amount, 'amount')];
     const workKey = checkUsageKey(usageKey);
-    if (
-      final &&
-      (await space.featureLevel()) < 2 &&
-      (await space.connection.transport.featureLevel({ refresh: true })) < 2
-    ) {
-      throw new ConfigError(
-        `settle({ final: true }) needs feature level 2, which this cluster has not enabled. ${UPGRADE}`,
-      );
-    }
+    if (final) await space.requireLevel2('settle({ final: true })');
     const fields = { reservationId: this.id, workKey, allowOverrun, final: final || undefined };
     const body = { ...fields, ...(await amountField(space, budget, amount)) };
     const response = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });

@@ -4,7 +4,6 @@ import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
 import type { LeasedMessage } from '../operations/deliveries.js';
 import { copyPayload } from '../operations/payloads.js';
-import { describeError } from '../runtime/log.js';
 import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';
 
@@ -92,12 +91,12 @@ export class Delivery<T = unknown> extends LeaseView {
    */
   async retry(options: { delaySeconds?: number; error?: unknown } = {}): Promise<void> {
     const { delaySeconds, error } = checkOptions(options, ['delaySeconds', 'error'], 'retry');
-    await ignoreLoss(this.#received.nack({ retry: true, delaySeconds, error: errorText(error) }));
+    await ignoreLoss(this.#received.nack(error, { retry: true, delaySeconds }));
   }
 
   /** Fails permanently. A task becomes `FAILED`, and a message becomes a dead letter. */
   reject(error?: unknown): Promise<void> {
-    return this.#received.nack({ retry: false, error: errorText(error) });
+    return this.#received.nack(error, { retry: false });
   }
 
   /**
@@ -114,8 +113,4 @@ export class Delivery<T = unknown> extends LeaseView {
       throw error;
     }
   }
-}
-
-function errorText(error: unknown): string | undefined {
-  return error === undefined ? undefined : describeError(error);
 }

@@ -37,7 +37,11 @@ export async function retryWhileBusy<T>(space: Space, call: () => Promise<T>, si
   }
 }
 
-/** Sends idempotent writes and returns their response bodies in order. The first error is thrown after all were sent. */
+/**
+ * Sends idempotent writes and returns their response bodies in order. The first error is thrown after all were sent.
+ *
+ * Writes that find the cluster busy are retried until none has been accepted for the client's `timeout`.
+ */
 export async function sendBatch<Body>(
   space: Space,
   writes: readonly Operation[],
@@ -45,22 +49,23 @@ export async function sendBatch<Body>(
 ): Promise<Body[]> {
   const outcomes = new Map<Operation, { body: Body; error?: RunstateError }>();
   let pending = writes;
-  await retryWhileBusy(
-    space,
-    async () => {
-      for (const operations of split(pending)) {
-        const { results } = await space.call('POST /batch', { body: { operations }, signal });
-        results.forEach((result, index) => {
-          const error = result.status < 400 ? undefined : responseError(memberResponse(result));
-          outcomes.set(operations[index]!, { body: result.body as Body, error });
-        });
-      }
-      pending = pending.filter((write) => isBusy(outcomes.get(write)?.error));
-      const error = pending[0] && outcomes.get(pending[0])?.error;
-      if (error) throw error;
-    },
-    signal,
-  );
+  const sendPending = async (): Promise<void> => {
+    for (const operations of split(pending)) {
+      const { results } = await space.call('POST /batch', { body: { operations }, signal });
+      results.forEach((result, index) => {
+        const error = result.status < 400 ? undefined : responseError(memberResponse(result));
+        outcomes.set(operations[index]!, { body: result.body as Body, error });
+      });
+    }
+    const sent = pending.length;
+    pending = pending.filter((write) => isBusy(outcomes.get(write)?.error));
+    const error = pending[0] && outcomes.get(pending[0])?.error;
+    if (error && pending.length === sent) throw error;
+  };
+  while (pending.length > 0) {
+    await retryWhileBusy(space, sendPending, signal);
+    if (pending.length > 0) await sleep(BACKOFF_MS.first * uniform(1, 1.25), signal);
+  }
   return writes.map((write) => {
     const { body, error } = outcomes.get(write)!;
     if (error) throw error;

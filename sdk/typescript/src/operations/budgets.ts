@@ -10,11 +10,10 @@ import { isOutage } from '../codes.js';
 import { ConfigError, ConflictError, NotFoundError, StoppedError } from '../errors.js';
 import { type Amount, decimalToMinor, formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
 import { debug, describeError } from '../runtime/log.js';
-import type { Space } from '../session/space.js';
+import { type Space, UPGRADE } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendWithRetries } from './background-retry.js';
 
-export const UPGRADE = 'Upgrade all nodes, then run `runstate cluster feature-level 2`.';
 const SETTLE_MS = 3_600_000;
 const RETRY_SECONDS = [1, 5, ...Array<number>(2880).fill(30)]; // a charge outlasts an outage of a day
 const MINOR_MAX = 2n ** 63n - 1n;

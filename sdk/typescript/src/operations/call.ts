@@ -33,6 +33,10 @@ export class Call {
   interrupted = false;
   /** What it returned, and the signal that had told it to end by then, if any. */
   result: { value: unknown; cancelledBy: AbortSignal | undefined } | undefined;
+  /** Whether it returned something that cannot be stored. Another attempt would only repeat the work. */
+  unstorable = false;
+  /** Called just before the user's function. */
+  onStart: (() => void) | undefined;
   /** Whether a wrapper holds a resource until the function returns. */
   holding = false;
   /** The signals that end the waits of inner wrappers: the caller's, and those of the leases that are held. */
@@ -54,10 +58,11 @@ export class Call {
     const entry = wrappers.get(fn)?.entry;
     if (entry !== undefined) return entry(this, receiver, args);
     this.started = true;
+    this.onStart?.();
     try {
       const value: unknown = await Reflect.apply(fn, receiver, args);
       if (this.holding && isStream(value)) {
-        this.interrupted = true;
+        this.interrupted = this.unstorable = true;
         throw new ConfigError(
           'the wrapped function returned a stream, generator or unread Response, whose work continues after the call; ' +
             'read it to the end inside the function, and return the result',

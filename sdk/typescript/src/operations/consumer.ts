@@ -17,7 +17,7 @@ import { abortable, LinkedController, whenAborted } from '../runtime/signals.js'
 import type { Space } from '../session/space.js';
 import { type Bill, unpaidBills } from './bills.js';
 import { Call } from './call.js';
-import type { LeasedMessage } from './deliveries.js';
+import { handling, type LeasedMessage } from './deliveries.js';
 import { retryTransient } from './long-poll.js';
 
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
@@ -47,7 +47,7 @@ export class Consumer {
   readonly #stop: LinkedController;
   readonly #working = new Map<LeasedMessage, Promise<void>>();
   readonly #unpaid = new Set<Bill>();
-  #handlerEnded = (): void => {};
+  #slotFreed = (): void => {};
   #pause: { refusal: string; wake: LinkedController } | undefined;
   #pauseMs = REFUSAL_PAUSE_MS.first;
   #fatal: { error: unknown } | undefined;
@@ -71,9 +71,15 @@ export class Consumer {
     if (this.#fatal) throw this.#fatal.error;
   }
 
+  get #isFull(): boolean {
+    const { concurrency } = this.#settings;
+    if (this.#working.size < concurrency) return false;
+    return [...this.#working.keys()].filter(({ occupiesSlot }) => occupiesSlot).length >= concurrency;
+  }
+
   async #takeNext(signal: AbortSignal): Promise<void> {
-    while (this.#working.size >= this.#settings.concurrency) {
-      await abortable(new Promise<void>((resolve) => (this.#handlerEnded = resolve)), signal);
+    while (this.#isFull) {
+      await abortable(new Promise<void>((resolve) => (this.#slotFreed = resolve)), signal);
     }
     if (this.#pause !== undefined) {
       const [{ refusal, wake }, ms] = [this.#pause, this.#pauseMs];
@@ -86,11 +92,12 @@ export class Consumer {
     const againAt = now() + MIN_POLL_INTERVAL_MS;
     const received = await retryTransient(this.#space, () => this.#settings.receive(signal), { signal });
     if (received === null) return sleep((againAt - now()) * uniform(1, 1.25), signal);
-    const working = unpaidBills.run(this.#unpaid, () => this.#work(received));
+    received.onSlotChange = () => this.#slotFreed();
+    const working = handling.run(received, () => unpaidBills.run(this.#unpaid, () => this.#work(received)));
     this.#working.set(received, working);
     void working.then(() => {
       this.#working.delete(received);
-      this.#handlerEnded();
+      this.#slotFreed();
     });
   }
 
@@ -100,7 +107,7 @@ export class Consumer {
     try {
       await this.#settings.work(received, call);
     } catch (error) {
-      if (!call.started && isRefusal(error)) return this.#refuse(received, error);
+      if (isRefusal(call, error)) return this.#refuse(received, error);
       if (!lease.isLost) {
         const what = `${lease.label} of ${this.#settings.label}`;
         this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
@@ -150,7 +157,8 @@ export class Consumer {
 }
 
 /** Errors of the job itself, such as an input that has no key, are not refusals: the job could block its queue. */
-function isRefusal(error: unknown): boolean {
+export function isRefusal(call: Call, error: unknown): boolean {
+  if (call.started) return false;
   const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
   return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);
 }

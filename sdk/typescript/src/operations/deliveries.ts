@@ -5,11 +5,12 @@
  * returns to its position in the queue and uses no attempt.
  */
 
+import { AsyncLocalStorage } from 'node:async_hooks';
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
 import { LeaseLostError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { sleep } from '../runtime/clock.js';
-import { describeError } from '../runtime/log.js';
+import { describeError, stackTrace } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
@@ -19,10 +20,20 @@ const RETRY_MS = 1000;
 
 /** A message or task, and the resources that admission acquired with it. */
 export type Message = Wire<'ReceivedMessage'> &
-  Partial<Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations'>>;
+  Partial<Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations' | 'label' | 'retryOf'>>;
+
+export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
+
+/** The delivery whose handler is running. The consumer sets it. */
+export const handling = new AsyncLocalStorage<LeasedMessage>();
 
 /** A message or task that this client holds until it reports one outcome. */
 export class LeasedMessage {
+  /** A task's state after the outcome that was reported. */
+  state: string | undefined;
+  /** Called when `occupiesSlot` may have changed. */
+  onSlotChange = (): void => {};
+  readonly #slotVacatedFor = new Set<unknown>();
   readonly #params: { messageId: string };
   readonly #token: string;
   #finishing: Promise<unknown> = Promise.resolve();
@@ -32,10 +43,22 @@ export class LeasedMessage {
     readonly space: Space,
     readonly message: Message,
     readonly lease: Lease,
+    readonly mailboxId: string,
     token: string,
   ) {
     this.#params = { messageId: message.id };
     this.#token = token;
+  }
+
+  /** Whether the handler counts against its consumer's concurrency. */
+  get occupiesSlot(): boolean {
+    return this.#slotVacatedFor.size === 0;
+  }
+
+  /** Lets the consumer start another handler for as long as any reason applies. */
+  vacateSlot(reason: unknown, vacated: boolean): void {
+    this.#slotVacatedFor[vacated ? 'add' : 'delete'](reason);
+    this.onSlotChange();
   }
 
   /** Starts automatic renewal as the work begins. Throws `LeaseLostError` if the lease is already lost. */
@@ -59,15 +82,21 @@ export class LeasedMessage {
     }
   }
 
-  /** Reports a failed attempt, or a permanent failure if `retry` is false. */
-  nack(fields: Omit<Wire<'MessagesNackRequest'>, 'token'>): Promise<void> {
-    const body = { ...fields, token: this.#token };
+  /** Reports a failed attempt, or a permanent failure if `retry` is false. Feature level 1 takes no stack trace. */
+  async nack(error: unknown, fields: Nack): Promise<void> {
+    const traceback = (await this.space.featureLevel()) >= 2 ? stackTrace(error) : undefined;
+    const body = {
+      error: error === undefined ? undefined : describeError(error),
+      traceback,
+      ...fields,
+      token: this.#token,
+    };
     return this.#finish(operation('POST /messages/{messageId}/nack', { params: this.#params, body }));
   }
 
-  /** Returns the message for another attempt after its work threw. Never throws. */
-  fail(error: unknown): Promise<void> {
-    return (this.#givingUp ??= this.#giveUp(() => this.nack({ retry: true, error: describeError(error) })));
+  /** Reports that the work threw. By default, the message gets another attempt. Never throws. */
+  fail(error: unknown, fields: Nack = { retry: true }): Promise<void> {
+    return (this.#givingUp ??= this.#giveUp(() => this.nack(error, { error: describeError(error), ...fields })));
   }
 
   /** Returns the message without using an attempt. Never throws. */
@@ -93,10 +122,26 @@ export class LeasedMessage {
   #finish(request: Operation): Promise<void> {
     const finishing = this.#finishing.then(async () => {
       if (this.lease.ended) this.lease.throwIfLost();
-      else await this.lease.finish(() => this.space.send(request));
+      else this.state = (await this.lease.finish(() => this.space.send<{ state?: string }>(request))).body.state;
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;
+  }
+}
+
+/**
+ * Runs a wait for tasks of a queue.
+ *
+ * A handler that waits for its own queue vacates its concurrency slot, because the tasks might otherwise never start.
+ */
+export async function waitingForQueue<T>(mailboxId: string, wait: () => Promise<T>): Promise<T> {
+  const received = handling.getStore();
+  if (received?.mailboxId !== mailboxId) return wait();
+  received.vacateSlot(wait, true);
+  try {
+    return await wait();
+  } finally {
+    received.vacateSlot(wait, false);
   }
 }
 
@@ -155,7 +200,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
       return null;
     }
     space.acknowledge(idempotencyKey);
-    return new LeasedMessage(space, message, lease, token);
+    return new LeasedMessage(space, message, lease, mailboxId, token);
   } catch (error) {
     if (error instanceof LeaseLostError && !signal?.aborted) return null; // it ended before the response was read
     if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return null; // the watchdog withdrew the request

@@ -4,6 +4,8 @@ import { debuglog, inspect, types } from 'node:util';
 import { wellFormed } from '../json.js';
 
 const ERROR_CHARACTERS = 2000;
+const TRACE_BYTES = 8000; // of a longer trace, the cluster would keep the end
+const TRACE_CAUSES = 4;
 
 /** Logs to stderr if `NODE_DEBUG=runstate` is set. */
 export const debug = debuglog('runstate');
@@ -21,4 +23,14 @@ export function describeError(error: unknown): string {
 /** Formats anything that was thrown for a log, with its stack and cause. */
 export function errorReport(error: unknown): string {
   return isError(error) ? inspect(error) : describeError(error);
+}
+
+/** Returns the stacks of an error and its causes. Other properties are omitted, because they can hold credentials. */
+export function stackTrace(error: unknown): string | undefined {
+  const stacks: string[] = [];
+  for (let each = error; isError(each) && stacks.length <= TRACE_CAUSES; each = each.cause) {
+    const frames = String(each.stack).match(/^ +at .*/gm) ?? [];
+    stacks.push([describeError(each), ...frames].join('\n'));
+  }
+  return Buffer.from(stacks.join('\nCaused by: ')).toString('utf8', 0, TRACE_BYTES) || undefined;
 }

@@ -1,5 +1,6 @@
 /** A session bound to one space. Every handle and verb sends its requests through one. */
 
+import { ConfigError } from '../errors.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import {
@@ -12,6 +13,8 @@ import {
 } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
 import type { Connection, Session } from './session.js';
+
+export const UPGRADE = 'Upgrade all nodes, then run `runstate cluster feature-level 2`.';
 
 export class Space {
   readonly #session: Session;
@@ -92,5 +95,12 @@ export class Space {
 
   featureLevel(signal?: AbortSignal): Promise<number> {
     return this.connection.transport.featureLevel({ signal });
+  }
+
+  /** Throws `ConfigError` if the cluster is at feature level 1. `action` is the subject of the message. */
+  async requireLevel2(action: string, signal?: AbortSignal): Promise<void> {
+    if ((await this.featureLevel(signal)) >= 2) return;
+    if ((await this.connection.transport.featureLevel({ refresh: true, signal })) >= 2) return;
+    throw new ConfigError(`${action} needs feature level 2, which this cluster has not enabled. ${UPGRADE}`);
   }
 }

@@ -89,6 +89,7 @@ export interface components {
             unitsLimit?: number | null;
             windowSeconds?: number | null;
             mode?: ("FIXED" | "SLIDING" | "TOKEN_BUCKET") | null;
+            acceptEarlier?: boolean;
         };
         AllowancesWaitRequest: {
             scopeId: string;
@@ -160,6 +161,19 @@ export interface components {
         BatchResults: {
             results: components["schemas"]["BatchResult"][];
         };
+        BlockingWait: {
+            id: string;
+            taskId?: string;
+            groupId?: string;
+            minEnded?: number;
+            permitId?: string;
+            units?: number;
+            scopeId?: string;
+            claimKey?: string;
+            onceKey?: string;
+            timeoutMs?: number;
+            suspected?: boolean;
+        };
         BudgetSettings: {
             id: string;
             name: string;
@@ -211,6 +225,7 @@ export interface components {
             limitMinor?: string | null;
             softLimitMinor?: string | null;
             resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
+            acceptEarlier?: boolean;
         };
         BudgetsReserveRequest: {
             scopeId: string;
@@ -372,6 +387,27 @@ export interface components {
             state: string;
             position: number;
             reasons: components["schemas"]["Reason"][];
+            label?: string;
+        };
+        FailedTask: {
+            id: string;
+            label: string;
+            taskKey: string;
+            mailboxId: string;
+            queue: string;
+            scopeId: string;
+            runId: string;
+            runName: string | null;
+            generation: number;
+            attempt: number;
+            error: string;
+            endedAt: string;
+            retryable: boolean;
+        };
+        FailedTasks: {
+            tasks: components["schemas"]["FailedTask"][];
+            total: number;
+            nextCursor: string | null;
         };
         FiredTimer: {
             id: string;
@@ -455,6 +491,8 @@ export interface components {
             workLimit?: string | null;
             priority?: number;
             delaySeconds?: number;
+            delayMs?: number | null;
+            label?: string | null;
         };
         HeldBy: {
             holder: string;
@@ -482,6 +520,7 @@ export interface components {
             leaseSeconds: number;
             units?: number;
             attempt?: number;
+            label?: string;
         };
         IdempotencyAcknowledgeRequest: {
             keys: string[];
@@ -523,6 +562,7 @@ export interface components {
             id: string;
             name: string;
             takenBy?: string;
+            label?: string;
         };
         MailboxList: {
             mailboxes: components["schemas"]["MailboxSettings"][];
@@ -537,6 +577,7 @@ export interface components {
             deadLetter: boolean;
             requirements: components["schemas"]["RequirementsView"] | null;
             createdAt: string;
+            paused?: boolean;
         };
         MailboxView: {
             id: string;
@@ -548,6 +589,7 @@ export interface components {
             deadLetter: boolean;
             requirements: components["schemas"]["RequirementsView"] | null;
             createdAt: string;
+            paused?: boolean;
             ready: number;
             delayed: number;
             leased: number;
@@ -576,6 +618,7 @@ export interface components {
             retryDelaySeconds?: number | null;
             deadLetter?: boolean | null;
             requirements?: components["schemas"]["Requirements"] | null;
+            acceptEarlier?: boolean;
         };
         ManyChanged: {
             changed: number;
@@ -624,6 +667,7 @@ export interface components {
             error?: string;
             reason?: string;
             endedAt?: string;
+            traceback?: string;
         };
         MessagesCompleteRequest: {
             token: string;
@@ -639,6 +683,9 @@ export interface components {
             retry: boolean;
             error?: string | null;
             delaySeconds?: number | null;
+            delayMs?: number | null;
+            traceback?: string | null;
+            discardInput?: boolean;
         };
         MessagesReceiveRequest: {
             scopeId: string;
@@ -728,6 +775,17 @@ export interface components {
             error: string;
             maxAttempts: number;
         };
+        OnceForgetRequest: {
+            scopeId: string;
+            key: string;
+            fingerprint?: string | null;
+            failedOnly?: boolean;
+        };
+        OnceForgotten: {
+            state: "ABSENT" | "FORGOTTEN" | "HELD" | "MISMATCH";
+            generation?: number;
+            fingerprint?: string;
+        };
         OnceReleaseRequest: {
             scopeId: string;
             key: string;
@@ -801,6 +859,7 @@ export interface components {
         };
         PermitsDeclareRequest: {
             units?: number | null;
+            acceptEarlier?: boolean;
         };
         PermitsResizeRequest: {
             units: number;
@@ -859,6 +918,8 @@ export interface components {
             delayed: number;
             leased: number;
             dead: number;
+            failed: number;
+            paused: boolean;
             backlogLimit: number | null;
             oldestReadyAt?: string;
             longestSince?: string;
@@ -877,6 +938,8 @@ export interface components {
             delayed: number;
             leased: number;
             dead: number;
+            failed: number;
+            paused: boolean;
             backlogLimit: number | null;
             oldestReadyAt?: string;
             longestSince?: string;
@@ -887,7 +950,7 @@ export interface components {
             partial?: boolean;
         };
         Reason: {
-            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "SLOT" | "TAKE" | "UNITS";
+            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "PAUSED" | "SLOT" | "TAKE" | "UNITS";
             message: string;
             until?: string;
             ahead?: number;
@@ -945,6 +1008,11 @@ export interface components {
             state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
             reserved?: string;
         };
+        ResourceDeleted: {
+            id: string;
+            name: string;
+            deleted: boolean;
+        };
         ResponsesAcknowledged: {
             deleted: number;
         };
@@ -973,6 +1041,7 @@ export interface components {
             tasks: {
                 [key: string]: number;
             };
+            onceKeys: number;
             nextCursor: string | null;
         };
         RunsJoinRequest: {
@@ -1037,6 +1106,14 @@ export interface components {
             grants: string[];
             consumptions: string[];
             reservations: string[];
+            label?: string;
+            retryOf?: string;
+        };
+        TaskRetried: {
+            taskId: string;
+            state: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
+            generation: number;
+            created: boolean;
         };
         TaskSubmitted: {
             taskId: string;
@@ -1064,6 +1141,12 @@ export interface components {
             outcomeReason?: string;
             lastError?: string;
             endedAt?: string;
+            label?: string;
+            generation?: number;
+            retryOf?: string;
+            retriedAs?: string;
+            traceback?: string;
+            input?: unknown;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1088,6 +1171,12 @@ export interface components {
             subscriberId: string;
             scopeId: string;
         };
+        TasksRetryManyRequest: {
+            scopeId?: string | null;
+            mailboxId?: string | null;
+            limit?: number;
+            cursor?: string | null;
+        };
         TasksSubmitRequest: {
             scopeId: string;
             mailboxId: string;
@@ -1099,6 +1188,8 @@ export interface components {
             workLimit?: string | null;
             priority?: number;
             delaySeconds?: number;
+            delayMs?: number | null;
+            label?: string | null;
         };
         TimerView: {
             id: string;
@@ -1142,13 +1233,14 @@ export interface components {
             limit?: number;
         };
         Trouble: {
-            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "LOST" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
             severity: "bad" | "warn";
             id: string;
             name: string;
             message: string;
             since?: string;
             scopeId?: string;
+            label?: string;
             holder?: string;
             attempt?: number;
             maxAttempts?: number;
@@ -1208,6 +1300,19 @@ export interface components {
             runningOnce: components["schemas"]["OnceRun"][];
             nextCursor: string | null;
         };
+        WaitsReportRequest: {
+            token: string;
+            waits: components["schemas"]["BlockingWait"][];
+            claimKey?: string;
+            onceKey?: string;
+            checkpoint?: string;
+        };
+        WaitsReported: {
+            checkpoint: string;
+            pendingIn: string[];
+            againMs?: number;
+            suspected?: string;
+        };
         Wanted: {
             count: number;
             could: boolean;
@@ -1262,6 +1367,9 @@ export interface components {
             "PUT /allowances/by-name/{name}": {
                 body: components["schemas"]["AllowancesDeclareRequest"];
                 response: components["schemas"]["AllowanceSettings"];
+            };
+            "DELETE /allowances/{allowanceId}": {
+                response: components["schemas"]["ResourceDeleted"];
             };
             "GET /allowances/{allowanceId}": {
                 response: components["schemas"]["AllowanceView"];
@@ -1319,6 +1427,9 @@ export interface components {
             "PUT /budgets/by-name/{name}": {
                 body: components["schemas"]["BudgetsDeclareRequest"];
                 response: components["schemas"]["BudgetSettings"];
+            };
+            "DELETE /budgets/{budgetId}": {
+                response: components["schemas"]["ResourceDeleted"];
             };
             "GET /budgets/{budgetId}": {
                 response: components["schemas"]["BudgetView"];
@@ -1378,6 +1489,19 @@ export interface components {
                     order?: "newest" | "oldest";
                 };
                 response: components["schemas"]["EventPage"];
+            };
+            "GET /failed-tasks": {
+                query: {
+                    scopeId?: string;
+                    mailboxId?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["FailedTasks"];
+            };
+            "POST /failed-tasks/retry": {
+                body: components["schemas"]["TasksRetryManyRequest"];
+                response: components["schemas"]["ManyChanged"];
             };
             "POST /grants/{grantId}/release": {
                 body: components["schemas"]["GrantsReleaseRequest"];
@@ -1450,9 +1574,15 @@ export interface components {
                 body: components["schemas"]["MessagesSendRequest"];
                 response: components["schemas"]["MessageSent"];
             };
+            "POST /mailboxes/{mailboxId}/pause": {
+                response: components["schemas"]["MailboxSettings"];
+            };
             "POST /mailboxes/{mailboxId}/recv": {
                 body: components["schemas"]["MessagesReceiveRequest"];
                 response: components["schemas"]["Received"];
+            };
+            "POST /mailboxes/{mailboxId}/resume": {
+                response: components["schemas"]["MailboxSettings"];
             };
             "POST /messages/withdraw": {
                 body: components["schemas"]["MessagesWithdrawRequest"];
@@ -1502,6 +1632,10 @@ export interface components {
             "POST /once/fail": {
                 body: components["schemas"]["OnceFailRequest"];
                 response: components["schemas"]["OnceTried"];
+            };
+            "POST /once/forget": {
+                body: components["schemas"]["OnceForgetRequest"];
+                response: components["schemas"]["OnceForgotten"];
             };
             "POST /once/release": {
                 body: components["schemas"]["OnceReleaseRequest"];
@@ -1579,6 +1713,9 @@ export interface components {
             "PUT /permits/by-name/{name}": {
                 body: components["schemas"]["PermitsDeclareRequest"];
                 response: components["schemas"]["PoolDeclared"];
+            };
+            "DELETE /permits/{permitId}": {
+                response: components["schemas"]["ResourceDeleted"];
             };
             "GET /permits/{permitId}": {
                 response: components["schemas"]["PoolView"];
@@ -1688,6 +1825,9 @@ export interface components {
                 body: components["schemas"]["TasksJoinRequest"];
                 response: components["schemas"]["TaskView"];
             };
+            "POST /tasks/{taskId}/retry": {
+                response: components["schemas"]["TaskRetried"];
+            };
             "POST /timers": {
                 body: components["schemas"]["TimersCreateRequest"];
                 response: components["schemas"]["TimerView"];
@@ -1715,6 +1855,10 @@ export interface components {
             };
             "GET /usage": {
                 response: components["schemas"]["UsageHere"];
+            };
+            "POST /waits/report": {
+                body: components["schemas"]["WaitsReportRequest"];
+                response: components["schemas"]["WaitsReported"];
             };
             "GET /watch": {
                 query: {

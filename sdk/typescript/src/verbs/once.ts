@@ -7,15 +7,17 @@
 
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, type Duration } from '../arguments.js';
 import { isOutage, mayHaveApplied } from '../codes.js';
-import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
+import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
-import { HOLD_MS, pauseIfEarly, retryTransient } from '../operations/long-poll.js';
+import { handling, type LeasedMessage } from '../operations/deliveries.js';
+import { pollWhile } from '../operations/long-poll.js';
 import { copyPayload } from '../operations/payloads.js';
-import { now, sleep } from '../runtime/clock.js';
+import { sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
+import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { leaseSeconds } from './declarations.js';
@@ -42,12 +44,30 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
   lease?: Duration | undefined;
 }
 
+/** A function that `once` has wrapped. */
+export interface OnceFunction<This = unknown, Args extends unknown[] = unknown[], R = unknown> {
+  (this: This, ...args: Args): Promise<R>;
+
+  /**
+   * Deletes the result or failure for these arguments, so that the next call runs the function again.
+   *
+   * If such a call is running, this waits for it to end. If `key` uses `this`, write `fn.forget.call(object, ...args)`.
+   *
+   * @returns Whether there was anything to delete.
+   * @throws ConfigError The cluster is at feature level 1.
+   */
+  forget(...args: Args): Promise<boolean>;
+}
+
 interface Settings {
   attempts: number;
   leaseSeconds: number;
 }
 
 type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
+
+/** The failed keys that the first attempt of a retried job has reopened. It reopens each only one time. */
+const reopened = new WeakMap<LeasedMessage, Set<string>>();
 
 export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
   checkFunction(fn, 'once');
@@ -64,27 +84,29 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
     attempts: checkCount(options.attempts ?? 3, 'attempts', 1, 100),
     leaseSeconds: leaseSeconds(options.lease),
   };
-  return wrap(run, fn, {
+  const adapt = (args: unknown[]): unknown[] => {
+    if (key !== undefined || !isArrayCallback(args)) return args;
+    if (takesOneArgument(unwrap(fn))) return args.slice(0, 1);
+    const warning =
+      `once '${name}' was called with an item, its index and its array, which are all part of the key. ` +
+      'If array.map passed them, write map((item) => fn(item)) instead.';
+    run.space.session.warnOnce(warning);
+    return args;
+  };
+  const identify = (receiver: unknown, args: unknown[]): string =>
+    key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(splitSignal(args).rest);
+  const wrapper = wrap(run, fn, {
     signal: options.signal,
-    adapt(args) {
-      if (key !== undefined || !isArrayCallback(args)) return args;
-      if (takesOneArgument(unwrap(fn))) return args.slice(0, 1);
-      const warning =
-        `once '${name}' was called with an item, its index and its array, which are all part of the key. ` +
-        'If array.map passed them, write map((item) => fn(item)) instead.';
-      run.space.session.warnOnce(warning);
-      return args;
-    },
+    adapt,
     prepare(call, receiver, args) {
-      const hash = (): string => hashArguments(splitSignal(args).rest);
-      const id = key ? checkKey(Reflect.apply(key, receiver, args)) : hash();
+      const id = identify(receiver, args);
       return async (signal) => {
         const target = { scopeId: (await run.join(signal)).id, key: `${name}:${id}` };
         const hold = await new OnceCall(run.space.pin(), call, target, settings).begin(signal);
         if ('stored' in hold || key !== undefined) return hold;
         try {
           // Otherwise the result for the new arguments would be stored under the key of the old ones.
-          if (hash() === id) return hold;
+          if (identify(receiver, args) === id) return hold;
           throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
         } catch (error) {
           await hold.fail?.(error);
@@ -93,6 +115,30 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
       };
     },
   });
+  return Object.assign(wrapper, {
+    async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
+      const id = identify(this === wrapper ? undefined : this, adapt(args));
+      const signals = [options.signal, splitSignal(args).signal];
+      return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal));
+    },
+  });
+}
+
+async function forget(run: Run, key: string, signal: AbortSignal): Promise<boolean> {
+  const [space, target] = [run.space.pin(), { scopeId: (await run.join(signal)).id, key }];
+  await space.requireLevel2('forget', signal);
+  for (;;) {
+    const { state } = await space.call('POST /once/forget', { body: target, signal });
+    if (state !== 'HELD') return state === 'FORGOTTEN';
+    await waitWhileHeld(space, target, signal);
+  }
+}
+
+/** Returns the state of a key once nobody holds it. */
+function waitWhileHeld(space: Space, target: Target, signal: AbortSignal | undefined): Promise<Wire<'OnceView'>> {
+  const poll = (waitMs: number): Promise<Wire<'OnceView'>> =>
+    space.call('GET /once', { query: { ...target, waitMs }, holdMs: waitMs, signal });
+  return pollWhile(space, poll, ({ state }) => state === 'HELD', { signal });
 }
 
 /** Recognizes `array.map(wrapper)`, whose index and array would otherwise become part of the key. */
@@ -125,20 +171,29 @@ class OnceCall {
   async begin(signal: AbortSignal | undefined): Promise<Hold | { stored: unknown }> {
     const space = this.#space;
     await space.connection.leases.ready(signal);
-    const poll = (): Promise<Wire<'OnceView'>> =>
-      space.call('GET /once', { query: { ...this.#target, waitMs: HOLD_MS }, holdMs: HOLD_MS, signal });
     for (;;) {
       const acquired = await this.#acquire(signal);
       if (!('state' in acquired)) return acquired;
-      const heldUntil = now() + HOLD_MS;
-      const found = acquired.state === 'HELD' ? await retryTransient(space, poll, { signal }) : acquired;
+      if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
+      const found = acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal) : acquired;
       if (found.state === 'DONE') return { stored: found.result };
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
-      if (found.state === 'HELD') await pauseIfEarly(heldUntil, signal);
     }
+  }
+
+  /** Forgets a failed key for a retried job, which would only get the failure again. Returns whether to acquire it. */
+  async #reopen(signal: AbortSignal | undefined): Promise<boolean> {
+    const job = handling.getStore();
+    if (job?.message.retryOf === undefined || job.message.attempt > 1) return false;
+    const [keys, key] = [reopened.get(job) ?? new Set<string>(), JSON.stringify(this.#target)];
+    if (keys.has(key)) return false;
+    reopened.set(job, keys);
+    await this.#space.call('POST /once/forget', { body: { ...this.#target, failedOnly: true }, signal });
+    keys.add(key);
+    return true;
   }
 
   /** Returns the hold, or the state of a key that was not acquired. A key whose caller is gone is released. */
@@ -212,8 +267,10 @@ class OnceCall {
         await sleep(RETRY_MS);
       }
     } catch (error) {
-      if (error instanceof ConfigError || error instanceof ValidationError)
+      if (error instanceof ConfigError || error instanceof ValidationError) {
+        this.#call.unstorable = true;
         await this.#recordFailure(lease, token, error);
+      }
       throw error;
     } finally {
       lease.end();
@@ -234,8 +291,9 @@ class OnceCall {
 
   async #recordFailure(lease: Lease, token: string, error: unknown): Promise<Wire<'OnceTried'> | undefined> {
     lease.end();
+    const attempts = this.#call.unstorable || error instanceof NonRetryableError ? 1 : this.#settings.attempts;
     try {
-      return await this.#sendFailure(token, error, this.#settings.attempts, this.#unstarted);
+      return await this.#sendFailure(token, error, attempts, this.#unstarted);
     } catch (failure) {
       this.#space.session.warn(
         `failed to record the failure of ${lease.label}, so its lease will expire: ${describeError(failure)}`,

@@ -118,10 +118,14 @@ describe('a queue call', { concurrency: true }, () => {
 describe('an attempt', { concurrency: true }, () => {
   it('is retried after an error, which is logged', async (t) => {
     const { rs, serve, warned } = await start(t);
-    const fetchPage = rs.queue('pages', () => {
-      if (context().attempt < 3) throw new Error('connection reset');
-      return context().attempt;
-    });
+    const fetchPage = rs.queue(
+      'pages',
+      () => {
+        if (context().attempt < 3) throw new Error('connection reset');
+        return context().attempt;
+      },
+      { backoff: 0 },
+    );
     serve();
     assert.equal(await fetchPage('acme.example'), 3);
     assert.equal(warned('Error: connection reset'), 2);
@@ -136,7 +140,7 @@ describe('an attempt', { concurrency: true }, () => {
     it(`fails the job, and not the worker, when the last one throws ${message}`, async (t) => {
       const { rs, serve } = await start(t);
       const handler = t.mock.fn((page) => (page === 'bad' ? Promise.reject(thrown) : page));
-      const fetchPage = rs.queue('pages', handler, { attempts: 2 });
+      const fetchPage = rs.queue('pages', handler, { attempts: 2, backoff: 0 });
       serve();
       const job = await fetchPage.send('bad');
       const expected = { name: 'TaskFailedError', message, jobId: job.id, reason: `handler_error: ${message}` };

@@ -44,3 +44,12 @@ describe('queues', { concurrency: true }, () => {
     assert.equal(warned('was lost'), 1);
   });
 });
+
+it('gather submits to a full queue for longer than the timeout of the client, while jobs are accepted', async (t) => {
+  const { server, serve } = await start(t);
+  const rs = server.client({ timeout: 2 });
+  await rs.mailboxes.ensure('echo', { backlogLimit: 1 });
+  const echo = rs.queue('echo', (input) => input);
+  serve({}, rs);
+  assert.deepEqual(await echo.gather(range(10)), range(10));
+});

@@ -203,7 +203,7 @@ for (const featureLevel of [2, 1]) {
       assert.deepEqual(server.warnings, []);
     });
 
-    it('uses an attempt for a result that cannot be stored', async (t) => {
+    it('fails permanently for a result that cannot be stored', async (t) => {
       const { rs, held } = await startClient(t, { featureLevel });
       const cases = [
         ...Object.entries(NOT_JSON).map(([what, value]) => [{ value }, 'ConfigError', `result\\.value is .*${what}`]),
@@ -219,7 +219,7 @@ for (const featureLevel of [2, 1]) {
           'already read',
         ],
       ];
-      const research = rs.once((index) => cases[index][0], { name, attempts: 1 });
+      const research = rs.once((index) => cases[index][0], { name });
       await Promise.all(
         cases.map(async ([, errorName, pattern], index) => {
           const message = new RegExp(pattern);
@@ -365,6 +365,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
     proxy.fault = ({ path }) => (path.includes('waitMs') && times.push(performance.now()) ? held : undefined);
     const second = client.once(assert.fail, { name })();
     await eventually(() => times.length >= 4);
+    proxy.fault = () => undefined;
     work.resolve('found');
     assert.deepEqual(await Promise.all([first, second]), ['found', 'found']);
     assert.ok(times[3] - times[0] > 100);

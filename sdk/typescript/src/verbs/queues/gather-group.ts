@@ -5,15 +5,15 @@
  * result watches the group's events in one long poll. The verdicts go in one final batch, which also cancels the rest.
  */
 
-import { AuthError, CursorExpiredError, StoppedError } from '../errors.js';
-import { createOrUndo, sendWithRetries } from '../operations/background-retry.js';
-import { sendBatch } from '../operations/batch.js';
-import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
-import { isUnfinished, type Task } from '../operations/tasks.js';
-import { debug } from '../runtime/log.js';
-import type { Space } from '../session/space.js';
-import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../transport/routes.js';
-import type { Reply } from '../transport/transport.js';
+import { AuthError, CursorExpiredError, StoppedError } from '../../errors.js';
+import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
+import { sendBatch } from '../../operations/batch.js';
+import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
+import { isUnfinished, type Task } from '../../operations/tasks.js';
+import { debug } from '../../runtime/log.js';
+import type { Space } from '../../session/space.js';
+import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
+import type { Reply } from '../../transport/transport.js';
 import type { Address, JobRequest } from './jobs.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
@@ -32,6 +32,7 @@ export class GatherGroup {
   #scopeId = '';
   #cursor: string | undefined;
   #finalized = false;
+  #readingDetails: Promise<unknown> = Promise.resolve();
   #maxSingleReads = MAX_SINGLE_READS;
 
   /** With `incremental`, each job is reported as it ends, instead of all when the group is finalized. */
@@ -66,6 +67,14 @@ export class GatherGroup {
     const finished = (await this.#fetchTasks(candidates)).filter((task) => !isUnfinished(task));
     finished.forEach(({ id }) => this.pending.delete(id));
     return finished;
+  }
+
+  /** Returns a job with its stack trace, which a list of tasks omits. Jobs are read one at a time. */
+  withDetails(job: Task): Promise<Task> {
+    if (job.state !== 'FAILED' || 'input' in job) return Promise.resolve(job);
+    const reading = this.#readingDetails.then(() => this.#read('GET /tasks/{taskId}', { params: { taskId: job.id } }));
+    this.#readingDetails = reading;
+    return reading;
   }
 
   /** Sends the verdict for each job ID, and cancels the remaining jobs. Never throws. */

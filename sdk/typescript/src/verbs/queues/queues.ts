@@ -13,20 +13,25 @@ import {
   checkOptions,
   type Duration,
   timeoutMs,
-} from '../arguments.js';
-import { checkKey, hashArguments } from '../keys.js';
-import { retryWhileBusy } from '../operations/batch.js';
-import type { AnyFunction } from '../operations/call.js';
-import { copyPayload } from '../operations/payloads.js';
-import type { Session } from '../session/session.js';
-import { declare, leaseSeconds } from './declarations.js';
+} from '../../arguments.js';
+import type { TaskFailedError } from '../../errors.js';
+import { checkKey, hashArguments } from '../../keys.js';
+import { retryWhileBusy } from '../../operations/batch.js';
+import type { AnyFunction } from '../../operations/call.js';
+import { copyPayload } from '../../operations/payloads.js';
+import type { Session } from '../../session/session.js';
+import { declare, leaseSeconds } from '../declarations.js';
+import { listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
 import { type Address, Job, type JobRequest, type ResultOptions } from './jobs.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
-import type { Run } from './run.js';
-import { checkFunction } from './wrapper.js';
+import { delayField, delayMs, type RetryOptions, RetryPolicy } from './retries.js';
+import type { Run } from '../run.js';
+import { checkFunction } from '../wrapper.js';
 
-export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R> {
+const PRIORITY_MAX = 1_000_000;
+
+export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions {
   /** The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5. */
   attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 1. */
@@ -35,6 +40,14 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   lease?: Duration | undefined;
   /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
   key?: ((input: I) => string) | undefined;
+}
+
+/** These options have no effect on a job that already exists. */
+export interface SendOptions extends Abortable {
+  /** From -1,000,000 to 1,000,000. Jobs with a higher priority start first. Defaults to 0. */
+  priority?: number | undefined;
+  /** How long to wait before the job can start. */
+  delay?: Duration | undefined;
 }
 
 /** A job queue. Call it to send a job and wait for the result. */
@@ -51,7 +64,7 @@ export interface Queue<I = unknown, R = unknown> {
    *
    * @param input JSON of at most 64 KiB.
    */
-  send(input: I, options?: Abortable): Promise<Job<R>>;
+  send(input: I, options?: SendOptions): Promise<Job<R>>;
 
   /**
    * Sends one job for each input, waits for enough results, and cancels the remaining jobs.
@@ -62,12 +75,21 @@ export interface Queue<I = unknown, R = unknown> {
    * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
    * @throws TimeoutError There were not enough results within `timeout`.
    */
-  gather(inputs: Iterable<I>, options?: GatherOptions<I, R>): Promise<R[]>;
+  gather(inputs: Iterable<I>, options?: GatherOptions<I, R> & { returnExceptions?: false | undefined }): Promise<R[]>;
+  /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
+  gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
+
+  /** Returns an error for each failed job of this queue in the run and its child runs, unless it was retried. */
+  failed(options?: Abortable): Promise<TaskFailedError<I, R>[]>;
+
+  /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
+  retryFailed(options?: Abortable): Promise<number>;
 }
 
 /** The validated definition of a queue. */
 export class QueueDefinition {
   readonly requirements: Requirements;
+  readonly retries: RetryPolicy;
   readonly concurrency: number;
   readonly leaseSeconds: number;
   readonly #attempts: number | undefined;
@@ -81,12 +103,17 @@ export class QueueDefinition {
   ) {
     checkName(name, 'queue');
     if (handler !== undefined) checkFunction(handler, 'queue');
-    checkOptions(options, ['attempts', 'concurrency', 'lease', 'key', 'slots', 'limit', 'budget'], 'queue');
+    checkOptions(
+      options,
+      ['attempts', 'concurrency', 'lease', 'key', 'backoff', 'timeout', 'nonRetryable', 'slots', 'limit', 'budget'],
+      'queue',
+    );
     checkCallback(options.key, 'key');
     const attempts = options.attempts ?? (handler && 5);
     this.#attempts = attempts === undefined ? undefined : checkCount(attempts, 'attempts', 1, 100);
     this.#key = options.key;
     this.requirements = new Requirements(options);
+    this.retries = new RetryPolicy(options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
   }
@@ -104,15 +131,26 @@ export class QueueDefinition {
     const { id: scopeId } = await this.run.join(signal);
     const requirements = await this.requirements.toWire(space, signal);
     const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements };
-    return { scopeId, mailboxId: (await declare(space, 'mailboxes', this.name, settings, signal)).id, requirements };
+    const queue = await declare(space, 'mailboxes', this.name, settings, signal);
+    return { scopeId, mailboxId: queue.id, requirements, hasRetryDelay: Boolean(queue.retryDelaySeconds) };
   }
 
-  async send(input: unknown, signal: AbortSignal | undefined): Promise<Job> {
+  async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
     const [request, space] = [this.request(input), this.run.space.pin()];
+    if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
+    const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     return this.run.monitor(async () => {
-      const body = { ...request, ...(await this.address(signal)) };
+      const { scopeId, mailboxId, requirements } = await this.address(signal);
+      const body = {
+        ...request,
+        scopeId,
+        mailboxId,
+        requirements,
+        priority,
+        ...(ms > 0 && (await delayField(space, ms))),
+      };
       const { taskId } = await retryWhileBusy(space, () => space.call('POST /tasks', { body, signal }), signal);
-      return new Job(space, taskId);
+      return new Job(space, taskId, mailboxId);
     });
   }
 }
@@ -154,12 +192,20 @@ export function queue(
   const call = async (input: unknown, given?: ResultOptions): Promise<unknown> => {
     const wait = checkOptions(orNone(given), ['timeout', 'signal'], `queue '${name}'`);
     timeoutMs(wait.timeout); // an invalid timeout must not send the job
-    return (await definition.send(input, wait.signal)).result(wait);
+    return (await definition.send(input, { signal: wait.signal })).result(wait);
   };
   const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
-    send: async (input: unknown, given?: Abortable) =>
-      definition.send(input, checkOptions(orNone(given), ['signal'], 'send').signal),
+    send: async (input: unknown, given?: SendOptions) =>
+      definition.send(input, checkOptions(orNone(given), ['priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
+    async failed(given: Abortable = {}) {
+      const { signal } = checkOptions(given, ['signal'], 'failed');
+      return listFailed(run.space.pin(), await definition.address(signal), signal);
+    },
+    async retryFailed(given: Abortable = {}) {
+      const { signal } = checkOptions(given, ['signal'], 'retryFailed');
+      return retryFailed(run.space.pin(), await definition.address(signal), signal);
+    },
   });
   definitions.set(created, definition);
   if (handler !== undefined) register(definition);

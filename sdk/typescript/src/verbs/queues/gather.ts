@@ -9,14 +9,16 @@ import {
   isList,
   show,
   timeoutMs,
-} from '../arguments.js';
-import { ConfigError, TaskFailedError, TimeoutError } from '../errors.js';
-import type { Task } from '../operations/tasks.js';
-import { startTimer } from '../runtime/clock.js';
-import { abortable, withController } from '../runtime/signals.js';
+} from '../../arguments.js';
+import { ConfigError, TaskFailedError, TimeoutError } from '../../errors.js';
+import { waitingForQueue } from '../../operations/deliveries.js';
+import type { Task } from '../../operations/tasks.js';
+import { startTimer } from '../../runtime/clock.js';
+import { abortable, withController } from '../../runtime/signals.js';
+import type { Space } from '../../session/space.js';
 import { GatherGroup } from './gather-group.js';
-import { type Address, jobError, type JobRequest } from './jobs.js';
-import type { Run } from './run.js';
+import { type Address, Job, jobError, type JobRequest } from './jobs.js';
+import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /** The number of accepted results to return. With `'all'`, the default, the call waits until every job has ended. */
@@ -27,6 +29,8 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   timeout?: Duration | undefined;
   /** Called after each job ends. It may be async. */
   progress?: ((done: number, total: number) => unknown) | undefined;
+  /** Returns one item for each input, with a `TaskFailedError` for a failed or rejected job. Needs `need: 'all'`. */
+  returnExceptions?: boolean | undefined;
 }
 
 /** What `gather` needs from a queue. */
@@ -41,12 +45,15 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     need = 'all',
     accept,
     progress,
-  } = checkOptions(options, ['need', 'accept', 'timeout', 'progress', 'signal'], 'gather');
+  } = checkOptions(options, ['need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
   if (!isList(given)) {
     throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
   }
   checkCallback(accept, 'accept');
   checkCallback(progress, 'progress');
+  if (options.returnExceptions && need !== 'all') {
+    throw new ConfigError('gather: returnExceptions waits for every job, so omit need');
+  }
   const [inputs, ms] = [[...given], timeoutMs(options.timeout)];
   const threshold = need === 'all' ? undefined : checkCount(need, 'need', 1, Math.max(inputs.length, 1));
   if (inputs.length === 0) return [];
@@ -66,13 +73,17 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
       `gather: not enough results within ${ms / 1000} s, so the remaining jobs were cancelled. ` +
       'Check that a worker serves the queue, or raise timeout.';
     const cancelTimer = startTimer(ms, () => controller.abort(new TimeoutError(timeout)));
-    const group = new GatherGroup(queue.run.space.pin(), (threshold ?? accept ?? progress) !== undefined, signal);
-    const tally = new Tally(inputs, threshold, options, signal);
+    const space = queue.run.space.pin();
+    const group = new GatherGroup(space, (threshold ?? accept ?? progress) !== undefined, signal);
+    const tally = new Tally(space, group, inputs, threshold, options, signal);
     try {
       return await queue.run.monitor(async () => {
         const requests = jobs.map(({ request }) => request);
-        const ids = await group.submit(await queue.address(signal), requests, threshold && fewestJobs(jobs, threshold));
-        return abortable(tally.collect(group, new Map(ids.map((id, index) => [id, jobs[index]!.indexes]))), signal);
+        const address = await queue.address(signal);
+        return waitingForQueue(address.mailboxId, async () => {
+          const ids = await group.submit(address, requests, threshold && fewestJobs(jobs, threshold));
+          return abortable(tally.collect(new Map(ids.map((id, index) => [id, jobs[index]!.indexes]))), signal);
+        });
       });
     } finally {
       cancelTimer();
@@ -94,48 +105,91 @@ function fewestJobs(jobs: readonly { indexes: number[] }[], need: number): numbe
 /** Evaluates the jobs of one call as they end. */
 class Tally {
   readonly verdicts = new Map<string, boolean>();
+  readonly #space: Space;
+  readonly #group: GatherGroup;
   readonly #inputs: readonly unknown[];
   readonly #need: number | undefined;
   readonly #options: GatherOptions;
   readonly #signal: AbortSignal;
   readonly #accepted: { index: number; result: unknown }[] = []; // in order of acceptance
+  readonly #failures = new Map<number, TaskFailedError>(); // by input index, in order of arrival
+  readonly #rejections = new Map<number, TaskFailedError>(); // only with `returnExceptions`
   #finished = 0;
-  #firstFailure: TaskFailedError | undefined;
 
-  constructor(inputs: readonly unknown[], need: number | undefined, options: GatherOptions, signal: AbortSignal) {
+  constructor(
+    space: Space,
+    group: GatherGroup,
+    inputs: readonly unknown[],
+    need: number | undefined,
+    options: GatherOptions,
+    signal: AbortSignal,
+  ) {
+    this.#space = space;
+    this.#group = group;
     this.#inputs = inputs;
     this.#need = need;
     this.#options = options;
     this.#signal = signal;
   }
 
-  /** Returns the accepted results in input order. A slow `accept` delays neither polling nor other results. */
-  collect(group: GatherGroup, indexesOfJob: ReadonlyMap<string, number[]>): Promise<unknown[]> {
-    return new Promise((resolve, reject) => {
+  /** Returns the value of `gather`. A slow `accept` delays neither polling nor other results. */
+  async collect(indexesOfJob: ReadonlyMap<string, number[]>): Promise<unknown[]> {
+    const group = this.#group;
+    await new Promise<void>((resolve, reject) => {
       const evaluate = async (job: Task): Promise<void> => {
         await this.#evaluate(job, indexesOfJob.get(job.id)!);
-        if (this.#needsMore()) return;
-        const chosen = this.#accepted.slice(0, this.#need).sort((a, b) => a.index - b.index);
-        resolve(chosen.map(({ result }) => result));
+        if (!this.#needsMore()) resolve();
       };
       const poll = async (): Promise<void> => {
         while (group.pending.size > 0) for (const job of await group.waitFinished()) evaluate(job).catch(reject);
       };
       poll().catch(reject);
     });
+    const chosen = this.#accepted.slice(0, this.#need).sort((a, b) => a.index - b.index);
+    if (this.#options.returnExceptions) {
+      const results = new Map(chosen.map(({ index, result }) => [index, result]));
+      return this.#inputs.map(
+        (_, index) => this.#failures.get(index) ?? this.#rejections.get(index) ?? results.get(index),
+      );
+    }
+    if (this.#need === undefined && this.#firstFailure !== undefined) {
+      this.#space.session.warn(
+        `gather: ${this.#failures.size} of ${this.#inputs.length} inputs failed and have no item in the result. ` +
+          `Pass returnExceptions: true to get one item for each input. The first error: ${this.#firstFailure.message}`,
+      );
+    }
+    return chosen.map(({ result }) => result);
+  }
+
+  get #firstFailure(): TaskFailedError | undefined {
+    const [first] = this.#failures.values();
+    return first;
   }
 
   async #evaluate(job: Task, indexes: number[]): Promise<void> {
-    const { accept, progress } = this.#options;
+    const { accept, progress, returnExceptions } = this.#options;
+    const input = this.#inputs[indexes[0]!];
     if (job.state === 'SUCCEEDED') {
-      const good = accept === undefined || Boolean(await accept(job.outcome, this.#inputs[indexes[0]!]));
+      const result = job.outcome;
+      const good = accept === undefined || Boolean(await accept(result, input));
       this.#signal.throwIfAborted();
-      if (good) indexes.forEach((index) => this.#accepted.push({ index, result: job.outcome }));
+      if (good) indexes.forEach((index) => this.#accepted.push({ index, result }));
+      else if (returnExceptions) {
+        const fields = {
+          jobId: job.id,
+          job: new Job(this.#space, job.id, job.mailboxId),
+          label: job.label,
+          attempts: job.attempt,
+          input,
+        };
+        const error = new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
+        indexes.forEach((index) => this.#rejections.set(index, error));
+      }
       if ((accept ?? this.#need) !== undefined) this.verdicts.set(job.id, good);
     } else {
-      const error = jobError(job);
+      const error = jobError(this.#space, returnExceptions ? await this.#group.withDetails(job) : job, input);
       if (!(error instanceof TaskFailedError)) throw error;
-      this.#firstFailure ??= error;
+      indexes.forEach((index) => this.#failures.set(index, error));
     }
     this.#finished += indexes.length;
     await progress?.(this.#finished, this.#inputs.length);

@@ -1,13 +1,14 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions, type Duration, isList, show, timeoutMs } from '../arguments.js';
-import { ConfigError, StoppedError } from '../errors.js';
-import { Consumer, type ConsumerSettings } from '../operations/consumer.js';
-import { receive } from '../operations/deliveries.js';
-import { HOLD_MS } from '../operations/long-poll.js';
-import { LinkedController, withController } from '../runtime/signals.js';
-import type { Session } from '../session/session.js';
-import { attemptJob } from './attempt.js';
+import { checkCount, checkOptions, type Duration, isList, show, timeoutMs } from '../../arguments.js';
+import { ConfigError, StoppedError } from '../../errors.js';
+import { Consumer, type ConsumerSettings } from '../../operations/consumer.js';
+import { receive } from '../../operations/deliveries.js';
+import { HOLD_MS } from '../../operations/long-poll.js';
+import { LinkedController, withController } from '../../runtime/signals.js';
+import type { Session } from '../../session/session.js';
+import { Attempt } from './attempt.js';
+import type { Address } from './jobs.js';
 import { definitionOf, type Queue, type QueueDefinition, servedQueues } from './queues.js';
 
 export interface ServeOptions {
@@ -86,12 +87,14 @@ function serveQueue(
   settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
 ): Promise<void> {
   const { run, leaseSeconds } = queue;
+  let address: Address; // as of the last poll
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
     async receive(signal) {
       try {
-        const { scopeId, mailboxId } = await queue.address(signal);
+        address = await queue.address(signal);
+        const { scopeId, mailboxId } = address;
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         return await receive(run.space, { ...poll, signal });
       } catch (error) {
@@ -99,6 +102,6 @@ function serveQueue(
         throw error;
       }
     },
-    work: (received, call) => attemptJob(queue, received, call),
+    work: (received, call) => new Attempt(queue, address, received, call).run(),
   }).run();
 }

@@ -1,0 +1,182 @@
+/**
+ * One attempt at a job: renews its lease while the handler runs, then charges its budgets and records the result.
+ *
+ * If the handler throws or exceeds its time limit, the job is retried after a delay. It fails without a retry if the
+ * error is final or the result cannot be stored. The budget is charged whether or not the result is recorded.
+ */
+
+import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
+import { minorUnit, parseAmount } from '../../money.js';
+import { Bill } from '../../operations/bills.js';
+import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
+import type { Call } from '../../operations/call.js';
+import { isRefusal } from '../../operations/consumer.js';
+import type { LeasedMessage, Nack } from '../../operations/deliveries.js';
+import { getByName } from '../../operations/lookup.js';
+import { copyPayload } from '../../operations/payloads.js';
+import { startTimer } from '../../runtime/clock.js';
+import { describeError, errorReport } from '../../runtime/log.js';
+import { abortable, LinkedController } from '../../runtime/signals.js';
+import type { Wire } from '../../transport/routes.js';
+import type { Address } from './jobs.js';
+import type { QueueDefinition } from './queues.js';
+import type { BudgetRequirement } from './requirements.js';
+import { delayField } from './retries.js';
+import { type Hold, runCall } from '../wrapper.js';
+
+const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
+
+export class Attempt {
+  readonly #queue: QueueDefinition;
+  readonly #address: Address;
+  readonly #received: LeasedMessage;
+  readonly #call: Call;
+  #bills: Bill[] = [];
+
+  constructor(queue: QueueDefinition, address: Address, received: LeasedMessage, call: Call) {
+    this.#queue = queue;
+    this.#address = address;
+    this.#received = received;
+    this.#call = call;
+  }
+
+  /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
+  async run(): Promise<void> {
+    const [{ run, handler, retries }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
+    let cancelTimer = (): void => {};
+    if (timeout !== undefined) {
+      const expire = (): void => {
+        if (call.result !== undefined) return; // the handler keeps its result, however long storing it takes
+        timeout.abort(new TimeoutError(`the attempt exceeded its timeout of ${retries.timeoutMs / 1000} s`));
+      };
+      call.cancellations.push(timeout.signal);
+      // Time spent waiting in a wrapper, such as `limit`, does not count.
+      call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
+    }
+    try {
+      const work = (): Promise<unknown> => call.invoke(handler!, undefined, [message.payload]);
+      await abortable(
+        runCall(run, call, () => this.#begin(), work),
+        timeout?.signal,
+      );
+    } catch (error) {
+      if (isRefusal(call, error)) throw error;
+      await this.#fail(error, timeout?.signal.aborted === true);
+    } finally {
+      cancelTimer();
+    }
+  }
+
+  async #begin(): Promise<Hold> {
+    const { lease, message } = this.#received;
+    this.#received.startRenewing();
+    const bills = (this.#bills = await openBills(this.#queue, this.#received, this.#call));
+    return {
+      lease,
+      bills,
+      attempt: message.attempt,
+      key: message.taskKey,
+      shares: true,
+      end: async (value) => {
+        // Concurrent, so that a shutdown during the charge cannot requeue a job that has a result.
+        const charging = Promise.all(bills.map((bill) => bill.payResultQuietly(value)));
+        await this.#record(value).finally(() => charging);
+      },
+      async fail(error) {
+        await Promise.all(bills.map((bill) => bill.payError(error)));
+      },
+    };
+  }
+
+  async #record(value: unknown): Promise<void> {
+    try {
+      await this.#received.complete({ payload: copyPayload(value, 'result') });
+    } catch (error) {
+      if (!(error instanceof ConfigError || error instanceof ValidationError)) throw error;
+      this.#call.unstorable = true;
+      await this.#fail(error, false);
+    }
+  }
+
+  async #fail(error: unknown, timedOut: boolean): Promise<void> {
+    const received = this.#received;
+    const { space, lease, message } = received;
+    const wasLost = lease.isLost; // the lease has reported that itself
+    // Charge first, because returning a job frees its reservation for other workers.
+    if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
+    const failing = received.fail(error, await this.#nextStep(error));
+    if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
+    await failing;
+    if (wasLost) return;
+    const job = `job ${message.taskId} (${message.label ?? message.taskKey}) of queue '${this.#queue.name}'`;
+    const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
+    space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);
+  }
+
+  /** Decides whether and when the job is retried. */
+  async #nextStep(error: unknown): Promise<Nack> {
+    const [{ retries, name }, { space, message }] = [this.#queue, this.#received];
+    try {
+      if (this.#call.unstorable || retries.isFinal(error)) return { retry: false };
+    } catch (failure) {
+      space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
+    }
+    const ms = retries.delayMs(message.attempt, this.#address.hasRetryDelay);
+    return { retry: true, ...(ms !== undefined && (await delayField(space, ms))) };
+  }
+}
+
+/** Opens a bill for the budget in this worker's definition of the queue, and for any other that the job requires. */
+async function openBills(queue: QueueDefinition, received: LeasedMessage, call: Call): Promise<Bill[]> {
+  const { space } = received;
+  const { reservations = [] } = received.message;
+  const [own, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
+  const required = await requiredBudgets(received);
+  const others = await Promise.all(
+    required
+      .filter(({ name }) => name !== own?.name)
+      .map(async (each) => {
+        const budget = await getByName(space, 'budgets', each.name);
+        const reserved = parseAmount(withExact(each, budget.scale).reserve, 'reserve');
+        return { charge: new Charge(space, budget, scopeId, reservations), reserved };
+      }),
+  );
+  const bills: Bill[] = [];
+  if (own !== undefined) {
+    const admitted = others.length < required.length;
+    bills.push(new Bill(call, await ownCharge(received, scopeId, own, admitted), own.reserve, own.cost));
+  }
+  // Every bill must be paid, so none is opened before the last step that can fail.
+  return [...bills, ...others.map(({ charge, reserved }) => new Bill(call, charge, reserved, undefined))];
+}
+
+/** Returns the budgets in which admission has reserved money. The job's producer may name others than the worker. */
+async function requiredBudgets({ space, message }: LeasedMessage): Promise<Wire<'MoneyNeeded'>[]> {
+  const { taskId = '', reservations = [] } = message;
+  if (reservations.length === 0) return [];
+  const task = await space.call('GET /tasks/{taskId}', { params: { taskId } });
+  const { mailboxId } = task;
+  const { requirements } = task.requirements
+    ? task
+    : await space.call('GET /mailboxes/{mailboxId}', { params: { mailboxId } });
+  return requirements?.budgets ?? [];
+}
+
+/** Returns the charge to the worker's own budget. `admitted` is whether the job came with a reservation in it. */
+async function ownCharge(
+  { space, message, lease }: LeasedMessage,
+  scopeId: string,
+  own: BudgetRequirement,
+  admitted: boolean,
+): Promise<Charge> {
+  const budget = await getByName(space, 'budgets', own.name);
+  if (admitted) {
+    const charge = new Charge(space, budget, scopeId, message.reservations ?? []);
+    const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
+    if (!roundedDown || (await space.featureLevel()) >= 2) return charge;
+    await charge.settle(0n);
+  }
+  // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
+  return reserveForCall(space, budget, scopeId, own.reserve, lease.signal);
+}

@@ -1,0 +1,113 @@
+/**
+ * Handles for jobs that were sent to a queue, and the errors of jobs that end without a result.
+ *
+ * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
+ */
+
+import { type Abortable, checkOptions, type Duration, timeoutMs } from '../../arguments.js';
+import { StoppedError, TaskFailedError, TimeoutError } from '../../errors.js';
+import { retryWhileBusy } from '../../operations/batch.js';
+import { waitingForQueue } from '../../operations/deliveries.js';
+import type { Wait } from '../../operations/long-poll.js';
+import { isUnfinished, type Task, waitForTask } from '../../operations/tasks.js';
+import { now } from '../../runtime/clock.js';
+import type { Space } from '../../session/space.js';
+import type { Wire } from '../../transport/routes.js';
+
+/** The destination of a queue's jobs, and the resources that each requires. */
+export interface Address {
+  scopeId: string;
+  mailboxId: string;
+  requirements: Wire<'Requirements'> | undefined;
+  /** Whether the queue has its own `retryDelaySeconds`. */
+  hasRetryDelay: boolean;
+}
+
+/** The key and input of a job. */
+export interface JobRequest {
+  taskKey: string;
+  input: unknown;
+}
+
+export interface ResultOptions extends Abortable {
+  /** The maximum wait. By default, there is no limit. */
+  timeout?: Duration | undefined;
+}
+
+/** A job that was sent to a queue. Producers that send the same input in the same run get the same job. */
+export class Job<R = unknown> {
+  /** The ID of the job's task. It changes when the handle finds that the job was retried. */
+  id: string;
+  readonly #space: Space;
+  readonly #mailboxId: string;
+
+  /** @internal */
+  constructor(space: Space, id: string, mailboxId: string) {
+    this.#space = space;
+    this.id = id;
+    this.#mailboxId = mailboxId;
+  }
+
+  /**
+   * Waits for the job to end, and returns its handler's result. After a retry, it waits for the new generation.
+   *
+   * A timeout or an abort does not cancel the job.
+   *
+   * @throws TaskFailedError The job failed, expired or was cancelled.
+   * @throws StoppedError The run ended before the job did.
+   * @throws TimeoutError The job did not end within `timeout`.
+   */
+  async result(options: ResultOptions = {}): Promise<R> {
+    const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
+    const ms = timeoutMs(timeout);
+    const task = await waitingForQueue(this.#mailboxId, () => this.#latest({ until: now() + ms, signal }));
+    if (isUnfinished(task)) {
+      throw new TimeoutError(
+        `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
+          'Check that a worker serves its queue, then wait again or raise timeout.',
+      );
+    }
+    if (task.state !== 'SUCCEEDED') throw jobError(this.#space, task);
+    return task.outcome as R;
+  }
+
+  /**
+   * Runs a failed job again, as a new generation with all its attempts, and returns this handle.
+   *
+   * Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
+   * `gather` call runs again in the run that made the call.
+   *
+   * @throws ConflictError The job succeeded, expired or was cancelled, or its run has ended.
+   * @throws ConfigError The cluster is at feature level 1.
+   */
+  async retry(options: Abortable = {}): Promise<this> {
+    const [space, { signal }] = [this.#space, checkOptions(options, ['signal'], 'retry')];
+    await space.requireLevel2('retrying a job', signal);
+    const task = await this.#latest({ until: now(), signal });
+    if (isUnfinished(task)) return this;
+    const request = { params: { taskId: task.id }, signal };
+    this.id = (await retryWhileBusy(space, () => space.call('POST /tasks/{taskId}/retry', request), signal)).taskId;
+    return this;
+  }
+
+  /** Returns the latest generation when it has ended, or when the wait is over. */
+  async #latest(wait: Wait): Promise<Task> {
+    for (;;) {
+      const task = await waitForTask(this.#space, this.id, wait);
+      if (task.retriedAs === undefined) return task;
+      this.id = task.retriedAs;
+    }
+  }
+}
+
+/** Returns the error for a job that ended without a result. */
+export function jobError(space: Space, task: Task, input = task.input): StoppedError | TaskFailedError {
+  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
+  const reason = outcomeReason ?? state.toLowerCase();
+  if (reason === 'scope_cancelled') {
+    return new StoppedError(`job ${jobId} was cancelled because its run ended; send it again in a new run`);
+  }
+  const message = state === 'FAILED' ? reason.replace(/^handler_error: /, '') : `job ${jobId} is ${state}: ${reason}`;
+  const job = new Job(space, jobId, task.mailboxId);
+  return new TaskFailedError(message, { jobId, reason, job, input, label, attempts, traceback });
+}

@@ -1,0 +1,104 @@
+/** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
+
+import { checkOptions, type Duration, durationMs, show, timeoutMs } from '../../arguments.js';
+import { ConfigError, NonRetryableError, OnceFailedError } from '../../errors.js';
+import { uniform } from '../../runtime/clock.js';
+import type { Space } from '../../session/space.js';
+
+const DELAY_MS_MAX = 365 * 86_400_000; // the cluster's limit
+
+/** Exponential backoff between the attempts of a job. */
+export interface Backoff {
+  /** The delay after the first failed attempt. Defaults to 1 second. */
+  initial?: Duration | undefined;
+  /** The multiplier for each further attempt. Defaults to 2. Use 1 for a constant delay. */
+  factor?: number | undefined;
+  /** The longest delay. Defaults to 5 minutes, or to `initial` if that is longer. */
+  max?: Duration | undefined;
+  /** Whether to shorten each delay by up to half at random, so that jobs do not retry together. Defaults to true. */
+  jitter?: boolean | undefined;
+}
+
+export type ErrorClass = abstract new (...args: never[]) => Error;
+
+export interface RetryOptions {
+  /** The delay between attempts. A duration sets `initial`, and 0 retries immediately. */
+  backoff?: Backoff | Duration | undefined;
+  /** The time limit of one attempt. After it, `context().signal` aborts and the attempt fails. By default, none. */
+  timeout?: Duration | undefined;
+  /** The errors that fail a job without a retry, besides `NonRetryableError`: their classes, or a predicate. */
+  nonRetryable?: readonly ErrorClass[] | ((error: unknown) => boolean) | undefined;
+}
+
+export class RetryPolicy {
+  readonly timeoutMs: number;
+  readonly #backoff: ((attempt: number) => number) | undefined;
+  readonly #matches: (error: unknown) => boolean;
+
+  constructor({ backoff, timeout, nonRetryable = [] }: RetryOptions) {
+    this.timeoutMs = timeoutMs(timeout);
+    if (this.timeoutMs === 0) throw new ConfigError('timeout: must be more than 0; omit it for no time limit');
+    if (backoff !== undefined)
+      this.#backoff = parseBackoff(typeof backoff === 'object' ? backoff : { initial: backoff });
+    this.#matches = parseNonRetryable(nonRetryable);
+  }
+
+  /** Returns whether an error fails its job without a retry. Throws what the user's predicate throws. */
+  isFinal(error: unknown): boolean {
+    if (error instanceof OnceFailedError && error.cause !== undefined && this.isFinal(error.cause)) return true;
+    return error instanceof NonRetryableError || this.#matches(error);
+  }
+
+  /** Returns the delay after a failed attempt, or `undefined` to use the queue's `retryDelaySeconds`. */
+  delayMs(attempt: number, queueHasDelay: boolean): number | undefined {
+    return (this.#backoff ?? (queueHasDelay ? undefined : parseBackoff({})))?.(attempt);
+  }
+}
+
+function parseBackoff(backoff: Backoff): (attempt: number) => number {
+  const {
+    initial = 1,
+    factor = 2,
+    max,
+    jitter = true,
+  } = checkOptions(backoff, ['initial', 'factor', 'max', 'jitter'], 'backoff');
+  if (!Number.isFinite(factor) || factor < 1) {
+    throw new ConfigError(`backoff.factor: must be a number of at least 1, not ${show(factor)}`);
+  }
+  if (typeof jitter !== 'boolean') throw new ConfigError(`backoff.jitter: must be true or false, not ${show(jitter)}`);
+  const firstMs = delayMs(initial, 'backoff');
+  const maxMs = max === undefined ? Math.max(firstMs, 300_000) : delayMs(max, 'backoff.max');
+  if (maxMs < firstMs) {
+    throw new ConfigError(`backoff.max: ${show(max)} is shorter than the initial delay ${show(initial)}; raise it`);
+  }
+  return (attempt) => firstMs && Math.min(firstMs * factor ** (attempt - 1), maxMs) * (jitter ? uniform(0.5, 1) : 1);
+}
+
+function parseNonRetryable(given: NonNullable<RetryOptions['nonRetryable']>): (error: unknown) => boolean {
+  const isErrorClass = (value: unknown): boolean =>
+    typeof value === 'function' && (value === Error || value.prototype instanceof Error);
+  if (typeof given === 'function' && !isErrorClass(given)) {
+    return (error) => {
+      const verdict: unknown = given(error);
+      if (verdict instanceof Promise) throw new ConfigError('nonRetryable: must return a boolean, not a promise');
+      return Boolean(verdict);
+    };
+  }
+  if (Array.isArray(given) && given.every(isErrorClass)) return (error) => given.some((kind) => error instanceof kind);
+  throw new ConfigError(
+    `nonRetryable: must be an array of error classes, such as [TypeError], or a predicate, not ${show(given)}`,
+  );
+}
+
+/** Converts a delay to milliseconds. Throws `ConfigError` if it is longer than the cluster accepts. */
+export function delayMs(delay: Duration, what: string): number {
+  const ms = durationMs(delay, what);
+  if (ms > DELAY_MS_MAX) throw new ConfigError(`${what}: must be at most 365 days, not ${show(delay)}`);
+  return ms;
+}
+
+/** Returns the request field for a delay. Feature level 1 takes only whole seconds, so it is rounded up there. */
+export async function delayField(space: Space, ms: number): Promise<{ delayMs: number } | { delaySeconds: number }> {
+  const exact = ms % 1000 !== 0 && (await space.featureLevel()) >= 2;
+  return exact ? { delayMs: Math.ceil(ms) } : { delaySeconds: Math.ceil(ms / 1000) };
+}
