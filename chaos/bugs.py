@@ -16,6 +16,7 @@ from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.wal.log import Wal
+from runstate_statemachine.core import audit
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.diagnostics.watch import Filter
 from runstate_statemachine.idempotency import state as idempotency
@@ -23,9 +24,14 @@ from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.once import state as once
+from runstate_statemachine.primitives.once.state import ONCE, Once
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues import deliveries, lifecycle
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.timers import state as timers
 
 SYNC_EVERY = 1_000  # the sync bug skips all but one in this many syncs
@@ -117,6 +123,99 @@ def hand_out_after_cancel() -> None:
         return msgspec.structs.replace(task, state="CANCELLED")
 
     replace(lifecycle, "cancel", lambda old: cancel)
+
+
+@bug
+def forget_without_fencing() -> None:
+    """The first holder of a forgotten once key receives the token and generation of the last holder."""
+
+    def make_forget(forget: Callable[[Context, Once], Once]) -> Callable[[Context, Once], Once]:
+        return lambda context, old: context.rows(ONCE).put(
+            msgspec.structs.replace(forget(context, old), lease=old.lease)
+        )
+
+    def make_hold(hold: Callable[..., Once]) -> Callable[..., Once]:
+        def held(context: Context, run: Any, key: str, old: Once | None, *more: Any) -> Once:
+            new = hold(context, run, key, old, *more)
+            if old is None or not old.handed_back:
+                return new
+            lease = msgspec.structs.replace(new.lease, token=old.lease.token, generation=old.lease.generation)
+            return context.rows(ONCE).put(msgspec.structs.replace(new, lease=lease))
+
+        return held
+
+    replace(once, "forget", make_forget)
+    replace(once, "hold", make_hold)
+
+
+@bug
+def replay_a_forget() -> None:
+    """A retried forget request deletes the next result too."""
+
+    def make(recall: Callable[..., Any]) -> Callable[..., Any]:
+        def recalled(view: View, key: str, fingerprint: bytes) -> Any:
+            stored = recall(view, key, fingerprint)
+            return None if stored is not None and b'"FORGOTTEN"' in stored.body else stored
+
+        return recalled
+
+    replace(idempotency, "recall", make)
+
+
+@bug
+def retry_twice() -> None:
+    """Each retry of a failed task creates another successor."""
+
+    def make(retry: Callable[[Context, Message], Any]) -> Callable[[Context, Message], Any]:
+        def retried(context: Context, task: Message) -> Any:
+            run = retries.destination(context, task.scope_id)
+            if task.retried_as is msgspec.UNSET or run is None:
+                return retry(context, task)
+            first = context.rows(MESSAGES)[task.retried_as]
+            second = lifecycle.build(
+                context,
+                context.rows(QUEUES)[task.mailbox_id],
+                run,
+                task=True,
+                key=f"{task.key}/{context.number()}",
+                payload=task.payload,
+            )
+            second = msgspec.structs.replace(second, generation=first.generation, retry_of=task.id)
+            return lifecycle.add(context, second, generation=first.generation or 1, retryOf=task.task_id), True
+
+        return retried
+
+    replace(retries, "retry", make)
+
+
+@bug
+def retry_without_fencing() -> None:
+    """The first holder of a retried task receives the token and generation of the failed task's last holder."""
+
+    def make(deliver: Callable[..., Message]) -> Callable[..., Message]:
+        def delivered(context: Context, message: Message, **options: Any) -> Message:
+            task, rows = deliver(context, message, **options), context.rows(MESSAGES)
+            old = None if task.retry_of is msgspec.UNSET or task.attempt > 1 else rows[task.retry_of].lease
+            if old is None or task.lease is None:
+                return task
+            lease = msgspec.structs.replace(task.lease, token=old.token, generation=old.generation)
+            return rows.put(msgspec.structs.replace(task, lease=lease))
+
+        return delivered
+
+    replace(deliveries, "deliver", make)
+
+
+@bug
+def skip_the_audit() -> None:
+    """Retries and forgets leave no audit record."""
+
+    def make(record: Callable[..., None]) -> Callable[..., None]:
+        return lambda context, declared, *more: (
+            None if declared.name.startswith(("tasks.retry", "once.forget")) else record(context, declared, *more)
+        )
+
+    replace(audit, "record", make)
 
 
 @bug

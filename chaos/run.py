@@ -29,6 +29,7 @@ from chaos.workloads.registry import RECOVERY_SECONDS
 
 WORKERS, LOAD_GENERATORS = 3, 2
 WARM_UP_RESPONSES = 60  # before the first fault
+EVENTS_MAX = 10_000_000  # the checkers need every event of the workers' space
 FAULT_SECONDS = (1.5, 6.0)
 FAULT_GAP_SECONDS = (0.5, 2.0)
 
@@ -96,6 +97,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
             return outcome
         resource = FencedResource(background)
         agents, requests = cluster.space("agents"), cluster.space("requests")
+        _keep_all_events(agents)
         with (
             WorkerProcesses(
                 agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed), with_node=with_node
@@ -124,11 +126,13 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
             outcome.leadership = leadership.samples
         outcome.history = History([*workers.facts(), *resource.facts])
         events: list[dict[str, Any]] = []
+        audit: list[dict[str, Any]] = []
         budgets: dict[str, dict[str, Any]] = {}
         outcome.verdicts.append(
-            run_check("events and budgets are readable", lambda: _read_final_state(agents, events, budgets))
+            run_check("the final state is readable", lambda: _read_final_state(agents, events, audit, budgets))
         )
-        outcome.verdicts += check_workers(Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node))
+        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit)
+        outcome.verdicts += check_workers(evidence)
         outcome.verdicts += check_requests(outcome.requests)
         outcome.verdicts += check_nodes(cluster, requests, load.scope_id, outcome.requests)
     return outcome
@@ -136,6 +140,13 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
 
 def _start(cluster: ProxiedCluster) -> None:
     cluster.start()
+
+
+def _keep_all_events(space: Space) -> None:
+    reply = space.cluster.nodes[0].operator_call(
+        "PATCH", f"/spaces/{space.id}", {"settings": {"eventCount": EVENTS_MAX}}
+    )
+    assert reply.status == 200, reply
 
 
 def _finish(load: Load) -> None:
@@ -169,12 +180,22 @@ def _cycle(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Itera
         yield from rng.sample(names, len(names)) if shuffled else names
 
 
-def _read_final_state(space: Space, events: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]) -> None:
-    """Add all of the space's events to `events` and its budgets to `budgets`."""
+def _read_final_state(
+    space: Space, events: list[dict[str, Any]], audit: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]
+) -> None:
+    """Add all of the space's events, audit records and budgets to the given collections."""
     node, cursor = space.cluster.nodes[0], ""
     while page := space.do(node, "GET", f"/events?limit=1000{cursor}"):
         if not page["events"]:
             break
         events += page["events"]
         cursor = f"&cursor={page['nextCursor']}"
+    cursor = ""
+    while True:
+        reply = node.operator_call("GET", f"/audit?spaceId={space.id}&limit=1000{cursor}")
+        assert reply.status == 200, reply
+        audit += reply.body["audit"]
+        if reply.body["nextCursor"] is None:
+            break
+        cursor = f"&cursor={reply.body['nextCursor']}"
     budgets |= {row["name"]: row for row in space.do(node, "GET", "/budgets")["budgets"]}

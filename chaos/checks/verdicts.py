@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from chaos.checks import backups, final_state, request_history, task_history
+from chaos.checks import backups, final_state, generations, request_history, task_history
 from chaos.checks.linearizability import claims_are_linearizable
 from chaos.checks.queue_counts import QueueCountChecker
 from chaos.harness.cluster import Cluster, Space
@@ -56,6 +56,8 @@ def run_check(invariant: str, check: Callable[[], Iterable[str] | None]) -> Verd
 def check_workers(evidence: Evidence) -> Iterator[Verdict]:
     """Check the worker histories."""
     for invariant, check in INVARIANTS.values():
+        yield run_check(invariant, partial(check, evidence))
+    for invariant, check in generations.INVARIANTS.items():
         yield run_check(invariant, partial(check, evidence))
     if evidence.with_node:
         yield run_check("Node and Python workers run each other's jobs", lambda: node_worker.check(evidence))

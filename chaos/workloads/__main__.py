@@ -11,11 +11,11 @@ from pathlib import Path
 
 from chaos.history import HistoryWriter
 from chaos.workloads import admission, cancel, groups, pool, quota, watch
-from chaos.workloads.queue import declare_queue
+from chaos.workloads.queue import declare_flaky_queue, declare_queue
 from chaos.workloads.registry import ROUNDS
 from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
 
-LANES = {"groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
+LANES = {"forget": 1, "groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
 PAUSE_SECONDS = 0.15
 
 
@@ -34,7 +34,7 @@ async def prepare(worker: Worker) -> None:
 async def main(name: str, folder: str, resource_address: str, seed: str) -> None:
     worker = Worker(name, HistoryWriter(history_path(Path(folder), name), name), resource_address, seed)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
-    worker.queue = declare_queue(worker)
+    worker.queue, worker.flaky_queue = declare_queue(worker), declare_flaky_queue(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

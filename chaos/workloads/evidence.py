@@ -17,6 +17,7 @@ class Evidence:
         budgets: The final state of each budget, by name.
         healed_ns: The monotonic time at which the last fault was healed.
         with_node: Whether the run had a Node worker.
+        audit: The audit records of the workers' space.
     """
 
     history: History
@@ -24,6 +25,7 @@ class Evidence:
     budgets: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     healed_ns: int = 2**63
     with_node: bool = False
+    audit: Sequence[Mapping[str, Any]] = ()
 
     def of(self, kind: str) -> list[Observation]:
         return self.history.of(kind)

@@ -22,7 +22,9 @@ from chaos.workloads.worker import Worker
 ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "claims": claims.work,
     "once": once.work,
+    "forget": once.work_and_forget,
     "queue": queue.work,
+    "retry": queue.work_and_retry,
     "cancel": cancel.work,
     "pool": pool.work,
     "quota": quota.work,
@@ -37,7 +39,7 @@ ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an i
 # For each workload: its invariant as the report prints it, and its checker.
 INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "claims": ("a fenced resource never accepts two owners of a key at once", claims.check),
-    "once": ("all callers of a once key receive the same result", once.check),
+    "once": ("all callers of a once key receive the same result, until it is forgotten", once.check),
     "queue": ("a job has one result, however many workers die", queue.check),
     "cancel": ("cancelled work is never delivered", cancel.check),
     "pool": ("workers never hold more slots than the pool's capacity", pool.check),

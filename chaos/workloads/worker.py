@@ -6,8 +6,9 @@ import asyncio
 import itertools
 import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from chaos.history import HistoryWriter
 from chaos.testbed import fenced_resource
@@ -22,6 +23,8 @@ from runstate import (
     TimeoutError,
     UnavailableError,
 )
+from runstate._runtime.loop import run_async
+from runstate._session.session import Space
 from runstate.handles.budgets import BudgetSettings
 from runstate.handles.scopes import ScopeHandle
 
@@ -37,6 +40,8 @@ class Worker:
     Attributes:
         run: The handle of the run that all workers share.
         verbs: A client of the same run, for the decorator API.
+        flaky_queue: A queue whose jobs often fail or time out.
+        task_tokens: The path and token of this worker's last attempt at each task of that queue.
     """
 
     def __init__(self, name: str, writer: HistoryWriter, resource_address: str, seed: str) -> None:
@@ -48,6 +53,8 @@ class Worker:
         self.verbs = Runstate(run=RUN, holder=name, timeout="40s")
         self.run: ScopeHandle
         self.queue: Queue[int, dict[str, str]]
+        self.flaky_queue: Queue[int, dict[str, str]]
+        self.task_tokens: dict[str, tuple[str, str]] = {}
         self.budget_number = 1
         self.crawl: BudgetSettings
         self._resource_address = resource_address
@@ -65,6 +72,24 @@ class Worker:
     async def write_fenced(self, key: str, generation: int, owner: str) -> bool:
         """Write to the fenced resource, and return whether it accepted the generation."""
         return await fenced_resource.write(self._resource_address, key, generation, owner)
+
+    @property
+    def space(self) -> Space:
+        """The SDK's connection to the space, for requests that its public API never sends."""
+        return self.queue.run.space
+
+    async def post(self, path: str, body: Mapping[str, Any], idempotency_key: str | None = None) -> dict[str, Any]:
+        """Send a request with the SDK's failover and errors, and return the response body."""
+        return (await run_async(self.space.request("POST", path, body, idempotency_key=idempotency_key))).body
+
+    async def post_stale(self, kind: str, path: str, body: Mapping[str, Any]) -> None:
+        """Send a request with the token of an earlier generation, and record whether the cluster accepted it."""
+        accepted = True
+        try:
+            await self.post(path, body)
+        except LeaseLostError:
+            accepted = False
+        self.record(kind, request=f"{path} {body.get('key', '')}".rstrip(), accepted=accepted)
 
     async def rounds(self, kind: str, lane: int, work: Callable[[Worker], Awaitable[None]], pause_s: float) -> None:
         """Run rounds of a workload until `stop` is set. SDK errors are recorded instead of raised."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.checks.queue_counts import QueueCountChecker
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import READY, STATE_COUNTS
+from runstate_statemachine.primitives.queues.records import FAILURE_COUNTS, READY, STATE_COUNTS
 from tests.statemachine.support.driver import Driver
 
 
@@ -25,3 +25,20 @@ def test_a_sum_that_is_wrong_is_told() -> None:
     recount.check(driver.first)
     assert len(recount.violations) == 1
     assert "queue jobs reports Counts(ready=2, delayed=1, leased=1, dead=0)" in recount.violations[0]
+
+
+def test_a_retried_task_that_still_counts_as_failed_is_reported() -> None:
+    driver, recount = Driver(), QueueCountChecker()
+    box, run = driver.do("mailboxes.create", name="jobs")["id"], driver.do("scopes.create")["id"]
+    for key in ("stays failed", "is retried"):
+        driver.do("tasks.submit", mailbox_id=box, scope_id=run, task_key=key, input=1)
+        task = driver.do("tasks.admit", mailbox_id=box, scope_id=run, holder="ann", holder_session="s1")
+        driver.do("messages.nack", message_id=task["messageId"], token=task["token"], retry=False)
+    driver.do("tasks.retry", task_id=task["taskId"])
+    recount.check(driver.first)
+    assert recount.violations == []
+
+    driver.first.store.rows(MESSAGES)._indexes[FAILURE_COUNTS].sums[run, None] += 1  # type: ignore[attr-defined]
+    recount.check(driver.first)
+    (violation,) = recount.violations
+    assert f"run {run} reports 2 failed tasks, but a recount gives 1" in violation

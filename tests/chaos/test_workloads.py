@@ -65,7 +65,7 @@ def did(at: float, kind: str, who: str, attempt: int = 1) -> Observation:
 
 
 def result(at: float, kind: str, who: str) -> Observation:
-    return fact(at, f"{kind}.result", number=7, did=who)
+    return fact(at, f"{kind}.result", number=7, did=who, asked_ns=int((at - 0.5) * SECOND))
 
 
 @pytest.mark.parametrize(("kind", "check"), [("once", once.check), ("queue", queue.check)])
