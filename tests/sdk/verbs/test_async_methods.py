@@ -165,3 +165,11 @@ def test_result_that_is_awaitable_and_iterable_keeps_both_uses(rs):
 
     asyncio.run(main())
     assert (held(rs), money(rs)) == (0, ("4.00", "0.00"))
+
+
+def test_earlier_async_results_do_not_affect_a_call_outside_a_loop(rs):
+    @rs.limit("modes", max=10, per="minute")
+    def ask(mode):
+        return double(1) if mode == "async" else 2
+
+    assert asyncio.run(ask("async")) == ask("blocking") == 2

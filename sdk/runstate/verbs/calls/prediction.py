@@ -54,12 +54,15 @@ class Predictor:
 
     def predict(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Returns:
         """Return the kind of result to expect, which is VALUE unless there is evidence for another."""
-        seen = self._seen.get(_shape(args, kwargs, in_loop))
+        # Earlier results are the weakest evidence, so they count only where blocking would stall an event loop.
+        seen = self._seen.get(_shape(args, kwargs)) if in_loop else None
         return seen or (Returns.COROUTINE if _returns_coroutine(self._function, args, _DEPTH) else Returns.VALUE)
 
     def observe(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool, value: Any) -> None:
         """Remember the kind of a result. Arguments that have ever led to a plain value predict one from then on."""
-        shape, kind = _shape(args, kwargs, in_loop), self._classify(value)
+        if not in_loop:
+            return
+        shape, kind = _shape(args, kwargs), self._classify(value)
         if shape in self._seen or len(self._seen) < _SHAPES:
             self._seen[shape] = min(kind, self._seen.get(shape, kind))
 
@@ -74,7 +77,7 @@ class Predictor:
         return Returns.ASYNC_OBJECT if replaceable and is_unfinished(value) else Returns.VALUE
 
 
-def _shape(args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Hashable:
+def _shape(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
     """Summarize what commonly selects between a function's blocking and async modes: types, flags and callbacks."""
 
     def summarize(value: Any) -> Hashable:
@@ -82,7 +85,7 @@ def _shape(args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Hash
             return getattr(value, "__code__", None), is_async(value)
         return value if type(value) is bool else id(type(value))
 
-    return in_loop, *kwargs, *map(summarize, (*args, *kwargs.values()))
+    return *kwargs, *map(summarize, (*args, *kwargs.values()))
 
 
 def expected_by(caller: FrameType, *, keywords: bool) -> Returns:
