@@ -45,6 +45,7 @@ OVERTIME_SECONDS = 2.0  # grace period after the timeout, for a retry in flight 
 ARRIVAL_SECONDS = 0.1
 RETRY_TIMEOUT_SECONDS = 2.0
 REJOIN_SECONDS = 0.5
+LEAVE_SECONDS = 3.0  # how long the victim of a deadlock waits for its waiter to be removed
 ORPHAN_CHECK_SECONDS = (
     0.1,
     1.5,
@@ -123,7 +124,7 @@ async def acquire(
             return await _wait_and_acquire(space, request, body, cleanups, timeout_ms)
     except DeadlockError:
         if cleanups:  # leave the wait queue first, or what the caller releases next would go to its own waiter
-            await asyncio.wait(cleanups, timeout=deadline - time())
+            await asyncio.wait(cleanups, timeout=min(deadline - time(), LEAVE_SECONDS))
         raise
 
 

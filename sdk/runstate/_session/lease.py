@@ -7,7 +7,7 @@ expire on the cluster and pass to another worker. A lost lease never becomes val
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -70,6 +70,7 @@ class Lease:
         self.guaranteed_seconds = seconds  # minimum duration, even if a delayed renewal still arrives
         self.expires_at = expires_at
         self.identity = identity
+        self.grant_ids: Sequence[str] = ()  # the pool grants that were acquired with a delivery, and end with it
         self.sent_at = sent_at
         self.deadline = sent_at + seconds * VALID_SHARE
         # A delayed renewal, for example from a paused node, can be applied after later ones and shorten the lease.

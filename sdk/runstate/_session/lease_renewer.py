@@ -50,8 +50,8 @@ class LeaseRenewer:
         return len(self._deadlines)
 
     def has(self, identity: tuple[str, int]) -> bool:
-        """Return whether a tracked lease has this identity. Takes linear time."""
-        return any(lease.identity == identity for lease in self._deadlines)
+        """Return whether a tracked lease has this identity, or includes that grant. Takes linear time."""
+        return any(lease.identity == identity or identity[0] in lease.grant_ids for lease in self._deadlines)
 
     def begin(self, lease: Lease) -> Lease:
         """Start renewing a lease."""

@@ -96,6 +96,21 @@ def test_a_job_that_waits_for_itself_fails_at_both_levels(each_level):
         job.send(1).result(20)
 
 
+def test_a_handler_that_takes_the_slot_of_its_own_job_fails_at_both_levels(each_level):
+    each_level.setup(slots={"gpu": {"max": 1}})
+
+    @each_level.queue("jobs", slots="gpu", attempts=1)
+    @each_level.slots("gpu")
+    def job(number):
+        return number
+
+    with serving(each_level):
+        with pytest.raises(TaskFailedError, match=r"deadlock: .*pool 'gpu'"):
+            job.send(1).result(20)
+        status = each_level.scopes.create().pool("gpu").status()
+    assert (status["waiting"], status["unitsInUse"]) == (0, 0)
+
+
 def test_forgetting_a_call_from_inside_it(client):
     @client.once
     def fetch(number):

@@ -26,21 +26,25 @@ async def find_cycle(space: Space, lease: Lease, chain: Sequence[Lease], target:
         chain: The leases whose holders wait for the wait.
         target: What the wait is for.
     """
-    held = proof(lease)
-    resource = held["token"].partition(".")[0]  # the run of a key, or else the grant or message
     if "permitId" in target:
-        if not lease.path.startswith("/grants/"):
+        if not _grant_ids(lease):
             return None
         pool = (await space.request("GET", f"/permits/{target['permitId']}")).body
-        blocked = {each.identity[0] for each in chain}
+        blocked = {id_ for each in chain for id_ in _grant_ids(each)}
         units = {grant["id"]: grant["units"] for grant in pool["grants"] if grant["id"] in blocked}
-        stuck = resource in units and target["units"] <= pool["units"] < sum(units.values()) + target["units"]
-    elif "taskId" in target:
+        full = target["units"] <= pool["units"] < sum(units.values()) + target["units"]
+        return [f"pool {pool['name']!r}"] if full and units.keys() & _grant_ids(lease) else None
+    if "taskId" in target:
         stuck = lease.path == f"/messages/msg{target['taskId'][3:]}/renew"
     else:
+        held = proof(lease)
         same_key = any(key in held and held[key] == target.get(key) for key in ("onceKey", "claimKey"))
-        stuck = same_key and resource == target["scopeId"]
+        stuck = same_key and held["token"].startswith(f"{target['scopeId']}.")
     return [lease.label] if stuck else None
+
+
+def _grant_ids(lease: Lease) -> set[str]:
+    return {lease.identity[0]} if lease.path.startswith("/grants/") else set(lease.grant_ids)
 
 
 def describe(cycle: Sequence[str]) -> str:
