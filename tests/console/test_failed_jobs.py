@@ -89,7 +89,7 @@ def test_long_labels_errors_and_run_ids_stay_in_their_columns(console: Screen, s
     console.sign_in(server.api_key)
     for path in ([""], ["runs", swarm.runs["nightly"]], ["queues"], ["tasks", failed], ["events"]):
         console.open(*path)
-        for width in (PHONE["width"], 1000, 1360):
+        for width in (PHONE["width"], 740, 970, 1360):
             console.page.set_viewport_size({"width": width, "height": 800})
             assert console.overflow() <= 0, (path, width)
             assert console.page.evaluate(beyond) < 1, (path, width)

@@ -11,7 +11,7 @@ def test_markup_in_names_and_errors_is_text(console: Screen, swarm: Swarm) -> No
     for *path, query in (
         ("claims", verify, HOSTILE, ""),
         ("queues", enrich, ""),
-        ("events", ""),
+        ("events", "find=onerror"),
         ("runs", verify, "tab=workers"),
         ("", ""),
     ):

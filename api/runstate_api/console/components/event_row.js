@@ -47,9 +47,9 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
   return payload.mailboxId ? to('queues', payload.mailboxId) : null;
 }
 
-/** The name of what the event is about. The key in a budget's event only identifies the request. */
+/** The name of what the event is about. A key in a budget's or group's event is that of a request or member. */
 export const subject = ({ aggregate, payload }) =>
-  (aggregate.type === 'budget' ? payload.name : taskName(payload)) ||
+  (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) ||
   (runOf(aggregate.id)?.name ?? shortId(aggregate.id));
 
 /** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */

@@ -71,6 +71,7 @@ export function failedJobs(failures) {
 }
 
 const RETRY_EFFECT = 'A retry is a new task with the same input and a fresh count of attempts.';
+const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
 
 async function retryJob(taskId) {
   const task = await get(at`tasks/${taskId}`);
@@ -80,7 +81,7 @@ async function retryJob(taskId) {
     what: [
       RETRY_EFFECT,
       task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
-      'Fix the cause and restart the workers first, or the job will fail again.',
+      FIX_FIRST,
     ],
     verb: 'Retry',
     keep: 'Cancel',
@@ -134,7 +135,7 @@ async function retryFailed(filter) {
     what: [
       RETRY_EFFECT,
       errors && among(`the errors were ${errors}.`),
-      'Fix the cause and restart the workers first, or the jobs will fail again.',
+      FIX_FIRST,
       blocked.length > 0 && among(`${pluralize(blocked.length, 'job')} will be skipped: ${obstacles(blocked)}.`),
     ],
     verb: 'Retry all',

@@ -83,7 +83,8 @@ function statusBanner({ view, alerts, first }) {
   if (open) parts.push(`${pluralize(open, 'task')} remaining: ${n('RUNNING')} running, ${n('PENDING')} pending.`);
   else if (Object.keys(view.tasks).length) parts.push('All tasks have ended, but no client has completed the run.');
   if (n('FAILED')) parts.push(h` <b>${pluralize(n('FAILED'), 'job')} failed.</b>`);
-  if (view.onceKeys) parts.push(` ${pluralize(view.onceKeys, 'once key')}, listed under Synchronization.`);
+  if (view.onceKeys && !taskCount(view))
+    parts.push(`${pluralize(view.onceKeys, 'once key')}, listed under Synchronization.`);
   if (first?.why?.reasons.length) {
     const [reason] = first.why.reasons;
     parts.push(
