@@ -20,11 +20,11 @@ import { Space } from './session/space.js';
 import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
-import { setup, type SetupOptions } from './verbs/declarations.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
 import { Run, type RunOptions } from './verbs/run.js';
 import { serve, type ServeOptions } from './verbs/queues/serve.js';
+import { setup, type SetupOptions } from './verbs/setup.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
 import { runEvents, type RunEvents, type RunStatus, status } from './verbs/watching.js';
 
@@ -185,7 +185,15 @@ export class Runstate implements AsyncDisposable {
     return together(this.#run, name, count, options);
   }
 
-  /** Creates the quotas, pools and budgets that do not exist. Throws `ConflictError` if one has different settings. */
+  /**
+   * Creates the quotas, pools, budgets and queues that do not exist, and checks or updates those that do.
+   *
+   * Without `update`, it throws `ConflictError` if a resource never had these settings. If one resource fails, the
+   * others may still have been changed.
+   *
+   * @example
+   * await runstate.setup({ limits: { search: { max: 120, per: 'minute' } }, update: true });
+   */
   setup(options: SetupOptions): Promise<void> {
     return setup(this.#space, options);
   }

@@ -41,7 +41,7 @@ export type { Stored } from './operations/payloads.js';
 
 export type { BudgetOptions } from './verbs/budget.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
-export type { LimitDeclaration, OptionalBudget, SetupOptions, SlotsDeclaration } from './verbs/declarations.js';
+export type { LimitDeclaration, OptionalBudget, SlotsDeclaration } from './verbs/declarations.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export { Job, type ResultOptions } from './verbs/queues/jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
@@ -50,6 +50,7 @@ export type { UnitsOption } from './verbs/queues/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { RunOptions } from './verbs/run.js';
 export type { ServeOptions } from './verbs/queues/serve.js';
+export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
 export type { RunEvent, RunEvents, RunStatus } from './verbs/watching.js';
 export type { PerCall } from './verbs/wrapper.js';

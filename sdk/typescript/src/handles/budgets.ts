@@ -9,7 +9,8 @@ import { type Abortable, checkOptions, type Moment, timestamp } from '../argumen
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
 import { amountField, type Budget, budgetSettings, type Exact, reserve, withExact } from '../operations/budgets.js';
-import { getByName } from '../operations/lookup.js';
+import { putByName, withBudget } from '../operations/lookup.js';
+import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
@@ -44,7 +45,7 @@ export interface SettleOptions {
   final?: boolean | undefined;
 }
 
-/** Declares the budgets of a space. Available as `rs.budgets`. */
+/** Creates, updates and deletes the budgets of a space. Available as `rs.budgets`. */
 export class BudgetsAPI {
   readonly #space: Space;
 
@@ -58,6 +59,19 @@ export class BudgetsAPI {
     const { limit, currency, scale } = checkOptions(options, ['limit', 'currency', 'scale'], 'budgets.ensure');
     const body = budgetSettings(this.#space, limit, currency, scale);
     return this.#space.call('PUT /budgets/by-name/{name}', { params: { name }, body });
+  }
+
+  /** Changes the limit for all workers at once. Throws `ConflictError` if more than that is spent or reserved. */
+  async update(name: string, options: Pick<BudgetDeclaration, 'limit'>): Promise<BudgetSettings> {
+    const { limit } = checkOptions(options, ['limit'], 'budgets.update');
+    const { id, currency, scale } = await putByName(this.#space, 'budgets', name, {});
+    const { limitMinor } = budgetSettings(this.#space, limit, currency, scale);
+    return update(this.#space, 'budgets', name, { limitMinor }, id);
+  }
+
+  /** Deletes a budget and its record of spending. Throws `ConflictError` while it is reserved from or required. */
+  delete(name: string): Promise<void> {
+    return remove(this.#space, 'budgets', name);
   }
 }
 
@@ -79,12 +93,10 @@ export class BudgetRef {
     const { signal } = checkOptions(options, ['amount', 'settleBy', 'signal'], 'reserve');
     const [amount, settleBy] = [parseAmount(options.amount, 'amount'), timestamp(options.settleBy, 'settleBy')];
     const space = this.#space.pin();
-    const budget = await getByName(space, 'budgets', this.name, { signal });
-    return new BudgetReservation(
-      space,
-      budget,
-      await reserve(space, budget, { scopeId: this.scopeId, amount, settleBy }, signal),
-    );
+    return withBudget(space, this.name, signal, async (budget) => {
+      const reserved = await reserve(space, budget, { scopeId: this.scopeId, amount, settleBy }, signal);
+      return new BudgetReservation(space, budget, reserved);
+    });
   }
 
   /** Looks up a reservation by ID, such as one from the `resources` of an admitted task. */
@@ -99,10 +111,10 @@ export class BudgetRef {
 
   /** Returns the budget's current balance and reservations. */
   async status(): Promise<BudgetStatus> {
-    const { id: budgetId, scale } = await getByName(this.#space, 'budgets', this.name);
-    const { reservations = [], ...status } = await this.#space.call('GET /budgets/{budgetId}', {
-      params: { budgetId },
-    });
+    const { reservations = [], ...status } = await withBudget(this.#space, this.name, undefined, ({ id: budgetId }) =>
+      this.#space.call('GET /budgets/{budgetId}', { params: { budgetId } }),
+    );
+    const { scale } = status;
     return { ...withExact(status, scale), reservations: reservations.map((each) => withExact(each, scale)) };
   }
 }

@@ -8,7 +8,7 @@
 import { checkOptions, type Moment, timestamp } from '../arguments.js';
 import { TimeoutError } from '../errors.js';
 import { pollWhile } from '../operations/long-poll.js';
-import { resolveId } from '../operations/lookup.js';
+import { mailboxIdOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { startWait, TASK_OPTIONS, taskFields, type TaskOptions, TaskTicket, type WaitOptions } from './tasks.js';
@@ -50,7 +50,7 @@ export class GroupsAPI {
       parentScopeId = this.#scopeId,
       ...fields
     } = checkOptions(options, known, 'groups.create');
-    const mailboxId = await resolveId(this.#space, 'mailboxes', { name: mailbox });
+    const mailboxId = await mailboxIdOf(this.#space, { name: mailbox });
     const body = { ...fields, mailboxId, parentScopeId, deadline: timestamp(deadline, 'deadline') };
     return this.byId((await this.#space.call('POST /task-groups', { body })).groupId);
   }

@@ -22,8 +22,9 @@ import type { Call } from '../operations/call.js';
 import { Consumer } from '../operations/consumer.js';
 import { type LeasedMessage, receive } from '../operations/deliveries.js';
 import { HOLD_MS } from '../operations/long-poll.js';
-import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.js';
+import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
 import { copyPayload } from '../operations/payloads.js';
+import { setPaused, update } from '../operations/resource-settings.js';
 import { errorReport } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -31,10 +32,10 @@ import { type AdmittedWork, Delivery, runAndComplete } from './deliveries.js';
 import { checkLeaseSeconds } from './leases.js';
 import { TASK_OPTIONS, taskFields, type TaskOptions, type TaskRequirements, TaskTicket } from './tasks.js';
 
-export type MailboxSettings = Wire<'MailboxSettings'>;
+export type MailboxSettings = Wire<'MailboxSettings'> & { paused: boolean };
 /** `created` is false if a message with the same `workKey` already existed. */
 export type SentMessage = Wire<'MessageSent'>;
-export type MailboxStatus = Wire<'MailboxView'>;
+export type MailboxStatus = Wire<'MailboxView'> & { paused: boolean };
 
 /** The settings of a queue. For an existing queue, those that are omitted are not checked. */
 export interface MailboxDeclaration {
@@ -87,9 +88,15 @@ export interface ConsumeOptions<T = unknown> extends ReceiveOptions {
   onError?: ((error: unknown, delivery: Delivery<T>) => unknown) | undefined;
 }
 
+const SETTINGS = ['backlogLimit', 'maxAttempts', 'retryDelaySeconds', 'deadLetter', 'requirements'] as const;
 const RECEIVE_OPTIONS = ['waitMs', 'leaseSeconds', 'includeDescendants', 'signal'] as const;
 
-/** Declares the queues of a space. Available as `rs.mailboxes`. */
+/** Adds `paused`, which the cluster omits if it is false. */
+function withPaused<T extends { paused?: boolean }>(queue: T): T & { paused: boolean } {
+  return { ...queue, paused: queue.paused ?? false };
+}
+
+/** Creates, updates and pauses the queues of a space. Available as `rs.mailboxes`. */
 export class MailboxesAPI {
   readonly #space: Space;
 
@@ -100,8 +107,7 @@ export class MailboxesAPI {
 
   /** Creates a queue if it does not exist. Throws `ConflictError` if it exists with different settings. */
   async ensure(name: string, options: MailboxDeclaration = {}): Promise<MailboxSettings> {
-    const known = ['mode', 'backlogLimit', 'maxAttempts', 'retryDelaySeconds', 'deadLetter', 'requirements'] as const;
-    const body = checkOptions(options, known, 'mailboxes.ensure');
+    const body = checkOptions(options, ['mode', ...SETTINGS], 'mailboxes.ensure');
     const found = await this.#space.call('PUT /mailboxes/by-name/{name}', { params: { name }, body });
     if (body.mode !== undefined && found.mode !== body.mode.toUpperCase()) {
       throw new ConflictError(
@@ -110,7 +116,24 @@ export class MailboxesAPI {
         { status: 409, details: { differs: ['mode'] } },
       );
     }
-    return found;
+    return withPaused(found);
+  }
+
+  /** Changes the given settings, also for queued work. `requirements` are replaced as a whole, and `{}` removes them. */
+  async update(name: string, options: Omit<MailboxDeclaration, 'mode'>): Promise<MailboxSettings> {
+    return withPaused(
+      await update(this.#space, 'mailboxes', name, checkOptions(options, SETTINGS, 'mailboxes.update')),
+    );
+  }
+
+  /** Stops delivering from a queue in all runs. It still accepts work, and running jobs can finish. */
+  async pause(name: string): Promise<MailboxSettings> {
+    return withPaused(await setPaused(this.#space, name, true));
+  }
+
+  /** Resumes a paused queue. */
+  async resume(name: string): Promise<MailboxSettings> {
+    return withPaused(await setPaused(this.#space, name, false));
   }
 }
 
@@ -167,7 +190,7 @@ export class MailboxRef {
 
   /** Returns the queue's settings and its counts across all runs. */
   async status(): Promise<MailboxStatus> {
-    return this.#space.call('GET /mailboxes/{mailboxId}', { params: await this.#params() });
+    return withPaused(await this.#space.call('GET /mailboxes/{mailboxId}', { params: await this.#params() }));
   }
 
   /** Leases the next message or task of this run. Returns `null` if nothing was ready within `waitMs`. */
@@ -240,6 +263,6 @@ export class MailboxRef {
   }
 
   async #params(signal?: AbortSignal): Promise<{ mailboxId: string }> {
-    return { mailboxId: await resolveId(this.#space, 'mailboxes', this.#queue, signal) };
+    return { mailboxId: await mailboxIdOf(this.#space, this.#queue, signal) };
   }
 }

@@ -3,8 +3,9 @@
 import { type Abortable, checkCount, checkMs, checkOptions, checkWork } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { acquire, type Acquisition } from '../operations/acquire.js';
-import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.js';
+import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
 import { poolSlots } from '../operations/pools.js';
+import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { checkLeaseSeconds, checkWait, HeldLease, runAndRelease } from './leases.js';
@@ -23,7 +24,7 @@ export interface PoolOptions extends Abortable {
   timeoutMs?: number | undefined;
 }
 
-/** Declares the pools of a space. Available as `rs.pools`. */
+/** Creates, updates and deletes the pools of a space. Available as `rs.pools`. */
 export class PoolsAPI {
   readonly #space: Space;
 
@@ -36,6 +37,17 @@ export class PoolsAPI {
   async ensure(name: string, options: { capacity: number }): Promise<PoolSettings> {
     const units = checkCount(checkOptions(options, ['capacity'], 'pools.ensure').capacity, 'capacity');
     return this.#space.call('PUT /permits/by-name/{name}', { params: { name }, body: { units } });
+  }
+
+  /** Changes the number of slots for all workers at once. Current holders keep their slots. */
+  async update(name: string, options: { capacity: number }): Promise<PoolSettings> {
+    const units = checkCount(checkOptions(options, ['capacity'], 'pools.update').capacity, 'capacity');
+    return update(this.#space, 'permits', name, { units });
+  }
+
+  /** Deletes a pool. Throws `ConflictError` while a client holds or waits for slots, or a queue or job requires it. */
+  delete(name: string): Promise<void> {
+    return remove(this.#space, 'permits', name);
   }
 }
 
@@ -81,9 +93,10 @@ export class PoolRef {
       timeoutMs: checkMs(options.timeoutMs ?? 60_000, 'timeoutMs'),
       signal,
     };
-    const permitId = await resolveId(this.#space, 'permits', this.#pool, signal);
-    const slots = poolSlots(`pool ${describeRef(this.#pool)}`, permitId, this.scopeId, units);
-    return new PoolLease(await acquire(this.#space, slots, settings));
+    return withId(this.#space, 'permits', this.#pool, signal, async (permitId) => {
+      const slots = poolSlots(`pool ${describeRef(this.#pool)}`, permitId, this.scopeId, units);
+      return new PoolLease(await acquire(this.#space, slots, settings));
+    });
   }
 
   /** Acquires slots if they are available now, and no other client is waiting. */
@@ -111,7 +124,8 @@ export class PoolRef {
 
   /** Returns the pool's capacity, usage and current holders. */
   async status(): Promise<PoolStatus> {
-    const permitId = await resolveId(this.#space, 'permits', this.#pool);
-    return this.#space.call('GET /permits/{permitId}', { params: { permitId } });
+    return withId(this.#space, 'permits', this.#pool, undefined, (permitId) =>
+      this.#space.call('GET /permits/{permitId}', { params: { permitId } }),
+    );
   }
 }

@@ -3,8 +3,9 @@
 import { type Abortable, checkCount, checkMs, checkOptions } from '../arguments.js';
 import { hasCode } from '../codes.js';
 import { TimeoutError } from '../errors.js';
-import { describeRef, resolveId, type ResourceRef } from '../operations/lookup.js';
+import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
 import { waitAndTake } from '../operations/quotas.js';
+import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
@@ -24,7 +25,7 @@ export interface QuotaTakeOptions extends Abortable {
   timeoutMs?: number | undefined;
 }
 
-/** Declares the quotas of a space. Available as `rs.quotas`. */
+/** Creates, updates and deletes the quotas of a space. Available as `rs.quotas`. */
 export class QuotasAPI {
   readonly #space: Space;
 
@@ -49,6 +50,26 @@ export class QuotasAPI {
       mode: options.mode,
     };
     return this.#space.call('PUT /allowances/by-name/{name}', { params: { name }, body });
+  }
+
+  /** Changes the given settings for all workers at once. Units that were already taken still count. */
+  async update(
+    name: string,
+    options: { unitsPerWindow?: number | undefined; windowSeconds?: number | undefined; mode?: QuotaMode | undefined },
+  ): Promise<QuotaSettings> {
+    const { unitsPerWindow, windowSeconds, mode } = checkOptions(
+      options,
+      ['unitsPerWindow', 'windowSeconds', 'mode'],
+      'quotas.update',
+    );
+    if (unitsPerWindow !== undefined) checkCount(unitsPerWindow, 'unitsPerWindow');
+    if (windowSeconds !== undefined) checkCount(windowSeconds, 'windowSeconds', 1, 86_400);
+    return update(this.#space, 'allowances', name, { unitsLimit: unitsPerWindow, windowSeconds, mode });
+  }
+
+  /** Deletes a quota. Throws `ConflictError` while a client waits for it, or a queue or job requires it. */
+  delete(name: string): Promise<void> {
+    return remove(this.#space, 'allowances', name);
   }
 }
 
@@ -80,20 +101,15 @@ export class AllowanceRef {
       const message = `${label}: the units are not available now; retry later, or pass wait: true`;
       throw new TimeoutError(message, { code: 'WAIT_TIMEOUT' });
     }
-    const params = await this.#params(signal);
-    const consumptionId = await waitAndTake(this.#space, {
-      ...params,
-      label,
-      scopeId: this.scopeId,
-      units,
-      timeoutMs,
-      signal,
+    return this.#use(signal, async (params) => {
+      const take = { ...params, label, scopeId: this.scopeId, units, timeoutMs, signal };
+      const consumptionId = await waitAndTake(this.#space, take);
+      // The units were taken, so the call must succeed.
+      const { windowStart, remaining } = await this.#space
+        .call('GET /allowances/{allowanceId}', { params, signal })
+        .catch(() => ({ windowStart: '', remaining: 0 }));
+      return { consumptionId, units, windowStart, remaining };
     });
-    // The units were taken, so the call must succeed.
-    const { windowStart, remaining } = await this.#space
-      .call('GET /allowances/{allowanceId}', { params, signal })
-      .catch(() => ({ windowStart: '', remaining: 0 }));
-    return { consumptionId, units, windowStart, remaining };
   }
 
   /** Takes units if they are available now, no other client is waiting, and the quota is not in a cooldown. */
@@ -102,11 +118,12 @@ export class AllowanceRef {
   ): Promise<{ kind: 'consumed'; consumption: Consumption } | { kind: 'exhausted' }> {
     const { units = 1, signal } = checkOptions(options, ['units', 'signal'], 'tryTake');
     const body = { scopeId: this.scopeId, holder: this.#space.identity.holder, units: checkCount(units, 'units') };
-    const request = { params: await this.#params(signal), body, signal };
     try {
       return {
         kind: 'consumed',
-        consumption: await this.#space.call('POST /allowances/{allowanceId}/consume', request),
+        consumption: await this.#use(signal, (params) =>
+          this.#space.call('POST /allowances/{allowanceId}/consume', { params, body, signal }),
+        ),
       };
     } catch (error) {
       if (!hasCode(error, 'ALLOWANCE_EXHAUSTED', 'ALLOWANCE_COOLDOWN')) throw error;
@@ -122,16 +139,18 @@ export class AllowanceRef {
    */
   async cooldown(seconds: number, reason?: string): Promise<{ cooldownUntil: string }> {
     const whole = checkCount(typeof seconds === 'number' ? Math.ceil(seconds) : seconds, 'seconds', 1, 3600);
-    const request = { params: await this.#params(), body: { seconds: whole, reason } };
-    return this.#space.call('POST /allowances/{allowanceId}/cooldown', request);
+    const body = { seconds: whole, reason };
+    return this.#use(undefined, (params) =>
+      this.#space.call('POST /allowances/{allowanceId}/cooldown', { params, body }),
+    );
   }
 
   /** Returns the quota's settings and current usage. */
   async status(): Promise<QuotaStatus> {
-    return this.#space.call('GET /allowances/{allowanceId}', { params: await this.#params() });
+    return this.#use(undefined, (params) => this.#space.call('GET /allowances/{allowanceId}', { params }));
   }
 
-  async #params(signal?: AbortSignal): Promise<{ allowanceId: string }> {
-    return { allowanceId: await resolveId(this.#space, 'allowances', this.#quota, signal) };
+  #use<T>(signal: AbortSignal | undefined, use: (params: { allowanceId: string }) => Promise<T>): Promise<T> {
+    return withId(this.#space, 'allowances', this.#quota, signal, (allowanceId) => use({ allowanceId }));
   }
 }

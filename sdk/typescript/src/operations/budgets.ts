@@ -13,6 +13,7 @@ import { debug, describeError } from '../runtime/log.js';
 import { type Space, UPGRADE } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendWithRetries } from './background-retry.js';
+import { getByName, uncache } from './lookup.js';
 
 const SETTLE_MS = 3_600_000;
 const RETRY_SECONDS = [1, 5, ...Array<number>(2880).fill(30)]; // a charge outlasts an outage of a day
@@ -106,13 +107,21 @@ export async function reserveForCall(
 
 /** Releases what remains of a reservation, unless it has already ended. Never throws. */
 function release(space: Space, budget: Budget, reservationId: string): Promise<void> {
+  const failure = `budget '${budget.name}': failed to release reservation ${reservationId}`;
+  return sendWithRetries(space, failure, () => voidReservation(space, budget, reservationId));
+}
+
+/** Returns whether the budget has the reservation. */
+async function voidReservation(space: Space, budget: Budget, reservationId: string): Promise<boolean> {
   const request = { params: { budgetId: budget.id }, body: { reservationId, workKey: `void:${reservationId}` } };
-  return sendWithRetries(space, `budget '${budget.name}': failed to release reservation ${reservationId}`, () =>
-    space.call('POST /budgets/{budgetId}/void', request).catch((error: unknown) => {
-      if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
-      debug('the reservation has already ended: %s', error.message);
-    }),
-  );
+  try {
+    await space.call('POST /budgets/{budgetId}/void', request);
+    return true;
+  } catch (error) {
+    if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
+    debug('the reservation has already ended: %s', error.message);
+    return error instanceof ConflictError;
+  }
 }
 
 /** The charge of one call to one budget. */
@@ -124,7 +133,7 @@ export class Charge {
   /** At most one of `reservationIds`, which came with the call, belongs to this budget. */
   constructor(
     readonly space: Space,
-    readonly budget: Budget,
+    public budget: Budget,
     scopeId: string,
     reservationIds: readonly string[],
   ) {
@@ -139,7 +148,8 @@ export class Charge {
     const amount = (total < most ? total : most) - this.#charged;
     const held = this.#reservationIds.splice(0);
     if (amount <= 0n) {
-      await Promise.all(held.map((reservationId) => release(space, budget, reservationId)));
+      const failure = `budget '${budget.name}': failed to release reservation ${held.join(', ')}`;
+      if (held.length > 0) await sendWithRetries(space, failure, () => this.#release(held));
       return;
     }
     this.#charged += amount;
@@ -154,6 +164,19 @@ export class Charge {
         throw error;
       });
     await sendWithRetries(space, failure, attempt, RETRY_SECONDS);
+  }
+
+  async #release(held: string[]): Promise<void> {
+    const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id)));
+    if (!found.includes(true) && (await this.#followName())) await this.#release(held);
+  }
+
+  /** Looks the budget up again, and returns whether a new one has replaced it. Throws `NotFoundError`. */
+  async #followName(): Promise<boolean> {
+    const { id, name } = this.budget;
+    uncache(this.space, id);
+    this.budget = await getByName(this.space, 'budgets', name);
+    return this.budget.id !== id;
   }
 
   /** Charges one of the reservations, or else a new one. That is added to `held`, so that a retry charges once. */
@@ -174,6 +197,7 @@ export class Charge {
       await reserveNothing(this.#scopeId);
     } catch (error) {
       if (!(error instanceof StoppedError || error instanceof NotFoundError)) throw error;
+      if (error instanceof NotFoundError && (await this.#followName())) return this.#chargeAny(held, amount);
       // An ended run accepts no reservation.
       const body = { name: 'late-charge', deadline: await space.timestampAfter(SETTLE_MS) };
       const { id: scopeId } = await space.call('POST /scopes', { body });

@@ -1,4 +1,9 @@
-/** Looks up quotas, pools, budgets and queues by name. Each result is cached per client. */
+/**
+ * Looks up quotas, pools, budgets and queues by name. Each result is cached per client.
+ *
+ * A quota, pool or budget can be deleted, and its name can then belong to a new ID. Requests for a cached ID therefore
+ * go through `withCurrent`, which costs nothing until one fails.
+ */
 
 import { NotFoundError } from '../errors.js';
 import type { Space } from '../session/space.js';
@@ -7,40 +12,98 @@ import { type BodyOf, operation, type RequestParts, type ResponseOf } from '../t
 /** The collection of a resource in the HTTP API. */
 export type Kind = 'allowances' | 'permits' | 'budgets' | 'mailboxes';
 type ByName<K extends Kind> = `PUT /${K}/by-name/{name}`;
-export type SettingsOf<K extends Kind> = BodyOf<ByName<K>>;
+export type SettingsOf<K extends Kind> = BodyOf<ByName<K>> & object;
 export type ResourceOf<K extends Kind> = ResponseOf<ByName<K>>;
 
 /** Identifies a resource by name or by ID. */
 export type ResourceRef = { name: string } | { id: string };
 
 /**
- * Returns the server's description of a named resource.
+ * Returns the server's description of a named resource, without using the cache.
  *
  * With `settings`, this creates the resource, or throws `ConflictError` if it exists with others. Without, it throws
  * `NotFoundError` if the resource does not exist, except that it creates a queue.
  */
+export async function putByName<K extends Kind>(
+  space: Space,
+  kind: K,
+  name: string,
+  settings: SettingsOf<K> | undefined,
+): Promise<ResourceOf<K>> {
+  const parts = { params: { name }, body: settings ?? {} } as unknown as RequestParts<ByName<K>>;
+  return (await space.send<ResourceOf<K>>(operation<ByName<K>>(`PUT /${kind}/by-name/{name}`, parts))).body;
+}
+
+/** Returns a cached resource, whose changeable settings may be outdated. Throws `NotFoundError`. */
 export function getByName<K extends Kind>(
   space: Space,
   kind: K,
   name: string,
-  { settings, signal }: { settings?: SettingsOf<K>; signal?: AbortSignal | undefined } = {},
+  signal?: AbortSignal,
 ): Promise<ResourceOf<K>> {
-  const parts = { params: { name }, body: settings ?? {} } as unknown as RequestParts<ByName<K>>;
-  const request = operation<ByName<K>>(`PUT /${kind}/by-name/{name}`, parts);
-  return space.cached([request], async () => (await space.send<ResourceOf<K>>(request)).body, signal);
+  return space.cached([kind, name, {}], () => putByName(space, kind, name, undefined), signal);
 }
 
-/** Returns the ID of an existing resource. Throws `NotFoundError`. */
-export async function resolveId(space: Space, kind: Kind, ref: ResourceRef, signal?: AbortSignal): Promise<string> {
+/** Removes every cached lookup and declaration of a resource. */
+export function uncache(space: Space, id: string): void {
+  space.connection.cache.discard((value) => (value as { id?: string } | undefined)?.id === id);
+}
+
+/** Calls `use` with the cached resource that `resolve` returns, and again with its successor if it was deleted. */
+export async function withCurrent<R extends { id: string }, T>(
+  space: Space,
+  resolve: () => Promise<R>,
+  use: (resource: R) => Promise<T>,
+): Promise<T> {
+  for (let resource = await resolve(); ;) {
+    try {
+      return await use(resource);
+    } catch (error) {
+      if (!(error instanceof NotFoundError)) throw error;
+      const staleId = resource.id;
+      uncache(space, staleId);
+      resource = await resolve();
+      if (resource.id === staleId) throw error; // something else was not found, such as the run
+    }
+  }
+}
+
+/** Calls `use` with the budget that has this name now. */
+export function withBudget<T>(
+  space: Space,
+  name: string,
+  signal: AbortSignal | undefined,
+  use: (budget: ResourceOf<'budgets'>) => Promise<T>,
+): Promise<T> {
+  return withCurrent(space, () => getByName(space, 'budgets', name, signal), use);
+}
+
+/** Calls `use` with the ID of a quota or pool. A reference by name follows the name to a new resource. */
+export function withId<T>(
+  space: Space,
+  kind: 'allowances' | 'permits',
+  ref: ResourceRef,
+  signal: AbortSignal | undefined,
+  use: (id: string) => Promise<T>,
+): Promise<T> {
+  if ('id' in ref) return use(ref.id);
+  return withCurrent(
+    space,
+    () => getByName(space, kind, ref.name, signal),
+    ({ id }) => use(id),
+  );
+}
+
+/** Returns the ID of an existing queue. Throws `NotFoundError`. */
+export async function mailboxIdOf(space: Space, ref: ResourceRef, signal?: AbortSignal): Promise<string> {
   if ('id' in ref) return ref.id;
-  if (kind !== 'mailboxes') return (await getByName(space, kind, ref.name, { signal })).id;
   const find = async (): Promise<string> => {
     const found = (await space.call('GET /mailboxes', {})).mailboxes.find(({ name }) => name === ref.name);
     if (found) return found.id;
     const remedy = `create it with mailboxes.ensure('${ref.name}')`;
     throw new NotFoundError(`queue '${ref.name}' does not exist in this space; ${remedy}`, { status: 404 });
   };
-  return space.cached([kind, ref.name], find, signal);
+  return space.cached(['mailboxes', ref.name], find, signal);
 }
 
 /** Names a resource in messages. */

@@ -1,4 +1,4 @@
-/** A cache of values that never change. Concurrent callers share one fetch, and failures are not cached. */
+/** A cache of values that rarely change. Concurrent callers share one fetch, and failures are not cached. */
 
 import { keepAlive } from './clock.js';
 import { detach } from './detached.js';
@@ -23,5 +23,10 @@ export class SingleFlightCache {
       }, forget);
     }
     return keepAlive(abortable(fetching, signal));
+  }
+
+  /** Removes the values that match. */
+  discard(matches: (value: unknown) => boolean): void {
+    for (const [name, value] of this.#values) if (matches(value)) this.#values.delete(name);
   }
 }

@@ -15,7 +15,7 @@ export interface Connection {
   readonly config: Config;
   readonly transport: Transport;
   readonly leases: Leases;
-  /** Facts about the cluster that never change, such as the ID that belongs to a name. */
+  /** Facts about the cluster that rarely change, such as the ID that belongs to a name. */
   readonly cache: SingleFlightCache;
 }
 

@@ -403,6 +403,7 @@ export interface components {
             error: string;
             endedAt: string;
             retryable: boolean;
+            obstacle?: string;
         };
         FailedTasks: {
             tasks: components["schemas"]["FailedTask"][];

@@ -6,7 +6,7 @@ import { type Amount, parseAmount } from '../money.js';
 import { Bill } from '../operations/bills.js';
 import { reserveForCall } from '../operations/budgets.js';
 import type { AnyFunction } from '../operations/call.js';
-import { declare, declaredBudget, type OptionalBudget } from './declarations.js';
+import { declaredBudget, type OptionalBudget, withDeclared } from './declarations.js';
 import type { Run } from './run.js';
 import { checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
@@ -47,8 +47,10 @@ export function budget(
       return async (signal) => {
         const { id: scopeId } = await run.join(signal);
         const space = run.space.pin();
-        const found = await declare(space, 'budgets', name, settings, signal);
-        const bill = new Bill(call, await reserveForCall(space, found, scopeId, amount, signal), amount, cost);
+        const charge = await withDeclared(space, 'budgets', name, settings, signal, (found) =>
+          reserveForCall(space, found, scopeId, amount, signal),
+        );
+        const bill = new Bill(call, charge, amount, cost);
         return {
           bills: [bill],
           async end(value) {

@@ -8,12 +8,12 @@ import type { SettingsOf } from '../operations/lookup.js';
 import { poolSlots } from '../operations/pools.js';
 import { waitAndTake } from '../operations/quotas.js';
 import {
-  declare,
   leaseSeconds,
   type LimitDeclaration,
   limitSettings,
   type SlotsDeclaration,
   slotsSettings,
+  withDeclared,
 } from './declarations.js';
 import type { Run } from './run.js';
 import { checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
@@ -52,8 +52,9 @@ async function takeUnits(
 ): Promise<void> {
   const { id: scopeId } = await run.join(request.signal);
   const space = run.space.pin();
-  const { id: allowanceId } = await declare(space, 'allowances', name, settings, request.signal);
-  await waitAndTake(space, { ...request, label: `limit '${name}'`, allowanceId, scopeId });
+  await withDeclared(space, 'allowances', name, settings, request.signal, ({ id: allowanceId }) =>
+    waitAndTake(space, { ...request, label: `limit '${name}'`, allowanceId, scopeId }),
+  );
 }
 
 export async function take(run: Run, name: string, options: TakeOptions): Promise<void> {
@@ -98,11 +99,9 @@ export function slots(run: Run, name: string, fn: AnyFunction, options: SlotsOpt
       const units = unitsOf(receiver, args);
       return async (signal) => {
         const { id: scopeId } = await run.join(signal);
-        const { id: permitId } = await declare(run.space, 'permits', name, settings, signal);
-        const held = await acquire(run.space, poolSlots(`pool '${name}'`, permitId, scopeId, units), {
-          ...wait,
-          signal,
-        });
+        const held = await withDeclared(run.space, 'permits', name, settings, signal, ({ id }) =>
+          acquire(run.space, poolSlots(`pool '${name}'`, id, scopeId, units), { ...wait, signal }),
+        );
         return {
           lease: held.lease,
           end: (value) => held.releaseQuietly().then(() => value),

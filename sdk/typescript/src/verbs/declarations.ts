@@ -1,23 +1,20 @@
-/** Validates and declares the quotas, pools, budgets and queues that verbs use. */
+/**
+ * Validates and declares the quotas, pools, budgets and queues that verbs use.
+ *
+ * A declaration creates the resource or checks its settings. If an update has replaced the declared values, the program
+ * keeps running under the cluster's, with one warning. Values that the resource never had are a conflict.
+ */
 
-import {
-  checkCount,
-  checkName,
-  checkOptions,
-  type Duration,
-  durationMs,
-  type Per,
-  show,
-  windowSeconds,
-} from '../arguments.js';
+import { checkCount, type Duration, durationMs, type Per, show, windowSeconds } from '../arguments.js';
 import { ConfigError, ConflictError } from '../errors.js';
 import type { BudgetDeclaration } from '../handles/budgets.js';
 import type { QuotaMode } from '../handles/quotas.js';
-import { isPlainObject } from '../json.js';
 import { LEASE_SECONDS } from '../operations/acquire.js';
 import { budgetSettings } from '../operations/budgets.js';
-import { getByName, type Kind, type ResourceOf, type SettingsOf } from '../operations/lookup.js';
+import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } from '../operations/lookup.js';
+import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
+import { compareSettings, IMMUTABLE } from './differences.js';
 
 /** With `max` and `per`, the quota is created if it does not exist. Without them, it must exist. */
 export interface LimitDeclaration {
@@ -37,20 +34,9 @@ export interface SlotsDeclaration {
 /** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
 export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };
 
-/** The resources of a space, by name. Empty settings only check that a resource exists. */
-export interface SetupOptions {
-  limits?: Record<string, LimitDeclaration> | undefined;
-  slots?: Record<string, SlotsDeclaration> | undefined;
-  budgets?: Record<string, OptionalBudget> | undefined;
-}
+/** A resource's current settings. `replaced` lists the request fields whose declared values an update has replaced. */
+type Declared<K extends Kind> = ResourceOf<K> & { replaced?: string[] };
 
-// For each kind: its name in messages, and the option that sets each request field.
-const TERMS: Record<Kind, [string, Record<string, string>]> = {
-  allowances: ['limit', { unitsLimit: 'max', windowSeconds: 'per', mode: 'mode' }],
-  permits: ['pool', { units: 'max' }],
-  budgets: ['budget', { limitMinor: 'limit', currency: 'currency', scale: 'scale' }],
-  mailboxes: ['queue', { maxAttempts: 'attempts', requirements: 'slots, limit or budget' }],
-};
 const MODES: readonly QuotaMode[] = ['FIXED', 'SLIDING', 'TOKEN_BUCKET'];
 
 export function limitSettings({ max, per, mode }: LimitDeclaration): SettingsOf<'allowances'> {
@@ -78,6 +64,10 @@ export function declaredBudget(space: Space, { limit, currency, scale }: Optiona
   throw new ConfigError('currency and scale require limit; add it to declare the budget, or remove them');
 }
 
+export function checkAttempts(attempts: number): number {
+  return checkCount(attempts, 'attempts', 1, 100);
+}
+
 /** Converts a verb's `lease` option to whole seconds. */
 export function leaseSeconds(lease: Duration = LEASE_SECONDS): number {
   const seconds = Math.round(durationMs(lease, 'lease') / 1000);
@@ -88,54 +78,69 @@ export function leaseSeconds(lease: Duration = LEASE_SECONDS): number {
   );
 }
 
-/** Creates or looks up a resource. The server reports a conflict in HTTP field names, so this adds the option names. */
-export async function declare<K extends Kind>(
+/** Like `declareNow`, but sends only a client's first declaration of these settings. */
+export function declare<K extends Kind>(
   space: Space,
   kind: K,
   name: string,
   settings: SettingsOf<K>,
   signal?: AbortSignal,
-): Promise<ResourceOf<K>> {
+): Promise<Declared<K>> {
+  return space.cached([kind, name, settings], () => declareNow(space.pin(), kind, name, settings), signal);
+}
+
+/** Declares a resource and calls `use` with it. If it has been deleted, this declares it again and repeats the call. */
+export function withDeclared<K extends Kind, T>(
+  space: Space,
+  kind: K,
+  name: string,
+  settings: SettingsOf<K>,
+  signal: AbortSignal | undefined,
+  use: (resource: ResourceOf<K>) => Promise<T>,
+): Promise<T> {
+  return withCurrent(space, () => declare(space, kind, name, settings, signal), use);
+}
+
+/** Creates or looks up a resource. Throws `ConflictError` if it exists and never had these settings. */
+export async function declareNow<K extends Kind>(
+  space: Space,
+  kind: K,
+  name: string,
+  settings: SettingsOf<K>,
+): Promise<Declared<K>> {
   try {
-    return await getByName(space, kind, name, { settings, signal });
+    return await putByName(space, kind, name, settings);
   } catch (error) {
-    if (!(error instanceof ConflictError && Array.isArray(error.details.differs))) throw error;
-    const [noun, options] = TERMS[kind];
-    const differing = (error.details.differs as string[]).map((field) => options[field] ?? field).join(' and ');
-    throw new ConflictError(`failed to declare ${noun} '${name}' with this ${differing}: ${error.message}`, error);
+    if (!isDifference(error)) throw error;
+    const { earlier, differs } = error.details; // `earlier` is set only at feature level 2, which `acceptEarlier` needs
+    const found = await putByName(space, kind, name, earlier ? { ...settings, acceptEarlier: true } : undefined);
+    const difference = await compareSettings(space, kind, found, settings);
+    if (difference === undefined) return putByName(space, kind, name, settings); // another process has just set them
+    if (!earlier) throw new ConflictError(difference.conflict, error);
+    space.session.warnOnce(difference.warning, `updated ${found.id}`);
+    return { ...found, replaced: differs as string[] };
   }
 }
 
-export async function setup(space: Space, options: SetupOptions): Promise<void> {
-  checkOptions(options, ['limits', 'slots', 'budgets'], 'setup');
-  const parse = <K extends Kind, D>(
-    kind: K,
-    group: keyof SetupOptions,
-    declarations: Record<string, D> | undefined,
-    read: (declaration: D) => SettingsOf<K>,
-  ): (() => Promise<unknown>)[] => {
-    if (declarations !== undefined && !isPlainObject(declarations)) {
-      throw new ConfigError(`${group}: must be an object that maps names to settings, not ${show(declarations)}`);
-    }
-    return Object.entries(declarations ?? {}).map(([name, declaration]) => {
-      try {
-        const settings = read(declaration);
-        checkName(name, 'name');
-        return () => declare(space, kind, name, settings);
-      } catch (cause) {
-        throw new ConfigError(`${group}['${name}']: ${(cause as Error).message}`, { cause });
-      }
-    });
-  };
-  // All settings are validated before the first request.
-  const declarations = [
-    ...parse('allowances', 'limits', options.limits, (each) =>
-      limitSettings(checkOptions(each, ['max', 'per', 'mode'], 'setup')),
-    ),
-    ...parse('permits', 'slots', options.slots, (each) => slotsSettings(checkOptions(each, ['max'], 'setup'))),
-    ...parse('budgets', 'budgets', options.budgets, (each) =>
-      declaredBudget(space, checkOptions(each, ['limit', 'currency', 'scale'], 'setup')),
-    ),
-  ];
-  await Promise.all(declarations.map((send) => send()));
+/** Creates a resource, or gives the existing one these settings. Throws `ConflictError` if an immutable one differs. */
+export async function declareOrUpdate<K extends Kind>(
+  space: Space,
+  kind: K,
+  name: string,
+  settings: SettingsOf<K>,
+): Promise<void> {
+  try {
+    await putByName(space, kind, name, settings);
+  } catch (error) {
+    if (!isDifference(error)) throw error;
+    const found = await putByName(space, kind, name, undefined);
+    const difference = await compareSettings(space, kind, found, settings);
+    if (difference?.immutable) throw new ConflictError(difference.conflict, error);
+    const changes = Object.entries(settings).filter(([field]) => !IMMUTABLE.includes(field));
+    await update(space, kind, name, Object.fromEntries(changes) as SettingsOf<K>, found.id);
+  }
+}
+
+function isDifference(error: unknown): error is ConflictError {
+  return error instanceof ConflictError && 'differs' in error.details;
 }

@@ -5,7 +5,7 @@
  * result of any Python function that has the same name.
  */
 
-import { type Abortable, checkCallback, checkCount, checkName, checkOptions, type Duration } from '../arguments.js';
+import { type Abortable, checkCallback, checkName, checkOptions, type Duration } from '../arguments.js';
 import { isOutage, mayHaveApplied } from '../codes.js';
 import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
@@ -20,7 +20,7 @@ import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
-import { leaseSeconds } from './declarations.js';
+import { checkAttempts, leaseSeconds } from './declarations.js';
 import type { Run } from './run.js';
 import { checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
 
@@ -81,7 +81,7 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
     throw new ConfigError(`once: with key, the name '${name}' must not contain a colon, which separates the two`);
   }
   const settings = {
-    attempts: checkCount(options.attempts ?? 3, 'attempts', 1, 100),
+    attempts: checkAttempts(options.attempts ?? 3),
     leaseSeconds: leaseSeconds(options.lease),
   };
   const adapt = (args: unknown[]): unknown[] => {

@@ -238,7 +238,10 @@ describe('a queue definition', { concurrency: true }, () => {
     const { server, rs } = await start(t);
     await rs.queue('reviews', { attempts: 2 }).send('a.ts');
     const other = server.client().queue('reviews', { attempts: 3 });
-    await assert.rejects(other.send('a.ts'), { name: 'ConflictError', message: /queue 'reviews' with this attempts/ });
+    await assert.rejects(other.send('a.ts'), {
+      name: 'ConflictError',
+      message: /queue 'reviews' already exists with { attempts: 2 }/,
+    });
   });
 
   it('replaces an earlier one of the same name, with a warning', async (t) => {

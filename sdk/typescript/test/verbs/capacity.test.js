@@ -196,10 +196,16 @@ describe('setup', { concurrency: true }, () => {
     const { rs } = await startClient(t);
     await rs.setup(resources);
     for (const [call, message] of [
-      [() => rs.setup({ limits: { search: { max: 6, per: 'hour' } } }), /limit 'search' with this max and per:/],
-      [rs.limit('search', assert.fail, { ...daily, mode: 'FIXED' }), /limit 'search' with this mode:/],
-      [rs.slots('browser', assert.fail, { max: 6 }), /pool 'browser' with this max:/],
-      [rs.budget('llm', assert.fail, { reserve: 1, limit: 60, currency: 'EUR' }), /budget 'llm' with this limit:/],
+      [
+        () => rs.setup({ limits: { search: { max: 6, per: 'hour' } } }),
+        /limit 'search' already exists with { max: 5, per: 'day' }/,
+      ],
+      [rs.limit('search', assert.fail, { ...daily, mode: 'FIXED' }), /limit 'search' already exists with { mode:/],
+      [rs.slots('browser', assert.fail, { max: 6 }), /pool 'browser' already exists with { max:/],
+      [
+        rs.budget('llm', assert.fail, { reserve: 1, limit: 60, currency: 'EUR' }),
+        /budget 'llm' already exists with { limit:/,
+      ],
     ]) {
       await assert.rejects(call(), { name: 'ConflictError', status: 409, message });
     }

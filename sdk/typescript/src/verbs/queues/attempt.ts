@@ -12,7 +12,7 @@ import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
 import type { Call } from '../../operations/call.js';
 import { isRefusal } from '../../operations/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/deliveries.js';
-import { getByName } from '../../operations/lookup.js';
+import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
@@ -71,7 +71,7 @@ export class Attempt {
   async #begin(): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
-    const bills = (this.#bills = await openBills(this.#queue, this.#received, this.#call));
+    const bills = (this.#bills = await openBills(this.#queue, this.#address, this.#received, this.#call));
     return {
       lease,
       bills,
@@ -128,10 +128,16 @@ export class Attempt {
 }
 
 /** Opens a bill for the budget in this worker's definition of the queue, and for any other that the job requires. */
-async function openBills(queue: QueueDefinition, received: LeasedMessage, call: Call): Promise<Bill[]> {
+async function openBills(
+  queue: QueueDefinition,
+  address: Address,
+  received: LeasedMessage,
+  call: Call,
+): Promise<Bill[]> {
   const { space } = received;
   const { reservations = [] } = received.message;
-  const [own, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
+  const [declared, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
+  const own = address.requirementsReplaced ? undefined : declared;
   const required = await requiredBudgets(received);
   const others = await Promise.all(
     required
@@ -148,7 +154,10 @@ async function openBills(queue: QueueDefinition, received: LeasedMessage, call: 
     bills.push(new Bill(call, await ownCharge(received, scopeId, own, admitted), own.reserve, own.cost));
   }
   // Every bill must be paid, so none is opened before the last step that can fail.
-  return [...bills, ...others.map(({ charge, reserved }) => new Bill(call, charge, reserved, undefined))];
+  for (const { charge, reserved } of others) {
+    bills.push(new Bill(call, charge, reserved, charge.budget.name === declared?.name ? declared.cost : undefined));
+  }
+  return bills;
 }
 
 /** Returns the budgets in which admission has reserved money. The job's producer may name others than the worker. */
@@ -170,13 +179,15 @@ async function ownCharge(
   own: BudgetRequirement,
   admitted: boolean,
 ): Promise<Charge> {
-  const budget = await getByName(space, 'budgets', own.name);
   if (admitted) {
+    const budget = await getByName(space, 'budgets', own.name);
     const charge = new Charge(space, budget, scopeId, message.reservations ?? []);
     const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
     if (!roundedDown || (await space.featureLevel()) >= 2) return charge;
     await charge.settle(0n);
   }
   // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
-  return reserveForCall(space, budget, scopeId, own.reserve, lease.signal);
+  return withBudget(space, own.name, undefined, (budget) =>
+    reserveForCall(space, budget, scopeId, own.reserve, lease.signal),
+  );
 }

@@ -14,7 +14,7 @@ import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
 import type { Reply } from '../../transport/transport.js';
-import type { Address, JobRequest } from './jobs.js';
+import { type Address, jobFields, type JobRequest } from './jobs.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more jobs than this are read by listing the group's tasks
@@ -44,7 +44,7 @@ export class GatherGroup {
 
   /** Creates the group, submits the jobs and returns their IDs. Without `threshold`, the group waits for all jobs. */
   async submit(address: Address, jobs: readonly JobRequest[], threshold: number | undefined): Promise<string[]> {
-    const [space, { scopeId: parentScopeId, mailboxId, requirements }] = [this.#space, address];
+    const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];
     const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
     const body = { parentScopeId, mailboxId, expectedMembers: jobs.length, condition, threshold } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
@@ -52,8 +52,9 @@ export class GatherGroup {
     const { groupId, scopeId } = await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal);
     [this.#groupId, this.#scopeId] = [groupId, scopeId];
     if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
+    const level = await space.featureLevel(this.#signal);
     const writes = jobs.map((job) =>
-      operation('POST /task-groups/{groupId}/tasks', { params: { groupId }, body: { ...job, requirements } }),
+      operation('POST /task-groups/{groupId}/tasks', { params: { groupId }, body: jobFields(job, address, level) }),
     );
     const ids = (await sendBatch<Wire<'GroupSubmitted'>>(space, writes, this.#signal)).map(({ taskId }) => taskId);
     ids.forEach((id) => this.pending.add(id));

@@ -21,12 +21,24 @@ export interface Address {
   requirements: Wire<'Requirements'> | undefined;
   /** Whether the queue has its own `retryDelaySeconds`. */
   hasRetryDelay: boolean;
+  /** Whether an update of the queue has replaced the requirements that this program declares. */
+  requirementsReplaced: boolean;
 }
 
-/** The key and input of a job. */
+/** The key, input and label of a job. */
 export interface JobRequest {
   taskKey: string;
   input: unknown;
+  label: string | undefined;
+}
+
+/** Returns the request fields of a job. Feature level 1 has no labels. */
+export function jobFields(
+  job: JobRequest,
+  { requirements }: Address,
+  featureLevel: number,
+): JobRequest & Pick<Address, 'requirements'> {
+  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements };
 }
 
 export interface ResultOptions extends Abortable {

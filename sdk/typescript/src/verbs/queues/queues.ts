@@ -12,24 +12,27 @@ import {
   checkName,
   checkOptions,
   type Duration,
+  show,
   timeoutMs,
 } from '../../arguments.js';
-import type { TaskFailedError } from '../../errors.js';
+import { ConfigError, type TaskFailedError } from '../../errors.js';
+import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
 import { copyPayload } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
-import { declare, leaseSeconds } from '../declarations.js';
+import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
 import { listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
-import { type Address, Job, type JobRequest, type ResultOptions } from './jobs.js';
+import { type Address, Job, jobFields, type JobRequest, type ResultOptions } from './jobs.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, delayMs, type RetryOptions, RetryPolicy } from './retries.js';
 import type { Run } from '../run.js';
 import { checkFunction } from '../wrapper.js';
 
 const PRIORITY_MAX = 1_000_000;
+const LABEL_CHARACTERS = 120;
 
 export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions {
   /** The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5. */
@@ -40,6 +43,8 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   lease?: Duration | undefined;
   /** Computes a job's deduplication key from its input. By default, the whole input is the key. */
   key?: ((input: I) => string) | undefined;
+  /** Names a job in logs, events, the CLI and the console. The default previews the input, and may show its secrets. */
+  label?: ((input: I) => string) | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -94,6 +99,7 @@ export class QueueDefinition {
   readonly leaseSeconds: number;
   readonly #attempts: number | undefined;
   readonly #key: AnyFunction | undefined;
+  readonly #label: AnyFunction | undefined;
 
   constructor(
     readonly run: Run,
@@ -105,13 +111,27 @@ export class QueueDefinition {
     if (handler !== undefined) checkFunction(handler, 'queue');
     checkOptions(
       options,
-      ['attempts', 'concurrency', 'lease', 'key', 'backoff', 'timeout', 'nonRetryable', 'slots', 'limit', 'budget'],
+      [
+        'attempts',
+        'concurrency',
+        'lease',
+        'key',
+        'label',
+        'backoff',
+        'timeout',
+        'nonRetryable',
+        'slots',
+        'limit',
+        'budget',
+      ],
       'queue',
     );
     checkCallback(options.key, 'key');
+    checkCallback(options.label, 'label');
     const attempts = options.attempts ?? (handler && 5);
-    this.#attempts = attempts === undefined ? undefined : checkCount(attempts, 'attempts', 1, 100);
+    this.#attempts = attempts === undefined ? undefined : checkAttempts(attempts);
     this.#key = options.key;
+    this.#label = options.label;
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
@@ -122,7 +142,11 @@ export class QueueDefinition {
   request(given: unknown): JobRequest {
     const input = copyPayload(given, 'input');
     const id = this.#key ? checkKey(this.#key.call(undefined, given)) : hashArguments([input]);
-    return { taskKey: `${this.name}:${id}`, input };
+    return {
+      taskKey: `${this.name}:${id}`,
+      input,
+      label: this.#label && checkLabel(this.#label.call(undefined, given)),
+    };
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
@@ -132,7 +156,14 @@ export class QueueDefinition {
     const requirements = await this.requirements.toWire(space, signal);
     const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements };
     const queue = await declare(space, 'mailboxes', this.name, settings, signal);
-    return { scopeId, mailboxId: queue.id, requirements, hasRetryDelay: Boolean(queue.retryDelaySeconds) };
+    const requirementsReplaced = queue.replaced?.includes('requirements') ?? false;
+    return {
+      scopeId,
+      mailboxId: queue.id,
+      requirements: requirementsReplaced ? undefined : requirements,
+      requirementsReplaced,
+      hasRetryDelay: Boolean(queue.retryDelaySeconds),
+    };
   }
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
@@ -140,19 +171,21 @@ export class QueueDefinition {
     if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
     return this.run.monitor(async () => {
-      const { scopeId, mailboxId, requirements } = await this.address(signal);
-      const body = {
-        ...request,
-        scopeId,
-        mailboxId,
-        requirements,
-        priority,
-        ...(ms > 0 && (await delayField(space, ms))),
-      };
+      const address = await this.address(signal);
+      const { scopeId, mailboxId } = address;
+      const fields = jobFields(request, address, await space.featureLevel(signal));
+      const body = { ...fields, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
       const { taskId } = await retryWhileBusy(space, () => space.call('POST /tasks', { body, signal }), signal);
       return new Job(space, taskId, mailboxId);
     });
   }
+}
+
+function checkLabel(label: unknown): string {
+  if (typeof label !== 'string' || label === '') {
+    throw new ConfigError(`label: must return a non-empty string, not ${show(label)}`);
+  }
+  return wellFormed(label.length > LABEL_CHARACTERS ? `${label.slice(0, LABEL_CHARACTERS - 3)}...` : label);
 }
 
 const definitions = new WeakMap<object, QueueDefinition>();

@@ -1,0 +1,69 @@
+/**
+ * Updates and deletes quotas, pools, budgets and queues by name.
+ *
+ * A name is looked up again for each change, because another process may have replaced the resource.
+ */
+
+import { checkName } from '../arguments.js';
+import { ConfigError, ConflictError } from '../errors.js';
+import { type Amount, formatAmount, parseAmount } from '../money.js';
+import type { Space } from '../session/space.js';
+import type { ResponseOf, Wire } from '../transport/routes.js';
+import { type Kind, mailboxIdOf, putByName, type SettingsOf, uncache } from './lookup.js';
+
+export const NOUNS = { allowances: 'limit', permits: 'pool', budgets: 'budget', mailboxes: 'queue' } as const;
+
+interface Updated {
+  allowances: ResponseOf<'PATCH /allowances/{allowanceId}'>;
+  permits: ResponseOf<'PATCH /permits/{permitId}'>;
+  budgets: ResponseOf<'PATCH /budgets/{budgetId}'>;
+  mailboxes: ResponseOf<'PATCH /mailboxes/{mailboxId}'>;
+}
+
+async function findId(space: Space, kind: Kind, name: string): Promise<string> {
+  checkName(name, NOUNS[kind]);
+  // A PUT would create a queue.
+  return kind === 'mailboxes' ? mailboxIdOf(space, { name }) : (await putByName(space, kind, name, {})).id;
+}
+
+/** Changes the request fields that are defined, and returns the new settings. `id` saves the lookup. */
+export async function update<K extends Kind>(
+  space: Space,
+  kind: K,
+  name: string,
+  changes: SettingsOf<K>,
+  id?: string,
+): Promise<Updated[K]> {
+  const what = `${NOUNS[kind]} '${name}'`;
+  if (Object.values(changes).every((value) => value === undefined)) {
+    throw new ConfigError(`failed to update ${what}: no setting was given; pass at least one`);
+  }
+  id ??= await findId(space, kind, name);
+  // Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
+  await space.requireLevel2(`updating ${what}`);
+  try {
+    const { body } = await space.send<Updated[K]>({ method: 'PATCH', path: `/${kind}/${id}`, body: changes });
+    if (kind === 'mailboxes') uncache(space, id); // jobs are sent according to the cached settings
+    return body;
+  } catch (error) {
+    if (!(error instanceof ConflictError && 'spent' in error.details)) throw error;
+    const { spent, reserved } = error.details as Record<'spent' | 'reserved', Amount>;
+    const used = formatAmount(parseAmount(spent, 'spent') + parseAmount(reserved, 'reserved'));
+    const remedy = 'Choose a limit of at least that amount.';
+    throw new ConflictError(`failed to lower the limit of ${what}: ${used} is spent or reserved. ${remedy}`, error);
+  }
+}
+
+/** Deletes a quota, pool or budget. Throws `NotFoundError`, or `ConflictError` while it is in use. */
+export async function remove(space: Space, kind: Exclude<Kind, 'mailboxes'>, name: string): Promise<void> {
+  const id = await findId(space, kind, name);
+  await space.requireLevel2(`deleting ${NOUNS[kind]} '${name}'`);
+  await space.send({ method: 'DELETE', path: `/${kind}/${id}` });
+  uncache(space, id);
+}
+
+export async function setPaused(space: Space, name: string, paused: boolean): Promise<Wire<'MailboxSettings'>> {
+  const params = { mailboxId: await findId(space, 'mailboxes', name) };
+  await space.requireLevel2(`${paused ? 'pausing' : 'resuming'} queue '${name}'`);
+  return space.call(`POST /mailboxes/{mailboxId}/${paused ? 'pause' : 'resume'}`, { params });
+}

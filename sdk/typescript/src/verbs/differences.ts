@@ -1,0 +1,103 @@
+/** Explains how a resource differs from its declaration, in the options and units of its verb. */
+
+import { inspect, isDeepStrictEqual } from 'node:util';
+import { formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
+import { getByName, type Kind, type ResourceOf, type SettingsOf } from '../operations/lookup.js';
+import { NOUNS } from '../operations/resource-settings.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
+
+/** The settings that no update can change. Their options and request fields have the same names. */
+export const IMMUTABLE: readonly string[] = ['currency', 'scale'];
+
+const SETUP_GROUPS = { allowances: 'limits', permits: 'slots', budgets: 'budgets', mailboxes: 'queues' };
+const WINDOWS: Record<number, string> = { 1: 'second', 60: 'minute', 3600: 'hour', 86_400: 'day' };
+
+type Options = Record<string, unknown>;
+
+export interface Difference {
+  /** Whether a setting differs that no update can change. */
+  immutable: boolean;
+  /** The message for values that an update has replaced. */
+  warning: string;
+  /** The message for values that the resource never had. */
+  conflict: string;
+}
+
+/** Returns `undefined` if the resource has the declared settings. */
+export async function compareSettings<K extends Kind>(
+  space: Space,
+  kind: K,
+  found: ResourceOf<K>,
+  settings: SettingsOf<K>,
+): Promise<Difference | undefined> {
+  const [current, declared] = [await asOptions(space, kind, found), await asOptions(space, kind, settings)];
+  const names = Object.keys(declared).filter((name) => !isDeepStrictEqual(declared[name], current[name]));
+  if (names.length === 0) return undefined;
+  const list = (options: Options): string => names.map((name) => `${name}: ${literal(options[name])}`).join(', ');
+  const what = `${NOUNS[kind]} '${found.name}'`;
+  const immutable = names.some((name) => IMMUTABLE.includes(name));
+
+  const word = /^[\w.:/@-]+$/.test(found.name) ? found.name : `'${found.name.replaceAll("'", "'\\''")}'`;
+  const call = `setup(${literal({ [SETUP_GROUPS[kind]]: { [found.name]: declared }, update: true })})`;
+  const flags = names.map((name) => `--${name} ${String(declared[name])}`).join(' ');
+  const command =
+    kind === 'mailboxes' || names.includes('mode') ? '' : ` or run \`runstate limits set ${word} ${flags}\``;
+  const remedy = immutable
+    ? "A budget's currency and scale cannot be changed. Declare the existing values, use another name, or delete the " +
+      `budget and its record of spending with \`runstate limits delete ${word} --kind budget\`.`
+    : `To change it, call \`${call}\`${command}.`;
+  return {
+    immutable,
+    warning:
+      `${what} was updated to { ${list(current)} }, but this program declares { ${list(declared)} }. ` +
+      'The updated settings apply. Change the program to match them.',
+    conflict: `${what} already exists with { ${list(current)} }, not { ${list(declared)} }. ${remedy}`,
+  };
+}
+
+function literal(value: unknown): string {
+  return inspect(value, { depth: null, breakLength: Infinity, compact: Infinity });
+}
+
+/** Converts the settings in a request or response to the options of a verb. */
+async function asOptions(space: Space, kind: Kind, fields: object): Promise<Options> {
+  if (kind === 'allowances') {
+    const { unitsLimit, windowSeconds, mode } = fields as Wire<'AllowanceSettings'>;
+    return { max: unitsLimit, per: WINDOWS[windowSeconds] ?? `${windowSeconds}s`, ...(mode && { mode }) };
+  }
+  if (kind === 'permits') return { max: (fields as Wire<'PoolDeclared'>).units };
+  if (kind === 'budgets') {
+    const { limitMinor, currency, scale } = fields as Wire<'BudgetSettings'>;
+    return { limit: amount(BigInt(limitMinor) * minorUnit(scale)), currency, scale };
+  }
+  const { maxAttempts, requirements } = fields as SettingsOf<'mailboxes'>;
+  const attempts = maxAttempts === undefined ? {} : { attempts: maxAttempts };
+  if (requirements === undefined) return attempts;
+  const { pools, quotas, budgets } = requirements ?? {};
+  const reserves = (budgets ?? []).map(async (each) => {
+    const reserve =
+      each.reserve ?? minorToDecimal(each.reserveMinor!, (await getByName(space, 'budgets', each.name)).scale);
+    return { name: each.name, reserve: amount(parseAmount(reserve, 'reserve')) };
+  });
+  return {
+    ...attempts,
+    slots: only(pools?.map(units)),
+    limit: only(quotas?.map(units)),
+    budget: only(await Promise.all(reserves)),
+  };
+}
+
+function amount(value: bigint): number | string {
+  const text = formatAmount(value);
+  return String(Number(text)) === text ? Number(text) : text;
+}
+
+function units({ name, units = 1 }: { name: string; units?: number }): unknown {
+  return units === 1 ? name : { name, units };
+}
+
+/** Returns `null`, the only value, or the whole list if another client declared several. */
+function only(values: unknown[] = []): unknown {
+  return values.length > 1 ? values : (values[0] ?? null);
+}

@@ -1,0 +1,108 @@
+/** The `setup` verb: declares or updates a space's quotas, pools, budgets and queues in one place. */
+
+import { checkName, checkOptions, show } from '../arguments.js';
+import { ConfigError } from '../errors.js';
+import { isPlainObject } from '../json.js';
+import type { Amount } from '../money.js';
+import type { Kind, SettingsOf } from '../operations/lookup.js';
+import type { Space } from '../session/space.js';
+import {
+  checkAttempts,
+  declaredBudget,
+  declareNow,
+  declareOrUpdate,
+  type LimitDeclaration,
+  limitSettings,
+  type OptionalBudget,
+  type SlotsDeclaration,
+  slotsSettings,
+} from './declarations.js';
+import { Requirements, type UnitsOption } from './queues/requirements.js';
+
+/**
+ * The options of `queue` that the cluster stores.
+ *
+ * `slots`, `limit` and `budget` are set together: if any is given, even as `null`, the queue requires only those given.
+ */
+export interface QueueDeclaration {
+  attempts?: number | undefined;
+  slots?: UnitsOption | null | undefined;
+  limit?: UnitsOption | null | undefined;
+  budget?: { name: string; reserve: Amount } | null | undefined;
+}
+
+/** The resources of a space, by name. Empty settings only check that a quota, pool or budget exists. */
+export interface SetupOptions {
+  limits?: Record<string, LimitDeclaration> | undefined;
+  slots?: Record<string, SlotsDeclaration> | undefined;
+  budgets?: Record<string, OptionalBudget> | undefined;
+  queues?: Record<string, QueueDeclaration> | undefined;
+  /** Whether to change existing resources to these settings. Code that declares the earlier ones keeps running. */
+  update?: boolean | undefined;
+}
+
+export async function setup(space: Space, options: SetupOptions): Promise<void> {
+  const { update = false } = checkOptions(options, ['limits', 'slots', 'budgets', 'queues', 'update'], 'setup');
+  if (typeof update !== 'boolean') throw new ConfigError(`update: must be true or false, not ${show(update)}`);
+  const declare = <K extends Kind>(kind: K, name: string, settings: SettingsOf<K>): Promise<unknown> =>
+    (update ? declareOrUpdate : declareNow)(space, kind, name, settings);
+
+  // All settings are validated before the first request.
+  const limits = parse('limits', options.limits, (each) =>
+    limitSettings(checkOptions(each, ['max', 'per', 'mode'], 'setup')),
+  );
+  const pools = parse('slots', options.slots, (each) => slotsSettings(checkOptions(each, ['max'], 'setup')));
+  const budgets = parse('budgets', options.budgets, (each) =>
+    declaredBudget(space, checkOptions(each, ['limit', 'currency', 'scale'], 'setup')),
+  );
+  const queues = parse('queues', options.queues, queueSettings);
+
+  await finishAll([
+    ...limits.map(([name, settings]) => declare('allowances', name, settings)),
+    ...pools.map(([name, settings]) => declare('permits', name, settings)),
+    ...budgets.map(([name, settings]) => declare('budgets', name, settings)),
+  ]);
+  // Queues may require those resources.
+  await finishAll(
+    queues.map(async ([name, { maxAttempts, required }]) => {
+      const requirements = required && ((await required.toWire(space, undefined)) ?? {});
+      return declare('mailboxes', name, { maxAttempts, requirements });
+    }),
+  );
+}
+
+function queueSettings(declaration: QueueDeclaration): { maxAttempts?: number; required?: Requirements } {
+  const { attempts, slots, limit, budget } = checkOptions(
+    declaration,
+    ['attempts', 'slots', 'limit', 'budget'],
+    'setup',
+  );
+  const required = { slots: slots ?? undefined, limit: limit ?? undefined, budget: budget ?? undefined };
+  return {
+    maxAttempts: attempts === undefined ? undefined : checkAttempts(attempts),
+    required: [slots, limit, budget].some((each) => each !== undefined) ? new Requirements(required) : undefined,
+  };
+}
+
+/** Returns the name and validated settings of each resource. Throws a `ConfigError` that names it. */
+function parse<D, S>(
+  group: string,
+  declarations: Record<string, D> | undefined,
+  read: (declaration: D) => S,
+): [string, S][] {
+  if (declarations !== undefined && !isPlainObject(declarations)) {
+    throw new ConfigError(`${group}: must be an object that maps names to settings, not ${show(declarations)}`);
+  }
+  return Object.entries(declarations ?? {}).map(([name, declaration]) => {
+    try {
+      return [checkName(name, 'name'), read(declaration)];
+    } catch (cause) {
+      throw new ConfigError(`${group}['${name}']: ${(cause as Error).message}`, { cause });
+    }
+  });
+}
+
+/** Throws the first error only once all calls have ended, so that nothing changes after `setup` has returned. */
+async function finishAll(calls: Promise<unknown>[]): Promise<void> {
+  for (const outcome of await Promise.allSettled(calls)) if (outcome.status === 'rejected') throw outcome.reason;
+}
