@@ -3,12 +3,6 @@
 import { inspect, types } from 'node:util';
 import { ConfigError } from './errors.js';
 
-/** A number of seconds, or a string such as `'500ms'`, `'30s'`, `'10m'`, `'2h'` or `'1d'`. */
-export type Duration = number | string;
-
-/** A quota's window: a named unit, or a duration in whole seconds of up to a day. */
-export type Per = 'second' | 'minute' | 'hour' | 'day' | number | (string & {});
-
 /** A point in time: a `Date`, or an RFC 3339 string with a UTC offset. */
 export type Moment = Date | string;
 
@@ -19,9 +13,6 @@ export interface Abortable {
 }
 
 const NAME_CHARACTERS = 256;
-const DURATION = /^\s*(\d+(?:\.\d+)?)\s*(ms|s|m|h|d)\s*$/;
-const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
-const WINDOW_SECONDS = new Map<Per, number>(Object.entries({ second: 1, minute: 60, hour: 3600, day: 86_400 }));
 
 /** Formats a value for an error message. */
 export function show(value: unknown): string {
@@ -87,37 +78,6 @@ export function checkMs(value: unknown, what: string): number {
     throw new ConfigError(`${what}: must be a number of milliseconds, 0 or more, not ${show(value)}`);
   }
   return value;
-}
-
-/** Converts a duration to milliseconds. */
-export function durationMs(value: Duration, what: string): number {
-  const match = typeof value === 'string' ? DURATION.exec(value) : null;
-  const seconds = typeof value === 'number' ? value : NaN;
-  const ms = match ? Number(match[1]) * UNIT_MS[match[2] as keyof typeof UNIT_MS] : seconds * 1000;
-  if (!Number.isFinite(ms) || ms < 0) {
-    throw new ConfigError(
-      `${what}: ${show(value)} is not a duration; use a number of seconds or a string such as '30s', '10m' or '2h'`,
-    );
-  }
-  return Math.round(ms * 1000) / 1000; // without the error of the multiplication
-}
-
-/** Converts an optional timeout to milliseconds. `Infinity` means no limit. */
-export function timeoutMs(value: Duration | undefined, defaultMs = Infinity, what = 'timeout'): number {
-  return value === undefined ? defaultMs : value === Infinity ? value : durationMs(value, what);
-}
-
-/** Converts a quota's window to whole seconds. */
-export function windowSeconds(per: Per): number {
-  const isDuration = typeof per === 'number' ? Number.isFinite(per) && per >= 0 : DURATION.test(per);
-  const seconds = WINDOW_SECONDS.get(per) ?? (isDuration ? durationMs(per, 'per') / 1000 : NaN);
-  if (!Number.isInteger(seconds) || seconds < 1 || seconds > 86_400) {
-    throw new ConfigError(
-      `per: ${show(per)} is not a valid window; use 'second', 'minute', 'hour', 'day', ` +
-        "or whole seconds from 1 second to 1 day, such as 30 or '10m'",
-    );
-  }
-  return seconds;
 }
 
 /** Formats a `Date` as RFC 3339. A string is left for the server to validate. */

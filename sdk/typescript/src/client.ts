@@ -1,7 +1,8 @@
 /** `Runstate`, the client that provides the verbs and the handles. */
 
-import { type Abortable, checkName, type Duration } from './arguments.js';
+import { type Abortable, checkName } from './arguments.js';
 import type { RunstateOptions } from './config.js';
+import type { Duration } from './durations.js';
 import { ConfigError } from './errors.js';
 import { BudgetsAPI } from './handles/budgets.js';
 import { DiagnosticsAPI } from './handles/diagnostics.js';

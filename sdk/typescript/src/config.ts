@@ -1,10 +1,12 @@
-/** Resolves a client's settings from its options, the environment and the defaults, in that order. */
+/** Resolves a client's settings from its options, the environment, `./.runstate/env` and the defaults, in that order. */
 
 import { X509Certificate } from 'node:crypto';
 import { readFileSync } from 'node:fs';
 import { hostname } from 'node:os';
 import { threadId } from 'node:worker_threads';
-import { checkCount, checkName, checkOptions, type Duration, durationMs, show, timeoutMs } from './arguments.js';
+import { checkCount, checkName, checkOptions, show } from './arguments.js';
+import { type Duration, durationMs, timeoutMs } from './durations.js';
+import { ENV_FILE, readEnvFile } from './env-file.js';
 import { ConfigError } from './errors.js';
 
 /** Receives the SDK's warnings, such as a failed job or a lost lease. */
@@ -14,9 +16,9 @@ export interface Logger {
 
 /** The options of a client. An omitted option comes from the environment or has its default. */
 export interface RunstateOptions {
-  /** Defaults to `RUNSTATE_API_KEY`, and is required. */
+  /** Defaults to `RUNSTATE_API_KEY`, then to the local cluster in `./.runstate/env`. */
   apiKey?: string | undefined;
-  /** Defaults to `RUNSTATE_SPACE_ID`, and is required. */
+  /** Defaults to `RUNSTATE_SPACE_ID`, then to the local cluster in `./.runstate/env`. */
   spaceId?: string | undefined;
   /**
    * The URLs of all nodes, as an array or a comma-separated string. Without this or `baseUrl`, the client uses
@@ -65,7 +67,16 @@ export interface Config {
   maxBlockedMs: number;
 }
 
+/** How to reach a cluster. */
+interface Access {
+  apiKey: string;
+  spaceId: string;
+  endpoints: string[] | undefined;
+  caFile: string | undefined;
+}
+
 const DEFAULT_ENDPOINT = 'http://127.0.0.1:7070';
+const CREDENTIAL = /^[!-~]+$/;
 const OPTION_NAMES = [
   'apiKey',
   'spaceId',
@@ -105,16 +116,17 @@ export function resolveConfig(options: RunstateOptions): Config {
   const attemptMs = checkCount(options.requestTimeoutMs ?? 10_000, 'requestTimeoutMs');
   const totalMs = options.timeout === undefined ? Math.max(30_000, attemptMs) : durationMs(options.timeout, 'timeout');
   if (totalMs === 0) throw new ConfigError('timeout: must be more than 0 seconds');
+  const { apiKey, spaceId, endpoints = [DEFAULT_ENDPOINT], caFile } = readAccess(options);
   return {
     transport: {
-      apiKey: readCredential(options.apiKey, 'apiKey', 'RUNSTATE_API_KEY'),
-      endpoints: readEndpoints(options),
-      ca: readCa(options.caFile || environment('RUNSTATE_CA_FILE')),
+      apiKey,
+      endpoints,
+      ca: readCa(caFile),
       timeoutMs: totalMs,
       attemptMs: Math.min(attemptMs, totalMs),
       retries: options.retries === undefined ? Infinity : checkCount(options.retries, 'retries', 0),
     },
-    spaceId: readCredential(options.spaceId, 'spaceId', 'RUNSTATE_SPACE_ID'),
+    spaceId,
     run: checkName(options.run ?? environment('RUNSTATE_RUN') ?? 'default', 'run'),
     holder: checkName(options.worker ?? options.holder ?? defaultWorker(), 'worker'),
     maxBlockedMs: timeoutMs(options.maxBlocked, 600_000, 'maxBlocked'),
@@ -130,27 +142,72 @@ function environment(name: string): string | undefined {
   return process.env[name]?.trim() || undefined;
 }
 
-/** Returns an option or its environment variable, without the surrounding whitespace that files often add. */
-function readCredential(given: string | undefined, option: string, variable: string): string {
-  const value = String(given ?? '').trim() || environment(variable);
-  if (value === undefined) {
+/** Without an API key or space, this uses the local cluster, provided that all other settings agree with it. */
+function readAccess(options: RunstateOptions): Access {
+  const apiKey = readCredential(options.apiKey, 'apiKey', 'RUNSTATE_API_KEY');
+  const spaceId = readCredential(options.spaceId, 'spaceId', 'RUNSTATE_SPACE_ID');
+  const endpoints = readEndpoints({
+    endpoints: options.endpoints,
+    baseUrl: options.baseUrl,
+    RUNSTATE_ENDPOINTS: environment('RUNSTATE_ENDPOINTS'),
+    RUNSTATE_BASE_URL: environment('RUNSTATE_BASE_URL'),
+  });
+  const caFile = options.caFile || environment('RUNSTATE_CA_FILE');
+  if (apiKey !== undefined && spaceId !== undefined) return { apiKey, spaceId, endpoints, caFile };
+
+  const [option, variable] = apiKey === undefined ? ['apiKey', 'RUNSTATE_API_KEY'] : ['spaceId', 'RUNSTATE_SPACE_ID'];
+  const missing = `${option} is not configured: pass it or set ${variable}.`;
+  const local = readLocalCluster(missing);
+  const foreign = endpoints?.find((url) => !(local.endpoints ?? [DEFAULT_ENDPOINT]).includes(url));
+  const differs = [
+    foreign && `endpoint ${foreign}`,
+    apiKey && apiKey !== local.apiKey && 'API key',
+    spaceId && spaceId !== local.spaceId && `space ${spaceId}`,
+  ].find(Boolean);
+  if (differs) {
     throw new ConfigError(
-      `${option} is not configured: pass it or set ${variable}. ` +
-        'For a local cluster, start `runstate up` and export the variables that it prints.',
+      `${missing} ${ENV_FILE} was ignored, because the configured ${differs} is not in it. ` +
+        'To use the local cluster, remove that setting.',
     );
   }
-  if (!/^[!-~]+$/.test(value)) throw new ConfigError(`${option}: must contain only printable ASCII, without spaces`);
-  return value;
+  return { ...local, endpoints: endpoints ?? local.endpoints, caFile: caFile ?? local.caFile };
 }
 
-function readEndpoints(options: RunstateOptions): string[] {
-  const sources = [
-    ['endpoints', options.endpoints],
-    ['baseUrl', options.baseUrl],
-    ['RUNSTATE_ENDPOINTS', environment('RUNSTATE_ENDPOINTS')],
-    ['RUNSTATE_BASE_URL', environment('RUNSTATE_BASE_URL')],
-  ] as const;
-  const [source = '', given = DEFAULT_ENDPOINT] = sources.find(([, value]) => value !== undefined) ?? [];
+/** `missing` is the start of the error message. */
+function readLocalCluster(missing: string): Access {
+  const file = readEnvFile();
+  if (file === undefined) {
+    throw new ConfigError(
+      `${missing} For a local cluster, run \`runstate up\` in this directory, which creates ${ENV_FILE}. ` +
+        'If it runs in another directory, export the variables that it prints.',
+    );
+  }
+  const credential = (name: string): string => {
+    if (CREDENTIAL.test(file[name] ?? '')) return file[name]!;
+    throw new ConfigError(`${missing} ${ENV_FILE} has no valid ${name}; restart \`runstate up\` to rewrite it.`);
+  };
+  return {
+    apiKey: credential('RUNSTATE_API_KEY'),
+    spaceId: credential('RUNSTATE_SPACE_ID'),
+    endpoints: readEndpoints({
+      [`RUNSTATE_ENDPOINTS in ${ENV_FILE}`]: file.RUNSTATE_ENDPOINTS,
+      [`RUNSTATE_BASE_URL in ${ENV_FILE}`]: file.RUNSTATE_BASE_URL,
+    }),
+    caFile: file.RUNSTATE_CA_FILE,
+  };
+}
+
+/** Returns an option or its environment variable, without the surrounding whitespace that files often add. */
+function readCredential(given: string | undefined, option: string, variable: string): string | undefined {
+  const value = String(given ?? '').trim() || environment(variable);
+  if (value === undefined || CREDENTIAL.test(value)) return value;
+  throw new ConfigError(`${option}: must contain only printable ASCII, without spaces`);
+}
+
+/** Returns the URLs in the first source that is set. */
+function readEndpoints(sources: Record<string, RunstateOptions['endpoints']>): string[] | undefined {
+  const [source, given] = Object.entries(sources).find(([, value]) => value !== undefined) ?? [];
+  if (given === undefined) return undefined;
   const texts = String(given)
     .split(',')
     .map((text) => text.trim())

@@ -35,8 +35,9 @@ export { Runstate };
 export * from './errors.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
 export { VERSION } from './version.js';
-export type { Abortable, Duration, Moment, Per } from './arguments.js';
+export type { Abortable, Moment } from './arguments.js';
 export type { Logger, RunstateOptions } from './config.js';
+export type { Duration, Per } from './durations.js';
 export type { Stored } from './operations/payloads.js';
 
 export type { BudgetOptions } from './verbs/budget.js';

@@ -1,12 +1,14 @@
 import assert from 'node:assert/strict';
-import { hostname } from 'node:os';
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { hostname, tmpdir } from 'node:os';
+import { join } from 'node:path';
 import { afterEach, beforeEach, describe, it } from 'node:test';
 import { fileURLToPath } from 'node:url';
 import { inspect } from 'node:util';
 import { ConfigError, Runstate } from 'runstate-cluster-sdk';
 import { mergeOptions, resolveConfig } from '../dist/config.js';
 import { stoppedNode } from './support/nodes.js';
-import { startServer } from './support/server.js';
+import { eventually, startServer } from './support/server.js';
 
 const REQUIRED = { apiKey: 'rsk_secret', spaceId: 'space' };
 
@@ -95,6 +97,66 @@ describe('settings', () => {
       assert.throws(() => new Runstate({ ...REQUIRED, ...options }).spaceId, { name: 'ConfigError', message });
     });
   }
+});
+
+describe('the env file', () => {
+  const [environment, directory] = [process.env, process.cwd()];
+  const LINES = [
+    'export RUNSTATE_API_KEY=rsk_local # the key',
+    'RUNSTATE_SPACE_ID="local"',
+    "export RUNSTATE_ENDPOINTS='http://n1:1,http://n2:2'",
+    'export RUNSTATE_OPERATOR_KEY=operator',
+    'export RUNSTATE_RUN=other',
+  ];
+  beforeEach(() => {
+    process.env = {};
+    process.chdir(mkdtempSync(join(tmpdir(), 'runstate-')));
+    mkdirSync('.runstate');
+    writeFileSync('.runstate/env', LINES.join('\n'));
+  });
+  afterEach(() => {
+    const temporary = process.cwd();
+    process.env = environment;
+    process.chdir(directory);
+    rmSync(temporary, { recursive: true });
+  });
+  const access = (options) => {
+    const { transport, spaceId, run } = resolveConfig(options);
+    return [transport.apiKey, spaceId, transport.endpoints.join(), run];
+  };
+
+  it('supplies the key, space and endpoints, also as Windows writes it', () => {
+    for (const encoding of ['utf8', 'utf16le']) {
+      writeFileSync('.runstate/env', `\ufeff${LINES.join('\r\n')}`, encoding);
+      assert.deepEqual(access({}), ['rsk_local', 'local', 'http://n1:1,http://n2:2', 'default']);
+    }
+    assert.deepEqual(access({ baseUrl: 'http://n2:2' }), ['rsk_local', 'local', 'http://n2:2', 'default']);
+    assert.deepEqual(process.env, {});
+  });
+
+  it('is not used by a configured client, or mixed with the settings of another cluster', () => {
+    assert.deepEqual(access(REQUIRED), ['rsk_secret', 'space', 'http://127.0.0.1:7070', 'default']);
+    for (const options of [{ endpoints: 'http://other' }, { apiKey: 'rsk_other' }, { spaceId: 'other' }]) {
+      assert.throws(() => access(options), /is not configured.*\.runstate\/env was ignored/);
+    }
+  });
+
+  it('is named in the error if it is incomplete or unreadable', () => {
+    writeFileSync('.runstate/env', LINES[0]);
+    assert.throws(() => access({}), /\.runstate\/env has no valid RUNSTATE_SPACE_ID/);
+    rmSync('.runstate/env');
+    mkdirSync('.runstate/env');
+    assert.throws(() => access({}), /failed to read \.runstate\/env/);
+  });
+});
+
+it('a client says how to start a local cluster while it is still retrying', async () => {
+  const [warnings, { url }] = [[], await stoppedNode()];
+  const rs = new Runstate({ ...REQUIRED, endpoints: url, logger: { warn: (message) => warnings.push(message) } });
+  const joining = assert.rejects(rs.runId(), { name: 'UnavailableError' });
+  await eventually(() => warnings.length > 0);
+  await Promise.all([rs.close(), joining]);
+  assert.deepEqual(warnings, [`runstate: no cluster is running at ${url}. Start it with \`runstate up\`. Retrying...`]);
 });
 
 describe('the API key', () => {

@@ -4,15 +4,8 @@ import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 import { runInNewContext } from 'node:vm';
 import { decimalToMinor, minorToDecimal } from 'runstate-cluster-sdk';
-import {
-  checkCount,
-  checkName,
-  checkOptions,
-  durationMs,
-  timeoutMs,
-  timestamp,
-  windowSeconds,
-} from '../dist/arguments.js';
+import { checkCount, checkName, checkOptions, timestamp } from '../dist/arguments.js';
+import { durationMs, timeoutMs, windowSeconds } from '../dist/durations.js';
 import { NotJson, parse, stringify, wellFormed } from '../dist/json.js';
 import { canonicalJson, checkKey, hashArguments } from '../dist/keys.js';
 import { formatAmount, parseAmount } from '../dist/money.js';
@@ -176,6 +169,25 @@ describe('arguments', () => {
     for (const duration of [...cases('durations', 'invalid'), NaN, Infinity, undefined, 30n, new Date()]) {
       assert.throws(() => durationMs(duration, 'lease'), configError(/^lease: .* is not a duration/));
     }
+  });
+
+  test('months and years are ambiguous', () => {
+    for (const duration of cases('durations', 'ambiguous')) {
+      assert.throws(() => durationMs(duration, 'lease'), configError(/^lease: .* is ambiguous/));
+    }
+  });
+
+  test('a number that looks like milliseconds gets one hint for each option', (t) => {
+    const { mock } = t.mock.method(process, 'emitWarning', () => {});
+    for (const duration of [0, 30, 3600, 36_000, '30000s', 30_000, 5000]) durationMs(duration, 'timeout');
+    assert.equal(windowSeconds(1000), 1000);
+    assert.deepEqual(
+      mock.calls.map((call) => call.arguments[0]),
+      [
+        "timeout: 30000 means 30000 seconds. If you meant milliseconds, write '30s'. Otherwise write '30000s'.",
+        "per: 1000 means 1000 seconds. If you meant milliseconds, write '1s'. Otherwise write '1000s'.",
+      ],
+    );
   });
 
   test('windows match the fixtures', () => {

@@ -12,11 +12,10 @@ import {
   checkMs,
   checkOptions,
   checkWork,
-  type Duration,
   type Moment,
-  timeoutMs,
   timestamp,
 } from '../arguments.js';
+import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
 import type { Call } from '../operations/call.js';
 import { Consumer } from '../operations/consumer.js';

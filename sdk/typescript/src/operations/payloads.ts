@@ -1,10 +1,16 @@
-/** Checks the inputs and results that the cluster stores. */
+/**
+ * Checks the inputs and results that the cluster stores.
+ *
+ * Python's verbs can replace a large value by a reference into a payload store. The verbs of both SDKs escape data that
+ * looks like such a reference. Handles pass values unchanged.
+ */
 
 import { ConfigError, ResultTooLargeError } from '../errors.js';
-import { NotJson, parse, stringify } from '../json.js';
+import { isPlainObject, NotJson, parse, stringify } from '../json.js';
 import { describeError } from '../runtime/log.js';
 
 const PAYLOAD_BYTES = 65_536;
+const MARKER = '$runstate.payload';
 
 /** The type of a result after it was stored: JSON has no `undefined`, so callers get `null` instead. */
 export type Stored<T> = T extends undefined ? null : T;
@@ -30,4 +36,34 @@ export function copyPayload(value: unknown, what: 'input' | 'result'): unknown {
     );
   }
   return parse(text);
+}
+
+/** Returns what a verb sends for the result of `copyPayload`. */
+export function pack(data: unknown, what: 'input' | 'result'): unknown {
+  return isReference(data) || isEscaped(data) ? copyPayload({ [MARKER]: { inline: data } }, what) : data;
+}
+
+/** Returns the data that a verb sent. Throws `ConfigError` if it is in a payload store. */
+export function unpack(sent: unknown, what: string): unknown {
+  if (!isReference(sent)) return isEscaped(sent) ? markedBody(sent).inline : sent;
+  throw new ConfigError(
+    `failed to read ${what}: it is in a payload store, which only the Python SDK reads. ` +
+      'Keep values that Node reads under 64 KiB, or store them yourself and pass a reference.',
+  );
+}
+
+export function isReference(sent: unknown): boolean {
+  const { sha256, bytes, ...others } = markedBody(sent);
+  const hasSize = Number.isSafeInteger(bytes) || typeof bytes === 'bigint';
+  return hasSize && typeof sha256 === 'string' && /^[0-9a-f]{64}$/.test(sha256) && Object.keys(others).length === 0;
+}
+
+function isEscaped(sent: unknown): boolean {
+  return Object.keys(markedBody(sent)).join() === 'inline';
+}
+
+function markedBody(sent: unknown): Record<string, unknown> {
+  if (!isPlainObject(sent)) return {};
+  const body = sent[MARKER];
+  return isPlainObject(body) && Object.keys(sent).length === 1 ? body : {};
 }

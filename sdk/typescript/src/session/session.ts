@@ -38,8 +38,9 @@ export class Session {
     if (this.#current === undefined) {
       if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
       const config = resolveConfig(this.#options);
-      const leases = new Leases(config, (message) => this.warn(message));
-      this.#current = { config, transport: new Transport(config.transport), leases, cache: new SingleFlightCache() };
+      const warn = (message: string): void => this.warn(message);
+      const [leases, transport] = [new Leases(config, warn), new Transport(config.transport, warn)];
+      this.#current = { config, transport, leases, cache: new SingleFlightCache() };
       this.#connections.push(this.#current);
     }
     return this.#current;

@@ -9,6 +9,8 @@ import { now, uniform } from '../runtime/clock.js';
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
+const REFUSALS_BEFORE_NOTICE = 4; // under a second of backoff
+const LOCAL_HOSTS = ['127.0.0.1', 'localhost', '[::1]'];
 
 export interface Endpoint {
   readonly url: string;
@@ -20,11 +22,21 @@ export interface Endpoint {
 export class Endpoints {
   readonly all: readonly Endpoint[];
   #preferred: Endpoint;
+  #mayBeStopped: boolean;
 
   /** `urls` has at least one entry. */
   constructor(urls: readonly string[]) {
     this.all = urls.map((url) => ({ url, origin: new URL(url).origin, failures: 0, backoffUntil: 0 }));
     this.#preferred = this.all[0]!;
+    this.#mayBeStopped = urls.every((url) => LOCAL_HOSTS.includes(new URL(url).hostname));
+  }
+
+  /** Records how an attempt ended. Returns true, one time, when a local cluster has refused every connection so far. */
+  seemsStopped(refused: boolean): boolean {
+    this.#mayBeStopped &&= refused;
+    if (!this.#mayBeStopped || this.all.some(({ failures }) => failures < REFUSALS_BEFORE_NOTICE)) return false;
+    this.#mayBeStopped = false;
+    return true;
   }
 
   /** Returns the best node that is neither in `tried` nor in backoff. */

@@ -123,7 +123,7 @@ export class HttpClient {
       const fail = (error: Error): void => {
         const untrusted = (request.socket as tls.TLSSocket | null)?.authorizationError;
         const message = error.message || (error as NodeJS.ErrnoException).code;
-        end(new (connected ? NoResponse : untrusted ? Untrusted : NotSent)(message));
+        end(new (connected ? NoResponse : untrusted ? Untrusted : NotSent)(message, { cause: error }));
       };
       request.on('socket', (socket: Socket) => {
         if (detached) socket.unref();

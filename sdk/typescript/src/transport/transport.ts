@@ -54,11 +54,13 @@ export class Transport {
   readonly #endpoints: Endpoints;
   readonly #http: HttpClient;
   readonly #coalescer: Coalescer;
+  readonly #warn: ((message: string) => void) | undefined;
   #lastDate: { time: number; heardAt: Instant } | undefined;
   #featureLevel: number | undefined;
   #pending = 0;
 
-  constructor(config: TransportConfig) {
+  constructor(config: TransportConfig, warn?: (message: string) => void) {
+    this.#warn = warn;
     this.#config = config;
     this.#endpoints = new Endpoints(config.endpoints);
     this.#http = new HttpClient(config.ca);
@@ -110,6 +112,9 @@ export class Transport {
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
       const outcome = await this.#attempt(endpoint, attempt, coalesce);
+      if (this.#endpoints.seemsStopped(isRefusal(outcome))) {
+        this.#warn?.(`no cluster is running at ${endpoint.url}. Start it with \`runstate up\`. Retrying...`);
+      }
       if (!(outcome instanceof Error)) return reply(outcome, sentAt, inDoubt);
 
       debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
@@ -200,6 +205,10 @@ export function encodeBody(body: unknown): string {
     if (!(error instanceof NotJson)) throw error;
     throw new ValidationError(`failed to encode the request as JSON: ${error.message}; pass only JSON values`);
   }
+}
+
+function isRefusal(outcome: Response | Error): boolean {
+  return outcome instanceof NotSent && (outcome.cause as NodeJS.ErrnoException | undefined)?.code === 'ECONNREFUSED';
 }
 
 function reply(response: Response, sentAt: Instant, inDoubt: boolean): Reply {

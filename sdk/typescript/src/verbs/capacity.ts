@@ -1,6 +1,7 @@
 /** Verbs for shared capacity: `limit` and `take` use a quota (rate), and `slots` uses a pool (concurrency). */
 
-import { type Abortable, checkCount, checkName, checkOptions, type Duration, show, timeoutMs } from '../arguments.js';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../arguments.js';
+import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { acquire } from '../operations/acquire.js';
 import type { AnyFunction } from '../operations/call.js';

@@ -5,7 +5,8 @@
  * keeps running under the cluster's, with one warning. Values that the resource never had are a conflict.
  */
 
-import { checkCount, type Duration, durationMs, type Per, show, windowSeconds } from '../arguments.js';
+import { checkCount, show } from '../arguments.js';
+import { type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
 import { ConfigError, ConflictError } from '../errors.js';
 import type { BudgetDeclaration } from '../handles/budgets.js';
 import type { QuotaMode } from '../handles/quotas.js';

@@ -5,8 +5,9 @@
  * result of any Python function that has the same name.
  */
 
-import { type Abortable, checkCallback, checkName, checkOptions, type Duration } from '../arguments.js';
+import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
 import { isOutage, mayHaveApplied } from '../codes.js';
+import type { Duration } from '../durations.js';
 import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
@@ -14,7 +15,7 @@ import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { handling, type LeasedMessage } from '../operations/deliveries.js';
 import { pollWhile } from '../operations/long-poll.js';
-import { copyPayload } from '../operations/payloads.js';
+import { copyPayload, pack, unpack } from '../operations/payloads.js';
 import { sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
@@ -176,7 +177,7 @@ class OnceCall {
       if (!('state' in acquired)) return acquired;
       if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
       const found = acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal) : acquired;
-      if (found.state === 'DONE') return { stored: found.result };
+      if (found.state === 'DONE') return { stored: unpack(found.result, `the result of once '${this.#target.key}'`) };
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
@@ -255,12 +256,13 @@ class OnceCall {
   async #complete(lease: Lease, token: string, value: unknown): Promise<unknown> {
     const idempotencyKey = this.#space.newKey();
     try {
-      const body = { ...this.#target, token, result: copyPayload(value, 'result') };
+      const result = copyPayload(value, 'result');
+      const body = { ...this.#target, token, result: pack(result, 'result') };
       for (;;) {
         try {
           await lease.finish(() => this.#space.call('POST /once/complete', { body, idempotencyKey }));
           this.#space.acknowledge(idempotencyKey);
-          return body.result;
+          return result;
         } catch (error) {
           if (!isOutage(error) || lease.isLost) throw error;
         }

@@ -5,7 +5,8 @@
  * continue in the next run of the same name. While calls are in progress, the client polls the run.
  */
 
-import { checkName, checkOptions, type Duration, durationMs } from '../arguments.js';
+import { checkName, checkOptions } from '../arguments.js';
+import { type Duration, durationMs } from '../durations.js';
 import { StoppedError } from '../errors.js';
 import { sleep } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';

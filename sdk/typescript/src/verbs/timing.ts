@@ -1,17 +1,8 @@
 /** The `sleep` and `together` verbs: waits that belong to the run and survive a process restart. */
 
-import {
-  type Abortable,
-  checkCount,
-  checkName,
-  checkOptions,
-  type Duration,
-  durationMs,
-  type Moment,
-  timeoutMs,
-  timestamp,
-} from '../arguments.js';
+import { type Abortable, checkCount, checkName, checkOptions, type Moment, timestamp } from '../arguments.js';
 import { hasCode } from '../codes.js';
+import { type Duration, durationMs, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';

@@ -13,7 +13,7 @@ import type { Call } from '../../operations/call.js';
 import { isRefusal } from '../../operations/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/deliveries.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
-import { copyPayload } from '../../operations/payloads.js';
+import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController } from '../../runtime/signals.js';
@@ -55,7 +55,7 @@ export class Attempt {
       call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
     }
     try {
-      const work = (): Promise<unknown> => call.invoke(handler!, undefined, [message.payload]);
+      const work = (): Promise<unknown> => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]);
       await abortable(
         runCall(run, call, () => this.#begin(), work),
         timeout?.signal,
@@ -91,7 +91,7 @@ export class Attempt {
 
   async #record(value: unknown): Promise<void> {
     try {
-      await this.#received.complete({ payload: copyPayload(value, 'result') });
+      await this.#received.complete({ payload: pack(copyPayload(value, 'result'), 'result') });
     } catch (error) {
       if (!(error instanceof ConfigError || error instanceof ValidationError)) throw error;
       this.#call.unstorable = true;
@@ -118,7 +118,7 @@ export class Attempt {
   async #nextStep(error: unknown): Promise<Nack> {
     const [{ retries, name }, { space, message }] = [this.#queue, this.#received];
     try {
-      if (this.#call.unstorable || retries.isFinal(error)) return { retry: false };
+      if (this.#call.unstorable || isReference(message.payload) || retries.isFinal(error)) return { retry: false };
     } catch (failure) {
       space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
     }

@@ -1,15 +1,7 @@
 /** `Queue.gather`: sends many jobs, and collects as many results as the caller needs. */
 
-import {
-  type Abortable,
-  checkCallback,
-  checkCount,
-  checkOptions,
-  type Duration,
-  isList,
-  show,
-  timeoutMs,
-} from '../../arguments.js';
+import { type Abortable, checkCallback, checkCount, checkOptions, isList, show } from '../../arguments.js';
+import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TaskFailedError, TimeoutError } from '../../errors.js';
 import { waitingForQueue } from '../../operations/deliveries.js';
 import type { Task } from '../../operations/tasks.js';
@@ -17,7 +9,7 @@ import { startTimer } from '../../runtime/clock.js';
 import { abortable, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { GatherGroup } from './gather-group.js';
-import { type Address, Job, jobError, type JobRequest } from './jobs.js';
+import { type Address, Job, jobError, jobResult, type JobRequest } from './jobs.js';
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
@@ -170,7 +162,7 @@ class Tally {
     const { accept, progress, returnExceptions } = this.#options;
     const input = this.#inputs[indexes[0]!];
     if (job.state === 'SUCCEEDED') {
-      const result = job.outcome;
+      const result = jobResult(job);
       const good = accept === undefined || Boolean(await accept(result, input));
       this.#signal.throwIfAborted();
       if (good) indexes.forEach((index) => this.#accepted.push({ index, result }));

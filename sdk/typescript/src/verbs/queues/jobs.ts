@@ -4,11 +4,13 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkOptions, type Duration, timeoutMs } from '../../arguments.js';
+import { type Abortable, checkOptions } from '../../arguments.js';
+import { type Duration, timeoutMs } from '../../durations.js';
 import { StoppedError, TaskFailedError, TimeoutError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waitingForQueue } from '../../operations/deliveries.js';
 import type { Wait } from '../../operations/long-poll.js';
+import { isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/tasks.js';
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
@@ -80,7 +82,7 @@ export class Job<R = unknown> {
       );
     }
     if (task.state !== 'SUCCEEDED') throw jobError(this.#space, task);
-    return task.outcome as R;
+    return jobResult(task) as R;
   }
 
   /**
@@ -112,8 +114,16 @@ export class Job<R = unknown> {
   }
 }
 
+export function jobResult({ id, outcome }: Task): unknown {
+  return unpack(outcome, `the result of job ${id}`);
+}
+
+function keptInput({ input }: Task): unknown {
+  return isReference(input) ? undefined : unpack(input, 'the input');
+}
+
 /** Returns the error for a job that ended without a result. */
-export function jobError(space: Space, task: Task, input = task.input): StoppedError | TaskFailedError {
+export function jobError(space: Space, task: Task, input = keptInput(task)): StoppedError | TaskFailedError {
   const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
   const reason = outcomeReason ?? state.toLowerCase();
   if (reason === 'scope_cancelled') {

@@ -5,22 +5,14 @@
  * same format as in the Python SDK, so producers and workers can use different languages.
  */
 
-import {
-  type Abortable,
-  checkCallback,
-  checkCount,
-  checkName,
-  checkOptions,
-  type Duration,
-  show,
-  timeoutMs,
-} from '../../arguments.js';
+import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
+import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, type TaskFailedError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
-import { copyPayload } from '../../operations/payloads.js';
+import { copyPayload, pack } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
 import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
 import { listFailed, retryFailed } from './failed-jobs.js';
@@ -144,7 +136,7 @@ export class QueueDefinition {
     const id = this.#key ? checkKey(this.#key.call(undefined, given)) : hashArguments([input]);
     return {
       taskKey: `${this.name}:${id}`,
-      input,
+      input: pack(input, 'input'),
       label: this.#label && checkLabel(this.#label.call(undefined, given)),
     };
   }

@@ -1,6 +1,7 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
-import { checkOptions, type Duration, durationMs, show, timeoutMs } from '../../arguments.js';
+import { checkOptions, show } from '../../arguments.js';
+import { type Duration, durationMs, timeoutMs } from '../../durations.js';
 import { ConfigError, NonRetryableError, OnceFailedError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';

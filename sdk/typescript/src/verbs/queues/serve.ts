@@ -1,6 +1,7 @@
 /** The `serve` verb: runs a worker for queues, until their runs end or the process is asked to stop. */
 
-import { checkCount, checkOptions, type Duration, isList, show, timeoutMs } from '../../arguments.js';
+import { checkCount, checkOptions, isList, show } from '../../arguments.js';
+import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings } from '../../operations/consumer.js';
 import { receive } from '../../operations/deliveries.js';
