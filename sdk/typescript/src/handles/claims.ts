@@ -83,6 +83,7 @@ function claim(scopeId: string, key: string): Resource<Wire<'ClaimGranted'>> {
   return {
     label: `claim '${key}'`,
     busyCode: 'CLAIM_HELD',
+    target: { scopeId, claimKey: key },
     acquire: (fields) => operation('POST /claims', { body: { ...fields, scopeId, key } }),
     renew: ({ token }) => operation('POST /claims/{key}/renew', { params: { key }, body: { token } }),
     release: ({ token }, observation) =>

@@ -2,6 +2,7 @@
 
 import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
+import { holding } from '../operations/deadlocks/tracking.js';
 import type { LeasedMessage } from '../operations/deliveries.js';
 import { copyPayload } from '../operations/payloads.js';
 import { LeaseView } from './leases.js';
@@ -31,7 +32,7 @@ export async function runAndComplete<T>(received: LeasedMessage, work: () => T):
   received.startRenewing();
   let result: Awaited<T>;
   try {
-    result = await work();
+    result = await holding(received.lease, work);
   } finally {
     received.lease.throwIfLost();
   }

@@ -7,6 +7,7 @@
 
 import { checkOptions, type Moment, timestamp } from '../arguments.js';
 import { TimeoutError } from '../errors.js';
+import { waiting } from '../operations/deadlocks/tracking.js';
 import { pollWhile } from '../operations/long-poll.js';
 import { mailboxIdOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
@@ -118,15 +119,17 @@ export class GroupHandle {
   /** Waits until the group is finalized. Throws `TimeoutError` after `timeoutMs`, and the tasks then continue. */
   async wait(options: WaitOptions = {}): Promise<GroupDecision> {
     const wait = startWait(options, 'wait');
-    const request = { params: { groupId: this.id }, signal: wait.signal };
-    const poll = (waitMs: number): Promise<GroupStatus> =>
-      this.#space.call('GET /task-groups/{groupId}', { ...request, query: { waitMs }, holdMs: waitMs });
-    const isOpen = (group: GroupStatus): boolean => group.state !== 'FINALIZED';
-    const group = await pollWhile(this.#space, poll, isOpen, wait);
-    if (isOpen(group)) {
-      const message = `group ${this.id} was not finalized within ${wait.timeoutMs} ms; wait again or raise timeoutMs`;
-      throw new TimeoutError(message, { code: 'WAIT_TIMEOUT' });
-    }
-    return { outcome: group.outcome, outcomeReason: group.outcomeReason };
+    return waiting(this.#space, { ...wait, target: () => ({ groupId: this.id }) }, async (signal) => {
+      const request = { params: { groupId: this.id }, signal };
+      const poll = (waitMs: number): Promise<GroupStatus> =>
+        this.#space.call('GET /task-groups/{groupId}', { ...request, query: { waitMs }, holdMs: waitMs });
+      const isOpen = (group: GroupStatus): boolean => group.state !== 'FINALIZED';
+      const group = await pollWhile(this.#space, poll, isOpen, { ...wait, signal });
+      if (isOpen(group)) {
+        const message = `group ${this.id} was not finalized within ${wait.timeoutMs} ms; wait again or raise timeoutMs`;
+        throw new TimeoutError(message, { code: 'WAIT_TIMEOUT' });
+      }
+      return { outcome: group.outcome, outcomeReason: group.outcomeReason };
+    });
   }
 }

@@ -4,6 +4,7 @@ import { checkCount, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { type Acquisition, LEASE_SECONDS } from '../operations/acquire.js';
+import { holding } from '../operations/deadlocks/tracking.js';
 
 export function checkLeaseSeconds(leaseSeconds: number = LEASE_SECONDS): number {
   return checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
@@ -86,6 +87,11 @@ export abstract class HeldLease extends LeaseView implements AsyncDisposable {
     this.#acquisition.lease.setAutomatic(false);
   }
 
+  /** @internal */
+  hold<T>(work: () => T): Promise<Awaited<T>> {
+    return holding(this.#acquisition.lease, work);
+  }
+
   /** Releases the lease at the end of an `await using` block. A failure is retried in the background. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.#acquisition.releaseQuietly();
@@ -95,7 +101,7 @@ export abstract class HeldLease extends LeaseView implements AsyncDisposable {
 /** Calls `fn` and releases the lease. If the lease was lost in the meantime, this throws `LeaseLostError`. */
 export async function runAndRelease<L extends HeldLease, T>(lease: L, fn: (lease: L) => T): Promise<Awaited<T>> {
   try {
-    return await fn(lease);
+    return await lease.hold(() => fn(lease));
   } finally {
     const lost = lease.isLost;
     await lease[Symbol.asyncDispose]();

@@ -2,6 +2,7 @@
 
 import { type Abortable, checkMs, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, TimeoutError } from '../errors.js';
+import { waiting } from '../operations/deadlocks/tracking.js';
 import { copyPayload } from '../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
 import { now } from '../runtime/clock.js';
@@ -96,8 +97,11 @@ export class TaskTicket<R = unknown> {
    */
   async result(options: WaitOptions = {}): Promise<TaskResult<R>> {
     const wait = startWait(options, 'result');
-    const task = await waitForTask(this.#space, this.id, wait);
-    if (isUnfinished(task)) throw this.#timeout('ended', wait.timeoutMs);
+    const task = await waiting(this.#space, { ...wait, target: () => ({ taskId: this.id }) }, async (signal) => {
+      const found = await waitForTask(this.#space, this.id, { ...wait, signal });
+      if (isUnfinished(found)) throw this.#timeout('ended', wait.timeoutMs);
+      return found;
+    });
     return { state: task.state, outcome: task.outcome ?? null, reason: task.outcomeReason ?? null } as TaskResult<R>;
   }
 

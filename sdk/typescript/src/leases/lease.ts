@@ -13,11 +13,19 @@ import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
 
+/** The request fields that prove ownership of a lease of any kind. */
+export interface Proof {
+  token: string;
+  claimKey?: string;
+  onceKey?: string;
+}
+
 export interface Grant extends LeaseTerms {
   /** Names the resource in messages, such as `claim 'file:a'`. */
   label: string;
   /** Distinguishes this lease from all others. */
   identity: string;
+  proof: Proof;
   /** The expiry that the server reported, in RFC 3339 format. */
   expiresAt: string;
 }
@@ -33,6 +41,8 @@ export interface LeaseOwner {
 
 export class Lease {
   readonly label: string;
+  readonly spaceId: string;
+  readonly proof: Proof;
   readonly #owner: LeaseOwner;
   readonly #id: number;
   readonly #shared = new SharedLease();
@@ -48,6 +58,8 @@ export class Lease {
     const { spaceId, renewal, seconds, automatic } = grant;
     const sentAt = provisional ? instant() : grant.sentAt;
     this.label = grant.label;
+    this.spaceId = spaceId;
+    this.proof = grant.proof;
     this.#owner = owner;
     this.#automatic = automatic;
     this.#announced = !provisional;

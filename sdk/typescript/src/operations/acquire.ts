@@ -10,11 +10,13 @@ import { ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../e
 import type { Lease } from '../leases/lease.js';
 import { clamp, elapsedSince, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
-import { withController } from '../runtime/signals.js';
+import { type LinkedController, withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import type { Operation, Wire } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
+import type { WaitTarget } from './deadlocks/holder.js';
+import { waiting } from './deadlocks/tracking.js';
 import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
 
 export const LEASE_SECONDS = 30;
@@ -35,6 +37,7 @@ export interface Resource<G extends Granted> {
   label: string;
   /** The error code that means that other clients hold the resource. */
   busyCode: string;
+  target: WaitTarget;
   acquire(fields: Fields): Operation;
   renew(granted: G): Operation;
   release(granted: G, observation: unknown): Operation;
@@ -115,7 +118,7 @@ export async function acquire<G extends Granted>(
       code: 'WAIT_TIMEOUT',
       cause,
     });
-  return withController([signal], async (controller) => {
+  const waitInQueue = async (controller: LinkedController): Promise<Acquisition<G>> => {
     const cancel = startIoTimer(timeoutMs + OVERTIME_MS, () => controller.abort(timeout()));
     try {
       for (;;) {
@@ -137,7 +140,10 @@ export async function acquire<G extends Granted>(
     } finally {
       cancel();
     }
-  });
+  };
+  return waiting(space, { target: () => resource.target, until, signal }, (ending) =>
+    withController([ending], waitInQueue),
+  );
 }
 
 async function acquireOnce<G extends Granted>(
@@ -161,6 +167,7 @@ async function acquireOnce<G extends Granted>(
       {
         label: resource.label,
         identity: resource.identity(granted),
+        proof: { token: granted.token, claimKey: resource.target.claimKey },
         spaceId: space.id,
         renewal: resource.renew(granted),
         seconds: fields.leaseSeconds,

@@ -39,6 +39,8 @@ export class Call {
   onStart: (() => void) | undefined;
   /** Whether a wrapper holds a resource until the function returns. */
   holding = false;
+  /** Whether the caller passed a signal of its own. */
+  abortable = false;
   /** The signals that end the waits of inner wrappers: the caller's, and those of the leases that are held. */
   readonly cancellations: AbortSignal[] = [];
   /** The signal that the function sees in `context()`. */

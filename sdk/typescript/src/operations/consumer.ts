@@ -156,9 +156,9 @@ export class Consumer {
   }
 }
 
-/** Errors of the job itself, such as an input that has no key, are not refusals: the job could block its queue. */
+/** Errors of the job itself, such as an input without a key or a deadlock, are not refusals: they would recur. */
 export function isRefusal(call: Call, error: unknown): boolean {
-  if (call.started) return false;
+  if (call.started || (error instanceof errors.TimeoutError && 'suspectedCycle' in error.details)) return false;
   const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
   return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);
 }

@@ -185,6 +185,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
       {
         label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
         identity: token,
+        proof: { token },
         spaceId: space.id,
         renewal: operation('POST /messages/{messageId}/renew', { params: { messageId: message.id }, body: { token } }),
         seconds: leaseSeconds,

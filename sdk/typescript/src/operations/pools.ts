@@ -13,6 +13,7 @@ export function poolSlots(
   return {
     label,
     busyCode: 'CAPACITY_UNAVAILABLE',
+    target: { permitId, units },
     acquire: (fields) =>
       operation('POST /permits/{permitId}/acquire', { params: { permitId }, body: { ...fields, scopeId, units } }),
     renew: ({ grantId, token }) => operation('POST /grants/{grantId}/renew', { params: { grantId }, body: { token } }),

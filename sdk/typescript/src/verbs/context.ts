@@ -27,3 +27,8 @@ export const contexts = new AsyncLocalStorage<RunContext>();
 export function context(): RunContext | undefined {
   return contexts.getStore();
 }
+
+/** Returns whether a caller has its own way to end a wait. Passing on the context's signal is not one. */
+export function isOwnSignal(signal: AbortSignal | undefined): boolean {
+  return signal !== undefined && signal !== context()?.signal;
+}

@@ -13,6 +13,7 @@ import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
+import { waiting } from '../operations/deadlocks/tracking.js';
 import { handling, type LeasedMessage } from '../operations/deliveries.js';
 import { pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
@@ -21,6 +22,7 @@ import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
+import { isOwnSignal } from './context.js';
 import { checkAttempts, leaseSeconds } from './declarations.js';
 import type { Run } from './run.js';
 import { checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
@@ -120,26 +122,33 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
     async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
       const id = identify(this === wrapper ? undefined : this, adapt(args));
       const signals = [options.signal, splitSignal(args).signal];
-      return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal));
+      return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal)));
     },
   });
 }
 
-async function forget(run: Run, key: string, signal: AbortSignal): Promise<boolean> {
+async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {
   const [space, target] = [run.space.pin(), { scopeId: (await run.join(signal)).id, key }];
   await space.requireLevel2('forget', signal);
   for (;;) {
     const { state } = await space.call('POST /once/forget', { body: target, signal });
     if (state !== 'HELD') return state === 'FORGOTTEN';
-    await waitWhileHeld(space, target, signal);
+    await waitWhileHeld(space, target, signal, abortable);
   }
 }
 
 /** Returns the state of a key once nobody holds it. */
-function waitWhileHeld(space: Space, target: Target, signal: AbortSignal | undefined): Promise<Wire<'OnceView'>> {
-  const poll = (waitMs: number): Promise<Wire<'OnceView'>> =>
-    space.call('GET /once', { query: { ...target, waitMs }, holdMs: waitMs, signal });
-  return pollWhile(space, poll, ({ state }) => state === 'HELD', { signal });
+function waitWhileHeld(
+  space: Space,
+  { scopeId, key }: Target,
+  signal: AbortSignal | undefined,
+  abortable: boolean,
+): Promise<Wire<'OnceView'>> {
+  return waiting(space, { target: () => ({ scopeId, onceKey: key }), signal, abortable }, (signal) => {
+    const poll = (waitMs: number): Promise<Wire<'OnceView'>> =>
+      space.call('GET /once', { query: { scopeId, key, waitMs }, holdMs: waitMs, signal });
+    return pollWhile(space, poll, ({ state }) => state === 'HELD', { signal });
+  });
 }
 
 /** Recognizes `array.map(wrapper)`, whose index and array would otherwise become part of the key. */
@@ -176,7 +185,8 @@ class OnceCall {
       const acquired = await this.#acquire(signal);
       if (!('state' in acquired)) return acquired;
       if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
-      const found = acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal) : acquired;
+      const found =
+        acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal, this.#call.abortable) : acquired;
       if (found.state === 'DONE') return { stored: unpack(found.result, `the result of once '${this.#target.key}'`) };
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
@@ -213,6 +223,7 @@ class OnceCall {
         {
           label: `once '${target.key}'`,
           identity: token,
+          proof: { token, onceKey: target.key },
           spaceId: space.id,
           renewal: operation('POST /once/renew', { body: { ...target, token } }),
           seconds,

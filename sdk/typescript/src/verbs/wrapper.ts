@@ -7,8 +7,9 @@ import { isPlainObject } from '../json.js';
 import type { Lease } from '../leases/lease.js';
 import { type Bill, reportingTo } from '../operations/bills.js';
 import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
+import { holding } from '../operations/deadlocks/tracking.js';
 import { withController } from '../runtime/signals.js';
-import { context, contexts, type RunContext } from './context.js';
+import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import type { Run } from './run.js';
 
 /** A value, or a function that computes it from the arguments of a call. */
@@ -73,7 +74,9 @@ export function wrap(run: Run, fn: AnyFunction, verb: Verb): AnyFunction {
   const entry = async (call: Call, receiver: unknown, given: unknown[]): Promise<unknown> => {
     const args = verb.adapt?.(given) ?? given;
     for (const signal of [verb.signal, splitSignal(args).signal]) {
-      if (signal !== undefined && !call.cancellations.includes(signal)) call.cancellations.push(signal);
+      if (signal === undefined || call.cancellations.includes(signal)) continue;
+      call.cancellations.push(signal);
+      call.abortable ||= isOwnSignal(signal);
     }
     return runCall(run, call, verb.prepare(call, receiver, args), () => call.invoke(fn, receiver, args));
   };
@@ -98,7 +101,7 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
 
     let value: unknown;
     try {
-      value = await inContext(run, call, hold, work);
+      value = await inContext(run, call, hold, lease ? () => holding(lease, work) : work);
       lease?.throwIfLost();
       // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
       if (hold.shares) call.result?.cancelledBy?.throwIfAborted();

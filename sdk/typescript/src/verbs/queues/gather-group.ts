@@ -42,6 +42,11 @@ export class GatherGroup {
     this.#signal = signal;
   }
 
+  /** The group's ID, once `submit` has created it. */
+  get id(): string {
+    return this.#groupId;
+  }
+
   /** Creates the group, submits the jobs and returns their IDs. Without `threshold`, the group waits for all jobs. */
   async submit(address: Address, jobs: readonly JobRequest[], threshold: number | undefined): Promise<string[]> {
     const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];

@@ -3,11 +3,14 @@
 import { type Abortable, checkCallback, checkCount, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TaskFailedError, TimeoutError } from '../../errors.js';
+import type { WaitTarget } from '../../operations/deadlocks/holder.js';
+import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/deliveries.js';
 import type { Task } from '../../operations/tasks.js';
-import { startTimer } from '../../runtime/clock.js';
+import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
+import { isOwnSignal } from '../context.js';
 import { GatherGroup } from './gather-group.js';
 import { type Address, Job, jobError, jobResult, type JobRequest } from './jobs.js';
 import type { Run } from '../run.js';
@@ -64,6 +67,7 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     const timeout =
       `gather: not enough results within ${ms / 1000} s, so the remaining jobs were cancelled. ` +
       'Check that a worker serves the queue, or raise timeout.';
+    const until = now() + ms;
     const cancelTimer = startTimer(ms, () => controller.abort(new TimeoutError(timeout)));
     const space = queue.run.space.pin();
     const group = new GatherGroup(space, (threshold ?? accept ?? progress) !== undefined, signal);
@@ -73,8 +77,15 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
         const requests = jobs.map(({ request }) => request);
         const address = await queue.address(signal);
         return waitingForQueue(address.mailboxId, async () => {
-          const ids = await group.submit(address, requests, threshold && fewestJobs(jobs, threshold));
-          return abortable(tally.collect(new Map(ids.map((id, index) => [id, jobs[index]!.indexes]))), signal);
+          const fewest = threshold && fewestJobs(jobs, threshold);
+          const ids = await group.submit(address, requests, fewest);
+          const indexesOfJob = new Map(ids.map((id, index) => [id, jobs[index]!.indexes]));
+          const target = (): WaitTarget => ({
+            groupId: group.id,
+            minEnded: Math.min((fewest ?? Infinity) + tally.unusableJobs, ids.length),
+          });
+          const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
+          return waiting(space, wait, (ending) => abortable(tally.collect(indexesOfJob), ending));
         });
       });
     } finally {
@@ -97,6 +108,8 @@ function fewestJobs(jobs: readonly { indexes: number[] }[], need: number): numbe
 /** Evaluates the jobs of one call as they end. */
 class Tally {
   readonly verdicts = new Map<string, boolean>();
+  /** The number of jobs that failed or were rejected. */
+  unusableJobs = 0;
   readonly #space: Space;
   readonly #group: GatherGroup;
   readonly #inputs: readonly unknown[];
@@ -177,11 +190,13 @@ class Tally {
         const error = new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
         indexes.forEach((index) => this.#rejections.set(index, error));
       }
+      if (!good) this.unusableJobs++;
       if ((accept ?? this.#need) !== undefined) this.verdicts.set(job.id, good);
     } else {
       const error = jobError(this.#space, returnExceptions ? await this.#group.withDetails(job) : job, input);
       if (!(error instanceof TaskFailedError)) throw error;
       indexes.forEach((index) => this.#failures.set(index, error));
+      this.unusableJobs++;
     }
     this.#finished += indexes.length;
     await progress?.(this.#finished, this.#inputs.length);

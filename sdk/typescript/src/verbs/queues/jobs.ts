@@ -8,6 +8,7 @@ import { type Abortable, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { StoppedError, TaskFailedError, TimeoutError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
+import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/deliveries.js';
 import type { Wait } from '../../operations/long-poll.js';
 import { isReference, unpack } from '../../operations/payloads.js';
@@ -15,6 +16,7 @@ import { isUnfinished, type Task, waitForTask } from '../../operations/tasks.js'
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
+import { isOwnSignal } from '../context.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -74,13 +76,17 @@ export class Job<R = unknown> {
   async result(options: ResultOptions = {}): Promise<R> {
     const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
     const ms = timeoutMs(timeout);
-    const task = await waitingForQueue(this.#mailboxId, () => this.#latest({ until: now() + ms, signal }));
-    if (isUnfinished(task)) {
+    const until = now() + ms;
+    const wait = { target: () => ({ taskId: this.id }), until, signal, abortable: isOwnSignal(signal) };
+    const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
+      const task = await this.#latest({ until, signal });
+      if (!isUnfinished(task)) return task;
       throw new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
           'Check that a worker serves its queue, then wait again or raise timeout.',
       );
-    }
+    };
+    const task = await waitingForQueue(this.#mailboxId, () => waiting(this.#space, wait, untilEnded));
     if (task.state !== 'SUCCEEDED') throw jobError(this.#space, task);
     return jobResult(task) as R;
   }
