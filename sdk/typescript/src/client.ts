@@ -58,10 +58,18 @@ export class Runstate implements AsyncDisposable {
    * @example
    * const research = runstate.once(async (company: string) => lookUp(company), { name: 'research' });
    */
+  once<This, Args extends unknown[] = never[], R = unknown, F = unknown>(
+    // With `length`, a generic `F` is inferred unchanged. `options` then rejects it, so the next overload applies.
+    fn: F & ((this: This, ...args: Args) => R) & { length: number },
+    options: NoInfer<
+      OnceOptions<This, Args> & (((this: This, ...args: Args) => R) & Pick<F, keyof F> extends F ? unknown : never)
+    >,
+  ): OnceFunction<This, Args, Stored<Awaited<R>>>;
+  /** A generic function stays generic. TypeScript cannot add `forget` to such a type, although the method exists. */
   once<This, Args extends unknown[] = never[], R = unknown>(
     fn: (this: This, ...args: Args) => R,
     options: NoInfer<OnceOptions<This, Args>>,
-  ): OnceFunction<This, Args, Stored<Awaited<R>>>;
+  ): (this: This, ...args: Args) => Promise<Stored<Awaited<R>>>;
   once(fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
     return once(this.#run, fn, options);
   }
@@ -145,7 +153,7 @@ export class Runstate implements AsyncDisposable {
     options?: NoInfer<QueueOptions<I, Awaited<R>>>,
   ): Queue<I, Stored<Awaited<R>>>;
   /** Defines a queue that only sends jobs, for example to Python workers. */
-  queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, R>;
+  queue<I = unknown, R = unknown>(name: string, options?: QueueOptions<I, R>): Queue<I, Stored<R>>;
   queue(name: string, handler?: AnyFunction | QueueOptions<never, never>, options?: QueueOptions<never, never>): Queue {
     if (!isPlainObject(handler)) return queue(this.#run, name, handler as AnyFunction | undefined, options ?? {});
     if (options !== undefined)

@@ -38,7 +38,7 @@ export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
 export type { Logger, RunstateOptions } from './config.js';
 export type { Duration, Per } from './durations.js';
-export type { Stored } from './operations/payloads.js';
+export type { NotStorable, Stored } from './operations/payloads.js';
 
 export type { BudgetOptions } from './verbs/budget.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';

@@ -12,8 +12,39 @@ import { describeError } from '../runtime/log.js';
 const PAYLOAD_BYTES = 65_536;
 const MARKER = '$runstate.payload';
 
-/** The type of a result after it was stored: JSON has no `undefined`, so callers get `null` instead. */
-export type Stored<T> = T extends undefined ? null : T;
+/** The type of a result's part that has no JSON form, such as a `Date`. A function that returns one fails. */
+export interface NotStorable {
+  readonly notStorable: 'Convert this value to JSON, for example with toISOString() or Array.from().';
+}
+
+type NotJsonObject =
+  | Date
+  | RegExp
+  | ReadonlyMap<unknown, unknown>
+  | ReadonlySet<unknown>
+  | ArrayBufferView
+  | Promise<unknown>
+  | ((...args: never[]) => unknown);
+
+/** Arrays of any length have their own case, because mapping them would expand a recursive type forever. */
+type Parsed<T> = 0 extends 1 & T
+  ? T
+  : T extends bigint
+    ? number | bigint
+    : T extends string | number | boolean
+      ? T
+      : T extends NotJsonObject
+        ? NotStorable
+        : T extends readonly (infer Item)[]
+          ? Item[] extends T
+            ? Parsed<Item>[]
+            : { [K in keyof T]: Parsed<T[K]> }
+          : T extends object
+            ? { [K in keyof T]: Parsed<T[K]> }
+            : T;
+
+/** The type of a result after it was stored. `undefined` becomes `null`, and a small `bigint` becomes a number. */
+export type Stored<T> = T extends undefined ? null : [Parsed<T>] extends [T] ? T : Parsed<T>;
 
 /** Returns a copy of the value as other processes will read it. Throws if it is not JSON, or is too large. */
 export function copyPayload(value: unknown, what: 'input' | 'result'): unknown {

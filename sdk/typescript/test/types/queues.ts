@@ -1,4 +1,4 @@
-import runstate, { type Job, limit, once, type Queue, queue, serve } from 'runstate-cluster-sdk';
+import runstate, { type Job, limit, once, type Queue, queue, serve, TaskFailedError } from 'runstate-cluster-sdk';
 import { typeOf } from './assertions.js';
 
 export interface Verdict {
@@ -40,6 +40,24 @@ export const verdicts = await review.gather(new Set(['main.ts']), {
   accept: (verdict, path) => (typeOf(path).is<string>(), verdict.passed),
 });
 typeOf(verdicts).is<Verdict[]>();
+
+const outcomes = await review.gather(['main.ts'], { returnExceptions: true });
+typeOf(outcomes).is<(Verdict | TaskFailedError<string, Verdict>)[]>();
+for (const outcome of outcomes) {
+  if (outcome instanceof TaskFailedError) typeOf(outcome.input).is<string | undefined>();
+  else typeOf(outcome).is<Verdict>();
+}
+typeOf((await review.failed())[0]!.job!.retry()).is<Promise<Job<Verdict>>>();
+queue('reviews', check, {
+  backoff: { initial: '5s', factor: 3 },
+  timeout: '1m',
+  nonRetryable: [TypeError, TaskFailedError],
+});
+queue('reviews', check, {
+  backoff: 0,
+  nonRetryable: (error) => (typeOf(error).is<unknown>(), true),
+  label: (path) => path,
+});
 
 await serve();
 await serve({ queues: [review, remote], signal, shutdownTimeout: undefined });

@@ -1,6 +1,6 @@
 // Each constant is exported, because the consumer's declaration files must be able to name its type.
 
-import runstate, { budget, limit, once, slots } from 'runstate-cluster-sdk';
+import runstate, { budget, limit, type NotStorable, once, type OnceFunction, slots } from 'runstate-cluster-sdk';
 import { typeOf } from './assertions.js';
 
 export interface Report {
@@ -41,6 +41,10 @@ export const research = once(
 );
 typeOf([] as unknown as Parameters<typeof research>).is<Parameters<LookUp>>();
 typeOf(research('acme')).is<Promise<Report>>();
+typeOf(research.forget('acme', 2)).is<Promise<boolean>>();
+typeOf(once(research, { name: 'again' }).forget('acme')).is<Promise<boolean>>();
+// @ts-expect-error: forget takes the arguments of the call
+research.forget(7);
 // @ts-expect-error: the company is required
 research();
 // @ts-expect-error: the depth is a number
@@ -54,7 +58,7 @@ export const measure = once(
   }),
   { name: 'measure', key: (text) => text },
 );
-typeOf(measure).is<(this: unknown, text: string, factor?: number) => Promise<{ tokens: number }>>();
+typeOf(measure).is<OnceFunction<unknown, [text: string, factor?: number], { tokens: number }>>();
 typeOf(once((depth = 2) => depth, { name: 'depth' })(3)).is<Promise<number>>();
 typeOf(limit('search', (depth = 2) => depth)(3)).is<Promise<number>>();
 typeOf(slots('browser', (depth = 2) => depth)(3)).is<Promise<number>>();
@@ -94,6 +98,24 @@ typeOf(once(async () => {}, { name: 'migrate' })()).is<Promise<void>>();
 typeOf(once((): unknown => 1, { name: 'anything' })()).is<Promise<unknown>>();
 declare function notify(company: string): Promise<Report | void>;
 typeOf(once(notify, { name: 'notify' })('acme')).is<Promise<Report | void>>();
+
+// A small bigint comes back as a number, and a part without a JSON form cannot be used.
+declare function stored<T>(): T;
+const resultOf = <T>() => once(() => stored<T>(), { name: 'stored' })();
+typeOf(once(() => 5n, { name: 'five' })()).is<Promise<number | bigint>>();
+typeOf((await resultOf<{ rows: { id: bigint }[] }>()).rows[0]!.id).is<number | bigint>();
+typeOf(await resultOf<[string, bigint]>()).is<[string, number | bigint]>();
+typeOf((await resultOf<{ at: Date; tags: string[] }>()).at).is<NotStorable>();
+type Json = string | number | null | Json[] | { [name: string]: Json };
+interface Tree {
+  id: string & { brand: 'id' };
+  children: readonly Tree[];
+  extra?: Json;
+}
+typeOf(await resultOf<Tree>()).is<Tree>();
+typeOf(await resultOf<Json>()).is<Json>();
+typeOf(await resultOf<Record<string, unknown>>()).is<Record<string, unknown>>();
+typeOf(await once(() => JSON.parse('1'), { name: 'untyped' })()).is<ReturnType<typeof JSON.parse>>();
 
 // Options may be undefined.
 once(lookUp, { name: 'research', key: undefined, attempts: undefined, lease: undefined, signal: undefined });
