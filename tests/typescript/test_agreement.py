@@ -60,6 +60,8 @@ RENAMED = {
 PYTHON_ONLY = {
     # Types that TypeScript writes inline.
     *("BudgetRequirement", "RunState", "Signal", "UnitsRequirement", "Waiting", "WorkerStatus"),
+    # The payload store, `budget` as a `with` block, and the method of a class that TypeScript writes as plain options.
+    *("Options.payload_store", "BudgetContext", "Backoff.delay"),
     # Internals that released Python clients exported.
     *("Config", "map_error", "resolve_config"),
     # Internals that `gather` uses, and the awaitable form of calling a queue.

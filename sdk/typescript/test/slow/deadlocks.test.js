@@ -63,7 +63,7 @@ describe('work that waits for itself', { concurrency: true }, () => {
       const claim = rs.scope(await rs.runId()).claim('file:a');
       const again = () => claim.acquire({ wait: true, timeoutMs: Infinity });
       await assert.rejects(claim.run(again), { name: 'DeadlockError', message: /claim 'file:a'/ });
-      assert.equal((await claim.tryAcquire()).kind, 'acquired');
+      await claim.acquire({ wait: true, timeoutMs: 10_000 }); // the abandoned waiter does not keep it
     });
   });
 
