@@ -29,25 +29,26 @@ class Kind(Enum):
 _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|at|ms|seconds|minor)")
 
 _PUBLIC_NAMES = """
-accepted action after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at attempt attempts
-available backlog_limit bounds budgets bytes cancels_as changed charged child_limit condition consumptions
-cooldown_until count count_max counts created cron currency cursor dead_letter deadline deleted depth dry_run
-effective ended ends_as epoch event_count event_days exact expected expected_members feature_level final firings floor
-generation generation_floor grants handed_back has_requirements holder holder_session inbox incarnation
-include_descendants index kind lapses lease leave lengths limit line log lost max_attempts max_bytes max_lapses
-max_outstanding max_records message meter missed mode name named nearly_full needs next_cursor now number
-observation_bytes of operation operations operations_per_month outstanding part parts path payload_bytes pending
-permissions place plan pools position previous_end previous_holder previous_max_outstanding previous_units priority
-quotas rate records recurrence rejected released remaining replaces requirements reservations reserve reserved
-reset_every result_days retention_days retry revoked scale seconds session settings settle_by since skipped slot
-soft_limit spaces spent spread status stored_state suspended target task task_key task_state terms threshold through
-time_zone type uncharged undelivered unheard units units_limit units_total used verdict waiter window_start work_key
-work_limit
+accept_earlier accepted action after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at attempt
+attempts available backlog_limit bounds budgets bytes cancels_as changed charged checkpoint child_limit claim_key
+condition consumptions cooldown_until count count_max counts created cron currency cursor dead_letter deadline deleted
+depth discard_input dry_run effective ended ends_as epoch event_count event_days exact expected expected_members
+failed_only feature_level final firings floor generation generation_floor grants handed_back has_requirements holder
+holder_session inbox incarnation include_descendants index key_released kind lapses lease lease_floor leave lengths
+limit line log lost max_attempts max_bytes max_lapses max_outstanding max_records message meter min_ended missed mode
+name named nearly_full needs next_cursor now number observation_bytes of once_key operation operations
+operations_per_month outstanding part parts path payload_bytes pending permissions place plan pools position
+previous_end previous_holder previous_max_outstanding previous_units priority quotas rate records recurrence rejected
+released remaining replaces requirements reservations reserve reserved reset_every result_days retention_days retried_as
+retry retry_of revoked scale seconds session settings settle_by since skipped slot soft_limit spaces spent spread status
+stored_state suspected suspended target task task_key task_state terms threshold through time_zone type uncharged
+undelivered unheard units units_limit units_total used verdict waiter waits window_start work_key work_limit
 """
 
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
+    **dict.fromkeys(("label", "traceback"), Kind.PAYLOAD),
     **dict.fromkeys(("members", "awaited", "spoken"), Kind.BY_NODE),
 }
 
@@ -66,6 +67,8 @@ _KINDS_BY_SOURCE = {
     "keys": {"keys": Kind.PUBLIC},
     "messages": {"key": Kind.PUBLIC},
     "once": {"key": Kind.PUBLIC},
+    "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},
+    "wait_reports": {"key": Kind.PUBLIC},
 }
 
 

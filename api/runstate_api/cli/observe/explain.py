@@ -8,6 +8,7 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.settings import add_connection_options
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 # Maps the API's waiter kinds to the resource that the waiter needs.
 WAITER_RESOURCES = {"permit": "the pool", "allowance": "the quota", "claim": "the key"}
 HOLDERS_MAX = 10
+
+CHILDREN_SEARCHED = 20
 
 
 def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
@@ -112,10 +115,18 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     waiting = [*response["waiting"], *response["waitingAllowances"], *response["waitingClaims"]]
     if waiting:
         lines.append(f"Waiters: {len(waiting)}; run `runstate waits` for details")
-    if run["effective"] == "ACTIVE":
-        for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id):
-            lines += ["", f"Its next task, {task['id']}:", *explain_one(space, task["id"])[1]]
+    if run["effective"] == "ACTIVE" and counts["PENDING"] and (task := _next_task(space, run_id)) is not None:
+        lines += ["", f"Its next task, {task['id']}:", *explain_one(space, task["id"])[1]]
     return response, [*map(sanitize, lines), *_workers(response["workers"], now)]
+
+
+def _next_task(space: SpaceReader, run_id: str) -> Row | None:
+    """Return the run's oldest pending task, or else that of one of its first active children, as `gather` creates."""
+    children = space.rows("/scopes", "scopes", CHILDREN_SEARCHED, state="ACTIVE", parentId=run_id)
+    for scope_id in chain([run_id], (child["id"] for child in children)):
+        for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=scope_id):
+            return task
+    return None
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:

@@ -1,6 +1,7 @@
 """`runstate runs`: list a space's runs."""
 
 import argparse
+from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -34,7 +35,9 @@ def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     state = None if arguments.state == "ALL" else arguments.state
     parent_id = find_run(space, arguments.of_run)
-    rows = list(space.rows("/scopes", "scopes", arguments.limit, state=state, parentId=parent_id))
+    # The cluster filters by stored state, which stays ACTIVE when a run ends with its parent or at its deadline.
+    listed = space.rows("/scopes", "scopes", state=state if state == "ACTIVE" else None, parentId=parent_id)
+    rows = list(islice((run for run in listed if state in (None, run["effective"])), arguments.limit))
     cells = (
         (
             run["id"],

@@ -114,3 +114,10 @@ def test_what_is_not_known(space: Space) -> None:
 )
 def test_ordinals(number: int, word: str) -> None:
     assert ordinal(number) == word
+
+
+def test_a_run_explains_the_pending_task_of_a_child_run(space):
+    run, queue = space.scope("tuesday"), space.queue("review")
+    space.submit(space.do("POST", "/scopes", {"parentId": run})["id"], queue, "one")
+    space.do("POST", f"/mailboxes/{queue}/pause", {})
+    assert "paused" in space.run("explain", "tuesday").out

@@ -43,3 +43,11 @@ def test_the_limit_counts_over_pages_and_is_told(space: Space) -> None:
     shown = space.run("runs", "--limit", "2")
     assert len(shown.out.splitlines()) == 3
     assert shown.err == "showing the first 2; raise --limit to see more\n"
+
+
+def test_a_child_of_a_stopped_run_is_listed_as_cancelled(space):
+    root = space.scope("root")
+    child = space.do("POST", "/scopes", {"parentId": root})["id"]
+    space.do("POST", f"/scopes/{root}/cancel", {})
+    assert child not in space.run("runs").out
+    assert child in space.run("runs", "--state", "cancelled").out
