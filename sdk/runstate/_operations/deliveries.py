@@ -56,6 +56,7 @@ class LeasedMessage:
         lease: The lease of the delivery.
         queue_id: The ID of its queue.
         state: A task's state after the reported outcome, or None before that.
+        pending_in: The IDs of the queues with tasks that the handler waits for, and that no worker has started.
         on_slot_change: Called from any thread when `occupies_slot` may have changed.
     """
 
@@ -66,6 +67,7 @@ class LeasedMessage:
         self.lease = lease  # ends when an outcome is reported, and in a forked child
         self.queue_id = queue_id
         self.state: str | None = None
+        self.pending_in: frozenset[str] = frozenset()
         self.on_slot_change: Callable[[], object] = lambda: None
         self._slot_vacated_for: set[object] = set()
         self._key = key
@@ -88,6 +90,7 @@ class LeasedMessage:
 
     def on_blocked(self, queue_ids: frozenset[str]) -> None:
         """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
+        self.pending_in = queue_ids
         self.vacate_slot("blocked", self.queue_id in queue_ids)
 
     async def start_renewing(self) -> None:

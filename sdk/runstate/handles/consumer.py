@@ -2,7 +2,7 @@
 
 A consumer has at most one long poll open, whatever its concurrency. When asked to stop, it takes no new deliveries and
 waits for running handlers. Deliveries that outlast the shutdown timeout go back to the queue without using an attempt.
-So do all deliveries of a consumer that is cancelled.
+So do all deliveries of a consumer that is cancelled, and those that wait for a task which only this worker might start.
 
 A "refusal" is an error from a `budget`, `limit` or `slots` decorator that kept the handler from starting. See
 `runstate._operations.refusals`.
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import random
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -38,6 +38,7 @@ T = TypeVar("T")
 MIN_POLL_INTERVAL_SECONDS = 0.25  # between polls that return nothing
 CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
+STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
 
 OnError = Callable[[BaseException, Any], object]
 
@@ -72,6 +73,7 @@ async def consume(
     concurrency: int,
     shutdown_timeout: Duration,
     stop_event: Event | None,
+    served: Set[str] = frozenset(),
 ) -> None:
     """Process deliveries until `stop_event` is set or the run ends.
 
@@ -81,6 +83,7 @@ async def consume(
         concurrency: The maximum number of concurrent `work` calls that occupy a slot.
         shutdown_timeout: Seconds to wait for running calls after polling has stopped.
         stop_event: Requests a graceful shutdown.
+        served: The IDs of the other queues that stop with this one.
     """
     check_count(concurrency, "concurrency")
     if isinstance(shutdown_timeout, (str, timedelta)):  # numbers include infinity, which is not a duration
@@ -131,7 +134,11 @@ async def consume(
         async with forward_event(stop_event, stop):
             await asyncio.wait([taking])
         if working:
-            await asyncio.wait(working, timeout=shutdown_timeout)
+            returning = loop.create_task(_return_starved(working, served))
+            try:
+                await asyncio.wait(working, timeout=shutdown_timeout)
+            finally:
+                returning.cancel()
     finally:
         remove()
         left = dict(working)
@@ -151,6 +158,20 @@ async def consume(
         raise fatal[0]
     if not taking.cancelled():
         taking.result()
+
+
+async def _return_starved(working: Mapping[asyncio.Task[None], LeasedMessage], served: Set[str]) -> None:
+    """During a shutdown, cancel the handlers that keep waiting for tasks which this worker no longer takes."""
+    before: set[asyncio.Task[None]] = set()
+    while True:
+        starved = {task for task, received in working.items() if received.pending_in & {received.queue_id, *served}}
+        for task in starved & before:
+            received = working[task]
+            report(f"returning {received.lease.label} to its queue, because it waits for jobs that no worker has taken")
+            received.interrupt()
+            task.cancel()
+        before = starved - before
+        await asyncio.sleep(STARVED_SECONDS)
 
 
 async def _cancel_and_wait(tasks: Iterable[asyncio.Task[None]]) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.deliveries import waiting_for_queue
+from runstate._operations.deliveries import HANDLING, waiting_for_queue
 from runstate._operations.long_poll import retry_transient
 from runstate._session.batch import send_batch
 from runstate._session.session import Space
@@ -69,6 +69,9 @@ class Group:
         address = await self._address()
         body = {"parentScopeId": address.scope_id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
         body |= {"condition": "ALL_TERMINAL"} if need is None else {"condition": "N_ACCEPTED", "threshold": need}
+        caller = HANDLING.get()
+        if need is None and caller is not None and await self.space.feature_level() >= 2:
+            body |= drop_none(callerTaskId=caller.message.get("taskId"))
 
         async def undo(created: Reply) -> None:
             await self.space.request("POST", f"/scopes/{created.body['scopeId']}/cancel")

@@ -76,6 +76,8 @@ class JobRequirements:
 def _units(resource: Resource | None, what: str) -> dict[str, Any] | None:
     if resource is None:
         return None
+    if not isinstance(resource, (str, Mapping)):
+        raise ConfigError(f"{what}: must be the name of a resource declared with `setup`, not {resource!r:.80}")
     fields = {"name": resource} if isinstance(resource, str) else _fields(resource, what, ("name", "units"))
     units = 1 if fields.get("units") is None else fields["units"]
     return {"name": check_name(fields.get("name"), what), "units": check_count(units, f"{what}: units")}

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Union
 
 from runstate._session.session import Space
-from runstate.errors import ConfigError, NonRetryableError, OnceFailedError
+from runstate.errors import ConfigError, DeadlockError, NonRetryableError, OnceFailedError, TimeoutError
 from runstate.units import Duration, parse_duration
 
 DELAY_SECONDS_MAX = 365 * 86_400  # the cluster's limit
@@ -101,6 +101,8 @@ class RetryPolicy:
 
     def is_final(self, error: BaseException) -> bool:
         """Return whether the error fails its job without a retry."""
+        if isinstance(error, DeadlockError) and not isinstance(error, TimeoutError):
+            return True  # a cycle of results recurs, unlike one that involves the timed waits for slots or claims
         cause = error.__cause__ if isinstance(error, OnceFailedError) else None
         return any(isinstance(each, (NonRetryableError, *self.non_retryable)) for each in (error, cause))
 

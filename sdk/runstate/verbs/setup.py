@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -84,7 +85,10 @@ def _parse(group: str, resources: Settings | None, read: Callable[..., T]) -> di
             raise ConfigError(f"{group}[{name!r}]: must be a dict of settings, not {settings!r:.80}")
         try:
             parsed[name] = read(**settings)
-        except (TypeError, ConfigError) as error:
+        except TypeError as error:
+            known = ", ".join(inspect.signature(read).parameters)
+            raise ConfigError(f"{group}[{name!r}]: {error}; use {known}, or a handle's `ensure` for others") from error
+        except ConfigError as error:
             raise ConfigError(f"{group}[{name!r}]: {error}") from error
     return parsed
 

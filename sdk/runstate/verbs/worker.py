@@ -42,7 +42,8 @@ async def serve(queues: Sequence[tuple[Queue[Any, Any], int]], stop: Flag) -> No
         queues: Each queue with its concurrency.
         stop: Requests a graceful shutdown.
     """
-    serving = [asyncio.ensure_future(_serve(queue, concurrency, stop)) for queue, concurrency in queues]
+    served: set[str] = set()
+    serving = [asyncio.ensure_future(_serve(queue, concurrency, stop, served)) for queue, concurrency in queues]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
         stop.set()
@@ -60,7 +61,8 @@ async def serve(queues: Sequence[tuple[Queue[Any, Any], int]], stop: Flag) -> No
         task.result()
 
 
-async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal) -> None:
+async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal, served: set[str]) -> None:
+    """Serve one queue, and add its ID to `served`."""
     run = queue.run
     address: Address  # as of the last poll
 
@@ -68,6 +70,7 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal) -> None
         nonlocal address
         try:
             address = await queue.address()
+            served.add(address.mailbox_id)
             return await receive(
                 run.space,
                 address.scope_id,
@@ -86,7 +89,7 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal) -> None
             REOPENED.set(set())
         await _run_job(queue, received, Attempt(queue, received, address), AnyOf([stop, run.signal]))
 
-    await consume(next_job, do, concurrency=concurrency, shutdown_timeout=math.inf, stop_event=stop)
+    await consume(next_job, do, concurrency=concurrency, shutdown_timeout=math.inf, stop_event=stop, served=served)
 
 
 async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Attempt, ending: Signal) -> None:

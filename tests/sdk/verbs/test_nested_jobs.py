@@ -1,11 +1,13 @@
 """Tests for handlers that wait for other jobs while their worker's concurrency is used up."""
 
+import asyncio
 import threading
 
 import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import Runstate
+from runstate.handles import consumer
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
 
@@ -65,3 +67,42 @@ def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
         assert started == [1]
         release.set()
         assert jobs[1].result(10)
+
+
+def test_gathering_pages_that_link_to_each_other_names_the_cycle(client, name):
+    links, fetched = {"a": ["b", "c"], "b": ["a"], "c": []}, []
+
+    @client.queue(name)
+    def crawl(page):
+        fetched.append(page)
+        return [str(each) for each in crawl.gather(links[page], return_exceptions=True)]
+
+    with serving(client):
+        cyclic, plain = crawl.send("a").result(20)
+    assert cyclic.startswith("DeadlockError: deadlock: job 'a' -> job 'b' -> job 'a'")
+    assert (plain, sorted(fetched)) == ("[]", ["a", "b", "c"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("same_queue", [True, False])
+def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, same_queue, monkeypatch):
+    monkeypatch.setattr(consumer, "STARVED_SECONDS", 0.2)
+    started = []
+
+    async def parent(depth):
+        if depth:
+            started.append(depth)
+            if len(started) == 1:
+                stop.set()
+                await asyncio.sleep(0.5)  # the worker checks a `threading.Event` every 0.1 s
+            return await inner(0)
+        return "done"
+
+    outer = client.queue(name, parent, attempts=1)
+    inner = outer if same_queue else client.queue(f"{name} inner", parent)
+    with serving(client) as stop:
+        job = outer.send(1)
+        assert stop.wait(10)
+    with serving(client):
+        assert job.result(10) == "done"
+    assert started == [1, 1]

@@ -8,7 +8,6 @@ from datetime import timedelta
 import pytest
 
 import runstate
-from chaos.harness.waiting import eventually
 from runstate import Backoff, ConfigError, NonRetryableError, Runstate, TaskFailedError
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
@@ -175,7 +174,7 @@ def test_priority_and_delay_order_the_jobs(client, name, memory_server):
     queue.send("normal")
     asyncio.run(queue.asend("high", priority=1))
     with serving(client):
-        eventually(lambda: len(started) == 3, within_seconds=10, what="the work to start")
+        queue.send("low").result(10)
         memory_server.advance("5m")
         queue.send("delayed").result(10)
     assert started == ["high", "normal", "low", "delayed"]

@@ -24,6 +24,7 @@ const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
 const LOST_GRACE_MS = 5000; // how long a shutdown waits for a handler that has lost its lease
 const CHARGE_WAIT_MS = 1000; // how long a shutdown waits for the budget charges of unfinished handlers
+const STARVED_MS = 10_000; // how long a shutdown lets other workers start the tasks that a handler waits for
 
 export interface ConsumerSettings {
   /** Names the queue in messages. */
@@ -35,6 +36,8 @@ export interface ConsumerSettings {
   stop: readonly (AbortSignal | undefined)[];
   /** Ends the wait for running handlers. */
   force?: AbortSignal;
+  /** The IDs of the other queues that stop with this one. */
+  served?: Set<string>;
   /** Polls once for a delivery. */
   receive(signal: AbortSignal): Promise<LeasedMessage | null>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
@@ -135,11 +138,28 @@ export class Consumer {
     this.#pause = undefined;
   }
 
+  /** Resolves if a handler keeps waiting for tasks that this worker no longer takes. */
+  async #whenStarved(received: LeasedMessage, signal: AbortSignal): Promise<void> {
+    const isStarved = (): boolean =>
+      received.pendingIn.some((id) => id === received.mailboxId || this.#settings.served?.has(id));
+    let wasStarved;
+    do {
+      wasStarved = isStarved();
+      await sleep(STARVED_MS, signal);
+    } while (!(wasStarved && isStarved()));
+    const why = 'it waits for jobs that no worker has taken';
+    this.#space.session.warn(`returning ${received.lease.label} to its queue, because ${why}`);
+  }
+
   async #shutDown(): Promise<void> {
     const { shutdownMs, force } = this.#settings;
     const waiting = new LinkedController([force]);
-    const handlers = [...this.#working].map(([{ lease }, working]) =>
-      Promise.race([working, whenAborted(lease.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal))]),
+    const handlers = [...this.#working].map(([received, working]) =>
+      Promise.race([
+        working,
+        whenAborted(received.lease.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal)),
+        this.#whenStarved(received, waiting.signal),
+      ]),
     );
     await waitAtMost(abortable(Promise.all(handlers), waiting.signal), shutdownMs);
     waiting.abort();

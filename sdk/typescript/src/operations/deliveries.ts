@@ -31,6 +31,8 @@ export const handling = new AsyncLocalStorage<LeasedMessage>();
 export class LeasedMessage {
   /** A task's state after the outcome that was reported. */
   state: string | undefined;
+  /** The IDs of the queues with tasks that the handler waits for, and that no worker has started. */
+  pendingIn: readonly string[] = [];
   /** Called when `occupiesSlot` may have changed. */
   onSlotChange = (): void => {};
   readonly #slotVacatedFor = new Set<unknown>();
@@ -59,6 +61,12 @@ export class LeasedMessage {
   vacateSlot(reason: unknown, vacated: boolean): void {
     this.#slotVacatedFor[vacated ? 'add' : 'delete'](reason);
     this.onSlotChange();
+  }
+
+  /** Records `pendingIn`, and vacates the slot while that includes the handler's own queue. */
+  blockedOn(mailboxIds: readonly string[]): void {
+    this.pendingIn = mailboxIds;
+    this.vacateSlot('blocked', mailboxIds.includes(this.mailboxId));
   }
 
   /** Starts automatic renewal as the work begins. Throws `LeaseLostError` if the lease is already lost. */

@@ -480,6 +480,7 @@ export interface components {
             expectedMembers?: number | null;
             deadline?: string | null;
             parentScopeId?: string | null;
+            callerTaskId?: string | null;
         };
         GroupsJoinRequest: {
             taskId: string;

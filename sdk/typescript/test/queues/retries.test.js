@@ -278,6 +278,16 @@ describe('a failed job', () => {
   });
 });
 
+it('gathering pages that link to each other names the cycle', async (t) => {
+  const { rs, serve } = await start(t);
+  const links = { a: ['b'], b: ['a'] };
+  const crawl = rs.queue('crawl', async (page) =>
+    (await crawl.gather(links[page], { returnExceptions: true })).map(String),
+  );
+  serve();
+  assert.match((await crawl('a', { timeout: 15 }))[0], /deadlock: job 'a' -> job 'b' -> job 'a'/);
+});
+
 it('a handler that waits for its own queue vacates its slot', async (t) => {
   const { rs, serve } = await start(t);
   const sum = rs.queue('sum', async (n) => n && n + (n % 2 ? await sum(n - 1) : (await sum.gather([n - 1]))[0]));

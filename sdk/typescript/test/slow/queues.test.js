@@ -17,6 +17,21 @@ describe('queues', { concurrency: true }, () => {
     assert.deepEqual(await client.queue('echo').gather(range(250), { need: 250 }), range(250));
   });
 
+  it('return a job at shutdown if it waits for a job that only this worker could start', async (t) => {
+    const { rs, serve, states, warned } = await start(t);
+    let stopped;
+    const count = rs.queue('count', async (depth) => {
+      stopped ??= worker.stop();
+      return depth && 1 + (await count(depth - 1));
+    });
+    const worker = serve({ shutdownTimeout: 60 });
+    await count.send(1);
+    await eventually(() => stopped !== undefined);
+    await stopped;
+    assert.equal(warned('no worker has taken'), 1);
+    assert.deepEqual(await states(), ['PENDING', 'PENDING']);
+  });
+
   it('keep a job whose handler blocks the event loop for longer than its lease', async (t) => {
     const { server, rs } = await start(t);
     const source = `

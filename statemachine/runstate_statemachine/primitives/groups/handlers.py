@@ -18,7 +18,7 @@ from msgspec import UNSET, Meta, UnsetType
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.primitives.groups import members as group_members
-from runstate_statemachine.primitives.groups import notifications
+from runstate_statemachine.primitives.groups import notifications, recursion
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import ACCEPTED, REJECTED
 from runstate_statemachine.primitives.groups.state import (
@@ -43,6 +43,7 @@ from runstate_statemachine.schema.errors import (
     BACKLOG_FULL,
     CONFLICT,
     DEADLINE_EXCEEDED,
+    DEADLOCK,
     NOT_FOUND,
     RESOURCE_EXHAUSTED,
     SCOPE_CANCELLED,
@@ -127,6 +128,7 @@ class CreateGroup(Request, frozen=True):
     expected_members: MemberCount | None = None
     deadline: Time | None = None
     parent_scope_id: Id | None = None
+    caller_task_id: Id | None = None
 
 
 class SubmitToGroup(Request, frozen=True):
@@ -179,6 +181,7 @@ class GroupSubmitted(Response, frozen=True):
     "POST /task-groups",
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
+    later_fields={"caller_task_id": 2},
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
     """Create a task group, with its own run for its tasks.
@@ -186,6 +189,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     `threshold` is the number of accepted results that N_ACCEPTED requires. The group closes automatically when it has
     `expectedMembers` members. Its run is a child of `parentScopeId`, or a root if that is omitted. A deadline in the
     past finalizes the group immediately. Fails with CONFLICT if the parent has reached its limit of active children.
+
+    A handler that will wait for all members passes its own task as `callerTaskId`, so that endless recursion fails.
     """
     _validate_threshold(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
@@ -199,6 +204,7 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         threshold=request.threshold,
         expected=request.expected_members,
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
+        caller_id=request.caller_task_id,
     )
     context.mark_created()
     return GroupCreated(group.id, group.scope_id, effective_status(context, group).state)  # type: ignore[arg-type]
@@ -222,7 +228,7 @@ def _validate_threshold(request: CreateGroup) -> None:
     "groups.submit",
     "POST /task-groups/{groupId}/tasks",
     idempotent=True,
-    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
+    errors=(NOT_FOUND, CONFLICT, DEADLOCK, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=(
         "task.submitted",
         "group.joined",
@@ -236,7 +242,8 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
 
     If the group's run already has a task with this `taskKey`, that task is used. `requirements` default to those of the
     queue. `workLimit` names a work limit of the group's run or an ancestor. Fails with CONFLICT if the group is closed,
-    finalized or full, or if the key belongs to a task in another queue.
+    finalized or full, or if the key belongs to a task in another queue. Fails with DEADLOCK if the group's caller, or a
+    caller of that one's group, is a running task with the same key.
     """
     group = groups.find(context, request.group_id)
     gate, queue = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
@@ -247,6 +254,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     if task is None:
         _require_open(context, group.id)
         assert gate is not None, group
+        recursion.require_no_cycle(context, group, request.task_key)
         task = task_submission.submit(
             context,
             gate,

@@ -19,6 +19,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -69,6 +70,7 @@ class Group(Record, frozen=True):
         outcome: SUCCEEDED or FAILED, once finalized.
         reason: Why the group was finalized.
         forget_at_ms: Wall time at which the group is purged. None if it is not finalized or is purged with its run.
+        caller_id: ID of the task whose handler waits for all members, if it said so.
     """
 
     id: str
@@ -85,6 +87,7 @@ class Group(Record, frozen=True):
     outcome: str = ""
     reason: str = ""
     forget_at_ms: int | None = None
+    caller_id: str | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
@@ -139,6 +142,7 @@ def create(
     threshold: int | None,
     expected: int | None,
     deadline_ms: int | None,
+    caller_id: str | None = None,
 ) -> Group:
     """Create a group and its gate. The parent, if there is one, must be active and able to take another child."""
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=CANCELS_AS, ends_as=COMPLETED)
@@ -155,6 +159,7 @@ def create(
             deadline_ms=deadline_ms,
             state=OPEN,
             created_at_ms=context.wall_now_ms,
+            caller_id=UNSET if caller_id is None else caller_id,
         )
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}

@@ -66,7 +66,7 @@ export class Holder {
   remove(wait: LongWait): void {
     if (!this.#waits.delete(wait) || this.#waits.size > 0) return;
     this.suspectedCycle = undefined;
-    this.#delivery?.vacateSlot(this, false);
+    this.#delivery?.blockedOn([]);
   }
 
   async #reportWhileBlocked(space: Space): Promise<void> {
@@ -111,7 +111,7 @@ export class Holder {
   #apply(space: Space, { pendingIn, suspected }: Wire<'WaitsReported'>): void {
     const [oldest] = this.#waits;
     if (oldest === undefined) return;
-    this.#delivery?.vacateSlot(this, pendingIn.includes(this.#delivery.mailboxId));
+    this.#delivery?.blockedOn(pendingIn);
     this.suspectedCycle = suspected;
     if (suspected === undefined || this.#warned || now() - oldest.since < STUCK_MS) return;
     this.#warned = true;

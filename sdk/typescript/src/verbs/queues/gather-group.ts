@@ -8,6 +8,7 @@
 import { AuthError, CursorExpiredError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import { sendBatch } from '../../operations/batch.js';
+import { handling } from '../../operations/deliveries.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/tasks.js';
 import { debug } from '../../runtime/log.js';
@@ -51,13 +52,21 @@ export class GatherGroup {
   async submit(address: Address, jobs: readonly JobRequest[], threshold: number | undefined): Promise<string[]> {
     const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];
     const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
-    const body = { parentScopeId, mailboxId, expectedMembers: jobs.length, condition, threshold } as const;
+    const level = await space.featureLevel(this.#signal);
+    const callerTaskId = threshold === undefined && level >= 2 ? handling.getStore()?.message.taskId : undefined;
+    const body = {
+      parentScopeId,
+      mailboxId,
+      expectedMembers: jobs.length,
+      condition,
+      threshold,
+      callerTaskId,
+    } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
     const { groupId, scopeId } = await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal);
     [this.#groupId, this.#scopeId] = [groupId, scopeId];
     if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
-    const level = await space.featureLevel(this.#signal);
     const writes = jobs.map((job) =>
       operation('POST /task-groups/{groupId}/tasks', { params: { groupId }, body: jobFields(job, address, level) }),
     );

@@ -2,7 +2,7 @@
 
 import { checkOptions, show } from '../../arguments.js';
 import { type Duration, durationMs, timeoutMs } from '../../durations.js';
-import { ConfigError, NonRetryableError, OnceFailedError } from '../../errors.js';
+import { ConfigError, DeadlockError, NonRetryableError, OnceFailedError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 
@@ -47,7 +47,7 @@ export class RetryPolicy {
   /** Returns whether an error fails its job without a retry. Throws what the user's predicate throws. */
   isFinal(error: unknown): boolean {
     if (error instanceof OnceFailedError && error.cause !== undefined && this.isFinal(error.cause)) return true;
-    return error instanceof NonRetryableError || this.#matches(error);
+    return error instanceof NonRetryableError || error instanceof DeadlockError || this.#matches(error);
   }
 
   /** Returns the delay after a failed attempt, or `undefined` to use the queue's `retryDelaySeconds`. */

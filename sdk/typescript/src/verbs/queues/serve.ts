@@ -37,7 +37,7 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
   await withController([options.signal], async (stop) => {
     const force = new LinkedController();
     const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
-    const shutdown = { shutdownMs, force: force.signal };
+    const shutdown = { shutdownMs, force: force.signal, served: new Set<string>() };
     // An error that keeps one queue from being served stops all of them.
     const outcomes = await Promise.allSettled(
       queues.map((queue) =>
@@ -96,6 +96,7 @@ function serveQueue(
       try {
         address = await queue.address(signal);
         const { scopeId, mailboxId } = address;
+        settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
         return await receive(run.space, { ...poll, signal });
       } catch (error) {
