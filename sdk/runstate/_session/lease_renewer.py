@@ -161,7 +161,10 @@ class LeaseRenewer:
         due: dict[str, list[Lease]] = {}
         while (first := self._due.first()) and first[0] - first[1].guaranteed_seconds * BATCH_WINDOW_SHARE <= now:
             self._due.discard(first[1])
-            due.setdefault(first[1].space_id, []).append(first[1])
+            if first[1].signal.is_set():  # its holder gave it up, so let it expire
+                self.untrack(first[1])
+            else:
+                due.setdefault(first[1].space_id, []).append(first[1])
         for leases in due.values():
             leases.sort(key=lambda lease: lease.deadline)  # each batch uses the timeouts of its most urgent lease
             for start in range(0, len(leases), BATCH_OPERATIONS):

@@ -21,6 +21,7 @@ from runstate._operations.refusals import is_refusal
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report
+from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
 from runstate.signals import AnyOf
@@ -45,6 +46,7 @@ class Attempt(CallHooks):
         self._final = self._reported = False
         self._timer: asyncio.TimerHandle | None = None
         self._timing_out: asyncio.Task[None] | None = None
+        self.blocking_leases: set[Lease] | None = None if self._policy.timeout_seconds is None else set()
 
     async def begin(self) -> None:
         run, needs, job = self._queue.run, self._queue.settings.requirements, self._received.message
@@ -200,7 +202,8 @@ class Attempt(CallHooks):
         error = TimeoutError(f"the attempt exceeded timeout={limit_seconds:g} s")
         self._timing_out = asyncio.ensure_future(self._time_out(error))
         private_loop().track(self._timing_out)
-        self._received.lease.lose(error)  # cancels an async handler, and sets the signal of a synchronous one
+        for lease in (self._received.lease, *list(self.blocking_leases or ())):
+            lease.lose(error)  # cancels an async handler, and sets the signal of a synchronous one
 
     async def _time_out(self, error: TimeoutError) -> None:
         for bill in self.bills:

@@ -24,6 +24,7 @@ from runstate.errors import StoppedError
 from runstate.handles.consumer import consume
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.verbs.attempt import Attempt
+from runstate.verbs.calls.hooks import BLOCKING_LEASES
 from runstate.verbs.jobs import Address
 from runstate.verbs.once import REOPENED
 from runstate.verbs.queues import Queue
@@ -87,7 +88,9 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal, served:
     async def do(received: LeasedMessage) -> None:
         if "retryOf" in received.message and received.message["attempt"] == 1:
             REOPENED.set(set())
-        await _run_job(queue, received, Attempt(queue, received, address), AnyOf([stop, run.signal]))
+        attempt = Attempt(queue, received, address)
+        BLOCKING_LEASES.set(attempt.blocking_leases)
+        await _run_job(queue, received, attempt, AnyOf([stop, run.signal]))
 
     await consume(next_job, do, concurrency=concurrency, shutdown_timeout=math.inf, stop_event=stop, served=served)
 

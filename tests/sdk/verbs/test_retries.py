@@ -156,6 +156,24 @@ def test_timeout_frees_the_worker_from_a_stuck_thread_and_charges_its_reservatio
     assert client.scopes.join(name).budget(name).status()["spentMinor"] == "200"
 
 
+@pytest.mark.slow
+def test_timeout_lets_the_once_key_of_a_stuck_thread_expire(client, name):
+    release, signals = threading.Event(), []
+
+    @client.queue(name, timeout="200ms", backoff=0)
+    @client.once(lease=5)
+    def fetch(url):
+        signals.append(runstate.context().signal)
+        if len(signals) == 1:
+            release.wait(60)
+        return len(signals)
+
+    with serving(client):
+        assert fetch.send("a").result(20) == 2
+        assert signals[0].is_set()
+        release.set()
+
+
 def test_timeout_does_not_count_the_wait_for_a_slot(client, name):
     queue = client.queue(name, client.slots(name, max=1)(lambda url: url), timeout="200ms", attempts=1)
     with serving(client):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +21,10 @@ from runstate._session.lease import Lease
 from runstate.errors import RunstateError, StoppedError
 from runstate.verbs.context import RunContext, use_context
 from runstate.verbs.runs import Run
+
+# Collects the leases that blocking calls hold within a job's attempt. A thread cannot be cancelled, so an attempt that
+# times out has to give them up for it.
+BLOCKING_LEASES: ContextVar[set[Lease] | None] = ContextVar("runstate_blocking_leases", default=None)
 
 
 @dataclass(frozen=True)
@@ -192,12 +197,18 @@ def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
 @contextmanager
 def _guard(hooks: CallHooks) -> Iterator[None]:
     """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
+    held = BLOCKING_LEASES.get()
+    if held is not None and hooks.lease is not None:
+        held.add(hooks.lease)
     try:
         with use_context(hooks.context), deadlocks.holding(hooks.lease):
             yield
     except BaseException as error:
         run_sync(stop(hooks, error), insist=True)
         raise
+    finally:
+        if held is not None:
+            held.discard(hooks.lease)
     if hooks.lease is not None and hooks.lease.is_lost:
         loss = loss_error(hooks)
         run_sync(hooks.fail(loss), insist=True)
