@@ -80,8 +80,8 @@ from runstate.verbs.budget import BudgetContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.jobs import Job
 from runstate.verbs.once import OnceFunction
-from runstate.verbs.queues import Queue
-from runstate.verbs.retries import Backoff
+from runstate.verbs.queues.queue import Queue
+from runstate.verbs.queues.retries import Backoff
 from runstate.verbs.watching import RunEvent, RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 

@@ -21,7 +21,7 @@ from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import OnceFunction, once
-from runstate.verbs.queue_decorators import WorkVerbs
+from runstate.verbs.queues.decorators import WorkVerbs
 from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs

@@ -11,7 +11,7 @@ import pytest
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, Runstate, TaskFailedError
 from runstate.testing import server
-from runstate.verbs import failed_jobs
+from runstate.verbs.queues import failed_jobs
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
 

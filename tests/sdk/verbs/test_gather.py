@@ -14,7 +14,7 @@ from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate._operations import long_poll
-from runstate.verbs import gather_group
+from runstate.verbs.queues import gather_group
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving

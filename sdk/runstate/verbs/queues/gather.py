@@ -18,8 +18,8 @@ from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report
 from runstate.errors import ConfigError, TaskFailedError, TimeoutError
 from runstate.units import Duration
-from runstate.verbs.gather_group import Group
 from runstate.verbs.jobs import Job, JobCodecs, ajob_error, job_result, parse_timeout
+from runstate.verbs.queues.gather_group import Group
 
 Need = Union[int, Literal["all"]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
 Progress = Union[Callable[[int, int], object], bool, None]  # noqa: UP007

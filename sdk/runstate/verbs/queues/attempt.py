@@ -27,8 +27,8 @@ from runstate.errors import StoppedError, TaskFailedError, TimeoutError, Validat
 from runstate.signals import AnyOf
 from runstate.verbs.context import RunContext
 from runstate.verbs.jobs import Address
-from runstate.verbs.queues import Queue
-from runstate.verbs.retries import delay_fields
+from runstate.verbs.queues.queue import Queue
+from runstate.verbs.queues.retries import delay_fields
 from runstate.verbs.wrapper import CallHooks
 
 

@@ -12,11 +12,11 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
 from runstate.verbs.once import lease_seconds
-from runstate.verbs.queues import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
+from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
+from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
+from runstate.verbs.queues.worker import serve
 from runstate.verbs.requirements import JobRequirements, Resource
-from runstate.verbs.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.runs import Verbs
-from runstate.verbs.worker import serve
 
 I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")

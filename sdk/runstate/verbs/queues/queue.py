@@ -32,13 +32,13 @@ from runstate._values.codec import input_codec, result_codec
 from runstate.errors import ConfigError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
-from runstate.verbs import failed_jobs
 from runstate.verbs.declarations import declare
-from runstate.verbs.gather import GatherCall, Need, Progress
-from runstate.verbs.gather_group import Group
 from runstate.verbs.jobs import Address, Job, JobCodecs, ajob_error
+from runstate.verbs.queues import failed_jobs
+from runstate.verbs.queues.gather import GatherCall, Need, Progress
+from runstate.verbs.queues.gather_group import Group
+from runstate.verbs.queues.retries import RetryPolicy, delay_fields, parse_delay
 from runstate.verbs.requirements import JobRequirements
-from runstate.verbs.retries import RetryPolicy, delay_fields, parse_delay
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
 

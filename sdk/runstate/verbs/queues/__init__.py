@@ -1,0 +1,5 @@
+"""Job queues: their definition, producers and workers."""
+
+from runstate.verbs.queues.queue import Queue
+
+__all__ = ["Queue"]
