@@ -32,7 +32,7 @@ def test_each_node_tells_what_became_of_a_dead_worker(cluster: Cluster, space: S
     for node, (gone, lost) in zip(others, needs(), strict=True):
         assert (gone["kind"], gone["id"]) == ("NODE", leader.id)
         assert (lost["kind"], lost["holder"]) == ("LOST", "ann")
-        assert lost["lost"] == [{"kind": "task", "id": task["taskId"], "name": "t"}]
+        assert lost["lost"] == [{"kind": "task", "id": task["taskId"], "name": "t", "label": "1"}]
         (queue,) = space.do(node, "GET", "/ops/queues")["queues"]
         assert (queue["ready"], queue["leased"], queue["needs"][0]["could"]) == (1, 0, True)
     taken = space.do(others[0], "POST", "/tasks/admit", {**asked, "holder": "bob", "leaseSeconds": 60})
