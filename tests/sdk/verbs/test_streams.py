@@ -1,6 +1,7 @@
 """`slots` and `budget` cover a generator or stream until it ends."""
 
 import asyncio
+import csv
 import inspect
 import io
 import pickle  # noqa: TID251
@@ -88,7 +89,7 @@ def lose_lease(rs):
     lease.lose(LeaseLostError("taken over"))
 
 
-@pytest.mark.parametrize("function", [costs, lambda: iter([0.1, 0.2]), Stream])
+@pytest.mark.parametrize("function", [costs, lambda: costs(), Stream])
 def test_stream_is_covered_until_exhausted(rs, function):
     stream = covered(rs, function)()
     assert [(held(rs), money(rs), context()) for _ in stream] == [(1, ("0.00", "1.00"), None)] * 2
@@ -270,6 +271,19 @@ def test_ordinary_results_are_returned_untouched(rs):
         for value in ([1], Page(), io.StringIO(), httpx.Response(200), database, database.cursor(), client, Stream):
             assert rs.slots("x", lambda value: value)(value) is value
             assert held(rs) == 0
+
+
+def test_plain_iterators_and_clients_are_not_streams(rs):
+    class Batches(list):
+        def __next__(self):
+            return self.pop()
+
+    class StreamingClient(closing):
+        def get(self): ...
+
+    for value in (iter([1]), zip("a", "b", strict=True), csv.DictReader(["a"]), Batches(), StreamingClient(None)):
+        assert rs.slots("x", lambda value: value)(value) is value
+        assert held(rs) == 0
 
 
 def test_once_and_queue_reject_generators(rs):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from typing import Any
 
 # These mark files, HTTP responses, database cursors and connections, which are often used without being iterated.
@@ -18,14 +19,14 @@ def has_any(value: object, *names: str) -> bool:
 def is_stream(value: Any) -> bool:
     """Return whether the value is an iterator, an iterable that can be closed, or a context manager that opens one."""
     if has_any(value, "__next__", "__anext__"):
-        candidate = True
+        # The standard library's iterators, such as `zip` and `csv.reader`, hold nothing unless they can be closed.
+        standard = str(value.__class__.__module__).partition(".")[0] in sys.stdlib_module_names
+        candidate = not standard or has_any(value, "close", "aclose")
     elif has_any(value, "__iter__", "__aiter__"):
-        candidate = has_any(value, "close", "aclose") and not has_any(value, *_CONTAINER)
+        candidate = has_any(value, "close", "aclose")
     else:
-        candidate = has_any(value, "__enter__", "__aenter__") and (
-            "Stream" in value.__class__.__name__ or has_only_protocols(value)
-        )
-    return candidate and not any(hasattr(value, name) for name in _OTHER_USES)
+        candidate = has_any(value, "__enter__", "__aenter__") and has_only_protocols(value)
+    return candidate and not has_any(value, *_CONTAINER) and not any(hasattr(value, name) for name in _OTHER_USES)
 
 
 def has_only_protocols(value: Any) -> bool:
