@@ -91,7 +91,7 @@ class _Calls:
         self, run: Run, function: Callable[..., Any], make: Callable[[Args, Kwargs], CallHooks], before: bool
     ) -> None:
         self.function = function
-        self.predictor = Predictor(function, proxies=not before)
+        self.predictor = Predictor(function, learns=not before)
         self._run = run
         self._make = make
         self._before = before
@@ -117,7 +117,7 @@ class _Calls:
         async def work() -> Any:
             with call_tracking.calling(self.function) as returned:
                 value = invoke(self.function, args, kwargs)
-                if invoke is not _invoke and not (self._before and isinstance(value, Deferred)):
+                if invoke is not _invoke:
                     self.predictor.observe(args, kwargs, True, value)
                 if awaited and inspect.isawaitable(value):
                     value = await value

@@ -5,6 +5,7 @@ import functools
 import threading
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
@@ -167,9 +168,47 @@ def test_result_that_is_awaitable_and_iterable_keeps_both_uses(rs):
     assert (held(rs), money(rs)) == (0, ("4.00", "0.00"))
 
 
-def test_earlier_async_results_do_not_affect_a_call_outside_a_loop(rs):
-    @rs.limit("modes", max=10, per="minute")
+def test_limit_does_not_predict_from_earlier_results(rs):
+    @rs.limit("x")
     def ask(mode):
         return double(1) if mode == "async" else 2
 
-    assert asyncio.run(ask("async")) == ask("blocking") == 2
+    async def main():
+        assert await ask("async") == ask("blocking") == 2
+
+    asyncio.run(main())
+
+
+def test_async_iterator_keeps_its_methods_in_later_calls(rs):
+    class Cursor:
+        async def __anext__(self):
+            raise StopAsyncIteration
+
+        def __aiter__(self):
+            return self
+
+        async def to_list(self):
+            return [1]
+
+    find = rs.budget("x", reserve=1)(lambda: Cursor())
+
+    async def main():
+        assert [await find().to_list(), await find().to_list()] == [[1], [1]]
+
+    asyncio.run(main())
+
+
+def test_call_of_a_mocked_function_stays_synchronous(rs):
+    fetch = mock.create_autospec(opaque, return_value=2)
+    assert rs.limit("x", lambda number: fetch(number))(1) == 2
+
+
+def test_earlier_async_results_do_not_affect_a_call_outside_a_loop(rs):
+    @rs.slots("x")
+    def ask(mode):
+        return double(1) if mode == "async" else 2
+
+    async def main():
+        return await ask("async")
+
+    assert asyncio.run(main()) == ask("blocking") == 2

@@ -46,21 +46,24 @@ class Returns(enum.IntEnum):
 class Predictor:
     """Predicts the results of one function from the call site, from its earlier results and from its code."""
 
-    def __init__(self, function: Callable[..., Any], *, proxies: bool) -> None:
-        """`proxies` is whether the verb wraps every unfinished result, so that callers never see the original."""
+    def __init__(self, function: Callable[..., Any], *, learns: bool) -> None:
+        """`learns` is whether earlier results count as evidence.
+
+        They are the weakest evidence, so they are only for a verb that holds something until the result is finished.
+        If such a verb blocks an event loop, it may be waiting for a call that needs the same loop.
+        """
         self._function = function
-        self._proxies = proxies
+        self._learns = learns
         self._seen: dict[Hashable, Returns] = {}
 
     def predict(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool) -> Returns:
         """Return the kind of result to expect, which is VALUE unless there is evidence for another."""
-        # Earlier results are the weakest evidence, so they count only where blocking would stall an event loop.
-        seen = self._seen.get(_shape(args, kwargs)) if in_loop else None
+        seen = self._seen.get(_shape(args, kwargs)) if in_loop and self._seen else None
         return seen or (Returns.COROUTINE if _returns_coroutine(self._function, args, _DEPTH) else Returns.VALUE)
 
     def observe(self, args: tuple[Any, ...], kwargs: dict[str, Any], in_loop: bool, value: Any) -> None:
         """Remember the kind of a result. Arguments that have ever led to a plain value predict one from then on."""
-        if not in_loop:
+        if not (in_loop and self._learns):
             return
         shape, kind = _shape(args, kwargs), self._classify(value)
         if shape in self._seen or len(self._seen) < _SHAPES:
@@ -73,7 +76,8 @@ class Predictor:
             return Returns.FUTURE
         if not has_any(value, "__await__", "__aiter__", "__aenter__") or has_any(value, "__iter__", "__enter__"):
             return Returns.VALUE
-        replaceable = self._proxies or inspect.isasyncgen(value) or has_only_protocols(value)
+        # A `Deferred` has none of the result's other methods until it is used, as in `find().to_list()`.
+        replaceable = inspect.isawaitable(value) or inspect.isasyncgen(value) or has_only_protocols(value)
         return Returns.ASYNC_OBJECT if replaceable and is_unfinished(value) else Returns.VALUE
 
 
@@ -119,6 +123,8 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
     """
     if not depth or not callable(function) or isinstance(function, type):
         return False
+    if not isinstance(getattr(function, "__code__", _look_up.__code__), CodeType):
+        return False  # a mock of a function, which `inspect` takes for an async one
     if is_async(function):
         return True
     if isinstance(function, functools.partial):
