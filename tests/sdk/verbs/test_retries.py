@@ -1,6 +1,7 @@
 """Tests for the retry policy of queues: backoff, time limits, final errors, and scheduling with `send`."""
 
 import asyncio
+import gc
 import logging
 import threading
 from datetime import timedelta
@@ -172,6 +173,53 @@ def test_timeout_lets_the_once_key_of_a_stuck_thread_expire(client, name):
         assert fetch.send("a").result(20) == 2
         assert signals[0].is_set()
         release.set()
+
+
+def test_timeout_gives_up_the_slot_of_a_stream_that_a_stuck_thread_reads(client, name):
+    release, signals = threading.Event(), []
+
+    @client.slots(name, max=1)
+    def pages():
+        yield runstate.context().signal
+
+    @client.queue(name, timeout="500ms", attempts=1)
+    def crawl(url):
+        for signal in pages():
+            signals.append(signal)
+            release.wait(60)
+
+    with serving(client):
+        with pytest.raises(TaskFailedError, match="timeout"):
+            crawl.send("a").result(20)
+        lost = signals[0].is_set()
+        release.set()
+    assert lost
+
+
+@pytest.mark.parametrize("times_out", [False, True])
+def test_failed_attempt_frees_its_open_stream_without_garbage_collection(client, name, monkeypatch, times_out):
+    monkeypatch.setattr(logging.getLogger("runstate"), "disabled", True)  # captured records keep the traceback
+    pages = client.slots(name, lambda: (yield), max=1)
+
+    def broken(url):
+        stream = pages()
+        next(stream)
+        raise LookupError
+
+    async def stuck(url):
+        stream = pages()
+        next(stream)
+        await asyncio.Event().wait()
+
+    queue = client.queue(name, stuck if times_out else broken, timeout="500ms", attempts=1)
+    gc.disable()
+    try:
+        with serving(client):
+            with pytest.raises(TaskFailedError):
+                queue.send("a").result(20)
+            assert client.slots(name, lambda: "free", timeout=5)() == "free"
+    finally:
+        gc.enable()
 
 
 def test_timeout_does_not_count_the_wait_for_a_slot(client, name):

@@ -22,8 +22,8 @@ from runstate.errors import RunstateError, StoppedError
 from runstate.verbs.context import RunContext, use_context
 from runstate.verbs.runs import Run
 
-# Collects the leases that blocking calls hold within a job's attempt. A thread cannot be cancelled, so an attempt that
-# times out has to give them up for it.
+# Collects the leases that blocking calls and streams hold within a job's attempt. A thread cannot be cancelled, so an
+# attempt that times out has to give them up for it.
 BLOCKING_LEASES: ContextVar[set[Lease] | None] = ContextVar("runstate_blocking_leases", default=None)
 
 

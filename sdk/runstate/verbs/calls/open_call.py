@@ -13,7 +13,7 @@ from runstate import _native
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
-from runstate.verbs.calls.hooks import CallHooks, Unfinished, loss_error, stop
+from runstate.verbs.calls.hooks import BLOCKING_LEASES, CallHooks, Unfinished, loss_error, stop
 from runstate.verbs.runs import Run
 
 T = TypeVar("T")
@@ -39,6 +39,9 @@ class OpenCall:
             bill.ended = False
         for progress in (*hooks.progress.outer, hooks.progress):
             progress.result = ()
+        self._attempt_leases = BLOCKING_LEASES.get()
+        if self._attempt_leases is not None and hooks.lease is not None:
+            self._attempt_leases.add(hooks.lease)
         _open_calls.add(self)
 
     @property
@@ -147,6 +150,8 @@ class OpenCall:
             return False
         for bill in self.hooks.bills:
             bill.ended = True
+        if self._attempt_leases is not None:
+            self._attempt_leases.discard(self.hooks.lease)
         return self._process == os.getpid()
 
     async def _finish(self, hook: Coroutine[Any, Any, T]) -> T:

@@ -122,6 +122,18 @@ async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Att
             raise
         if not received.lease.is_lost:  # the lease renewer logs lost leases
             attempt.report(error)
+        _drop_tracebacks(error)
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Free a failed handler's local variables now, because an open stream among them keeps its slot.
+
+    They are part of a reference cycle, and an idle worker may not collect garbage for a long time.
+    """
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        _drop_tracebacks(error.__cause__)
+        _drop_tracebacks(error.__context__)
 
 
 async def _wait_unless_lost(thread: Awaitable[None], received: LeasedMessage, ending: Signal) -> None:
