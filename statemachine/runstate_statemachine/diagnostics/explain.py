@@ -266,12 +266,11 @@ def _explain_message(view: View, message: Message) -> Explained:
 
 
 def _name(view: View, waiter: Waiter | WaiterOutcome) -> str:
-    match waiter.kind:
-        case pools.WAIT_QUEUE_KIND:
-            return view.rows(pools.POOLS)[waiter.line].name
-        case quotas.WAIT_QUEUE_KIND:
-            return view.rows(quotas.QUOTAS)[waiter.line].name
-    return claims.key_of(waiter.line)
+    """Return the claim's key or the resource's name, or its ID if it was deleted after the wait ended."""
+    if waiter.kind == claims.WAIT_QUEUE_KIND:
+        return claims.key_of(waiter.line)
+    resource = view.rows(pools.POOLS).get(waiter.line) or view.rows(quotas.QUOTAS).get(waiter.line)
+    return waiter.line if resource is None else resource.name
 
 
 # ---------------------------------------------------------------------- reasons for waiters
