@@ -224,7 +224,8 @@ class Machine:
         require_permission(key, declared)
         request = self._decode(command, declared)
         new_work = not declared.urgent and command.actor != SYSTEM
-        full = spaces.full_error(context) if new_work else None
+        exempt = declared.when_full and context.feature_level >= 2
+        full = spaces.full_error(context) if new_work and not exempt else None
         usage_before = None if full is None else spaces.current_usage(context)
         response = declared.apply(context, request)
         if context.error is not None:

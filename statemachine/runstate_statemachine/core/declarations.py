@@ -125,6 +125,8 @@ class Operation:
             act on work that the client started after it got the response.
         urgent: The operation renews, releases or stops work. It is proposed ahead of new work and is accepted even if
             the space or the disk is full.
+        when_full: From feature level 2, the operation may add data to a full space. It can unblock the work that frees
+            storage, and adds a bounded amount per existing resource or lease.
         errors: The error codes that it can return in addition to the common ones.
         events: The event types that it can emit.
         audited: Each change that it makes is written to the audit log.
@@ -152,6 +154,7 @@ class Operation:
     idempotent: bool
     always_stored: bool
     urgent: bool
+    when_full: bool
     errors: tuple[ErrorCode, ...]
     events: tuple[str, ...]
     wait: Wait | None
@@ -210,6 +213,7 @@ def operation(
     idempotent: bool = False,
     always_stored: bool = False,
     urgent: bool = False,
+    when_full: bool = False,
     errors: tuple[ErrorCode, ...] = (),
     events: tuple[str, ...] = (),
     wait: Wait | None = None,
@@ -248,6 +252,7 @@ def operation(
             idempotent=idempotent,
             always_stored=always_stored,
             urgent=urgent,
+            when_full=when_full,
             errors=errors if since == 1 or NOT_FOUND in errors else (*errors, NOT_FOUND),
             events=events,
             wait=wait,

@@ -148,6 +148,7 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
     "budgets.change",
     "PATCH /budgets/{budgetId}",
     permissions=CONFIGURE,
+    when_full=True,
     audited=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.changed", "budget.soft-limit-reached", "budget.reset", "budget.released"),

@@ -78,7 +78,9 @@ class WaitsReported(Response, frozen=True):
     suspected: str | UnsetType = UNSET
 
 
-@operation("waits.report", "POST /waits/report", idempotent=True, errors=(STALE_CLAIM, DEADLOCK), since=2)
+@operation(
+    "waits.report", "POST /waits/report", idempotent=True, when_full=True, errors=(STALE_CLAIM, DEADLOCK), since=2
+)
 def report_waits(context: Context, request: ReportWaits) -> WaitsReported:
     """Report the waits that must end before a lease can be released, so that the cluster can detect deadlocks.
 

@@ -152,6 +152,7 @@ def declare(context: Context, request: DeclarePool) -> PoolDeclared:
     "permits.resize",
     "PATCH /permits/{permitId}",
     permissions=CONFIGURE,
+    when_full=True,
     audited=True,
     errors=(NOT_FOUND,),
     events=("permit.resized", "permit.waiter-signaled"),

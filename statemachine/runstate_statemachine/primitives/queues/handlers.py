@@ -217,6 +217,7 @@ def declare(context: Context, request: DeclareQueue) -> MailboxSettings:
     "mailboxes.change",
     "PATCH /mailboxes/{mailboxId}",
     permissions=CONFIGURE,
+    when_full=True,
     audited=True,
     errors=(NOT_FOUND,),
     events=("mailbox.changed",),

@@ -195,6 +195,7 @@ def declare(context: Context, request: DeclareAllowance) -> AllowanceSettings:
     "allowances.change",
     "PATCH /allowances/{allowanceId}",
     permissions=CONFIGURE,
+    when_full=True,
     idempotent=True,
     audited=True,
     errors=(NOT_FOUND,),
