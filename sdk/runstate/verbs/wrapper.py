@@ -94,7 +94,7 @@ class _Calls:
         self.predictor = Predictor(function, learns=not before)
         self._run = run
         self._make = make
-        self._before = before
+        self.before = before
 
     def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
         """Wait for the verb in this thread, and call the function."""
@@ -138,7 +138,7 @@ class _Calls:
 
     def _continues(self, hooks: CallHooks, value: Any, *, awaited: bool) -> bool:
         """Return whether the call stays open for its result. Raises ConfigError for an unsupported generator."""
-        if self._before:
+        if self.before:
             return False
         if inspect.isawaitable(value):
             return not awaited
@@ -185,6 +185,8 @@ def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
         in_loop, kind = in_a_loop(), _expected_by(sys._getframe().f_back, kwargs)
         if kind is Returns.VALUE:
             kind = calls.predictor.predict(args, kwargs, in_loop)
+        elif kind is Returns.COROUTINE and calls.before and calls.predictor.predict(args, kwargs, in_loop) is not kind:
+            kind = Returns.ASYNC_OBJECT  # it may be a task, which a cache in between hands to several callers
         if kind is Returns.VALUE or (kind is Returns.FUTURE and not in_loop):
             return calls.blocking(args, kwargs, in_loop)
         if kind is Returns.ASYNC_OBJECT:

@@ -212,3 +212,37 @@ def test_earlier_async_results_do_not_affect_a_call_outside_a_loop(rs):
         return await ask("async")
 
     assert asyncio.run(main()) == ask("blocking") == 2
+
+
+def test_a_cached_task_under_limit_can_be_awaited_by_several_callers(rs):
+    started = []
+
+    @functools.cache
+    @rs.limit("cached", max=10, per="minute")
+    def ask(number):
+        started.append(number)
+        return asyncio.ensure_future(double(number))
+
+    async def caller():
+        return await ask(1)
+
+    async def main():
+        return [*await asyncio.gather(caller(), caller()), await caller()]
+
+    assert (asyncio.run(main()), started) == ([2, 2, 2], [1])
+
+
+def test_a_hidden_coroutine_passes_through_stacked_verbs(rs):
+    started = []
+
+    @rs.limit("stacked", max=10, per="minute")
+    @rs.slots("stacked", max=1)
+    @rs.once
+    def ask(number):
+        started.append(number)
+        return [double][0](number)
+
+    async def main():
+        return [await ask(1), await ask(1), await ask(2)]
+
+    assert (asyncio.run(main()), started) == ([2, 2, 4], [1, 2])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any
@@ -15,10 +16,12 @@ class Deferred:
         self._result: tuple[Any, ...] = ()
         self._iterator: Any = None
         self._closed = False
+        self._starting = asyncio.Lock()
 
     async def _start(self) -> Any:
-        if not self._result:
-            self._result = (await self._call(),)
+        async with self._starting:
+            if not self._result:
+                self._result = (await self._call(),)
         return self._result[0]
 
     async def _wait(self) -> Any:
