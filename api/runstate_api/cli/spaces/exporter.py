@@ -47,12 +47,10 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     effective_status,
 )
-from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, without_deleted
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.views import failure_text, task_view
 from runstate_statemachine.primitives.timers.handlers import timer_view
 from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS
-from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
@@ -207,8 +205,8 @@ def _in_retry_run(view: View, task: Message) -> Message:
     """Return a failed member of a finished group as a task of the run in which it would be retried."""
     run = retries.destination(view, task.scope_id)
     assert run is not None, task
-    path, limit = task.path[: task.path.index(run.id) + 1], view.rows(LIMITS).get(task.limit_id)
-    return msgspec.structs.replace(task, path=path, limit_id=limit.id if limit and limit.scope_id in path else "")
+    path = task.path[: task.path.index(run.id) + 1]
+    return msgspec.structs.replace(task, path=path, limit_id=retries.work_limit_in(view, task, run))
 
 
 def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]) -> Iterator[Line]:
@@ -238,8 +236,7 @@ def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]
 
 
 def _task_fields(view: View, task: Message, state: str) -> Line:
-    if task.needs is not None and (left := without_deleted(view, task.needs)) != task.needs:
-        task = msgspec.structs.replace(task, needs=None if left == NO_REQUIREMENTS else left)  # as a retry would
+    task = msgspec.structs.replace(task, needs=retries.requirements_of(view, task))
     shown = task_view(view, task)
     fields: Line = {"taskKey": task.key, **_without_none(label=task.label or None)}
     exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]

@@ -82,8 +82,8 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message]) 
             payload=task.payload,
             priority=task.priority,
             deadline_ms=task.deadline_ms,
-            wanted=_requirements(context, task),
-            limit_id=_limit_id(context, task, run),
+            wanted=requirements_of(context, task),
+            limit_id=work_limit_in(context, task, run),
             label=task.label,
         ),
         generation=generation,
@@ -118,7 +118,7 @@ def _successor(view: View, task: Message, successor_id: str) -> Message:
     return found
 
 
-def _requirements(view: View, task: Message) -> ResourceRequirements | None:
+def requirements_of(view: View, task: Message) -> ResourceRequirements | None:
     """Return the task's requirements without deleted resources. If all were deleted, those of the queue apply."""
     if task.needs is None:
         return None
@@ -126,7 +126,7 @@ def _requirements(view: View, task: Message) -> ResourceRequirements | None:
     return None if left == NO_REQUIREMENTS != task.needs else left
 
 
-def _limit_id(view: View, task: Message, run: Run) -> str:
+def work_limit_in(view: View, task: Message, run: Run) -> str:
     """Return the task's work limit if it also applies in the run. A limit of a group's run does not."""
     limit = view.rows(LIMITS).get(task.limit_id)
     return limit.id if limit is not None and runs.in_subtree(view, run.id, limit.scope_id) else ""
