@@ -28,9 +28,10 @@ from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page
 from runstate_api.http.router import PREFIXES
 from runstate_statemachine.core.declarations import READ, Access
-from runstate_statemachine.diagnostics.alert_types import Trouble, pluralize
+from runstate_statemachine.diagnostics.alert_types import Trouble
 from runstate_statemachine.diagnostics.alerts import Attention
 from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 
 CONFIRM_TIMEOUT_SECONDS = 1.0  # how long a locally known key waits for a ReadIndex

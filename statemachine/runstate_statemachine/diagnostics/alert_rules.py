@@ -27,7 +27,6 @@ from runstate_statemachine.diagnostics.alert_types import (
     Trouble,
     format_duration,
     optional_time,
-    pluralize,
 )
 from runstate_statemachine.diagnostics.queue_stats import QueueStats
 from runstate_statemachine.leasing import wait_queue
@@ -53,6 +52,7 @@ from runstate_statemachine.primitives.queues.resources import ShortageCache
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
+from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import time_text
 
 NOTABLE_EVENTS_MAX = 1_000

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.diagnostics.waiters import HeldBy
+from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Response, time_text
 
 Kind: TypeAlias = Literal[
@@ -87,11 +88,6 @@ class Finding:
 def optional_time(wall_ms: int | None) -> str | UnsetType:
     """Format a wall time for an optional response field."""
     return UNSET if wall_ms is None else time_text(wall_ms)
-
-
-def pluralize(count: int, one: str, more: str = "") -> str:
-    """Format a count with the singular (`one`) or plural (`more`, by default `one` + "s") of a noun."""
-    return f"{count} {one if count == 1 else more or one + 's'}"
 
 
 def format_duration(ms: int) -> str:

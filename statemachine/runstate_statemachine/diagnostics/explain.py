@@ -20,7 +20,6 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.diagnostics.alert_types import pluralize
 from runstate_statemachine.diagnostics.waiters import WaiterFilter
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
@@ -52,6 +51,7 @@ from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
 from runstate_statemachine.primitives.tasks.views import public_state
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
+from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Id, Request, Response, time_text
 
 LANES_MAX = 1_000  # dispatch lanes examined to compute a queue position

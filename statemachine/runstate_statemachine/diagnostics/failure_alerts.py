@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from functools import partial
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, optional_time, pluralize
+from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, optional_time
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import RETRY_CANDIDATES, Message
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.views import failure_text
+from runstate_statemachine.schema.plurals import pluralize
 
 RUNS_MAX = 2_000  # runs examined per query, beyond the newest of each queue
 ERROR_LENGTH_MAX = 200  # characters quoted in the message

@@ -27,6 +27,7 @@ from runstate_statemachine.primitives.queues.records import REQUIRED_BY
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.handlers import OneAllowance
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
+from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Response
 from runstate_statemachine.store.tables import Table
 
@@ -132,16 +133,12 @@ def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         yield f"it is required by queue {names[0]!r}{more}", "change the queue's requirements"
     if tasks := view.rows(MESSAGES).total(REQUIRED_BY, resource_id):
-        yield f"it is required by {_plural(tasks, 'unfinished task')}", "wait for each one or cancel it"
+        yield f"it is required by {pluralize(tasks, 'unfinished task')}", "wait for each one or cancel it"
 
 
 def _counted(count: int, noun: str, remedy: str) -> Iterator[tuple[str, str]]:
     if count:
-        yield f"it has {_plural(count, noun)}", remedy
-
-
-def _plural(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+        yield f"it has {pluralize(count, noun)}", remedy
 
 
 def _require_unused(noun: str, name: str, *uses: tuple[str, str]) -> None:
