@@ -34,10 +34,11 @@ from runstate.errors import (
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs import once_fallback
+from runstate.verbs.calls.hooks import CallHooks, StoredResult
 from runstate.verbs.context import RunContext
 from runstate.verbs.once_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run
-from runstate.verbs.wrapper import CallHooks, StoredResult, check_function, wrap_function
+from runstate.verbs.wrapper import check_function, wrap_function
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -107,7 +108,7 @@ def once(
     """Wrap a function as described in `Runstate.once`."""
     check_function(function, "once")
     keys = KeyMaker(function, name, key)
-    tries = check_count(ATTEMPTS if attempts is None else attempts, "attempts", 1, 100)
+    tries = check_attempts(ATTEMPTS if attempts is None else attempts)
     settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function))
 
     def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
@@ -145,6 +146,11 @@ async def _wait_while_held(space: Space, target: Mapping[str, Any]) -> dict[str,
     query = {**target, "waitMs": round(WAIT_SECONDS * 1000)}
     with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
         return (await space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
+
+
+def check_attempts(attempts: int) -> int:
+    """Return a verb's `attempts` argument. Raises ConfigError."""
+    return check_count(attempts, "attempts", 1, 100)
 
 
 def lease_seconds(lease: Duration | None) -> int:

@@ -13,16 +13,16 @@ from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import check_name
-from runstate.units import Amount, Per, check_count
+from runstate.units import Amount, Per
 from runstate.verbs.budget import declared_budget_settings
 from runstate.verbs.capacity import pool_settings, quota_settings
 from runstate.verbs.declarations import declare_now, declare_or_update
+from runstate.verbs.once import check_attempts
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Verbs
 
 T = TypeVar("T")
 
-ATTEMPTS_MAX = 100  # as in `queue`
 REQUIREMENTS = ("slots", "limit", "budget")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by resource name
@@ -69,7 +69,7 @@ def queues(attempts: int | None = None, **required: Any) -> _QueueSettings:
             f"{unknown[0]!r} is not a setting that the cluster stores; use attempts, slots, limit or budget"
         )
     return _QueueSettings(
-        None if attempts is None else check_count(attempts, "attempts", 1, ATTEMPTS_MAX),
+        None if attempts is None else check_attempts(attempts),
         JobRequirements.from_arguments(*map(required.get, REQUIREMENTS)) if required else None,
     )
 

@@ -15,23 +15,12 @@ from runstate._operations.lease_guard import is_async
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.errors import ConfigError
 from runstate.verbs.calls.deferred import Deferred
-from runstate.verbs.calls.hooks import CallHooks, StoredResult, Unfinished, call_with_hooks, call_with_hooks_async
+from runstate.verbs.calls.hooks import CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.verbs.calls.open_call import OpenCall
 from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
 from runstate.verbs.calls.results import is_stream
 from runstate.verbs.calls.streams import Follower, follow, start_async_generator
 from runstate.verbs.runs import Run
-
-__all__ = [
-    "CallHooks",
-    "F",
-    "StoredResult",
-    "call_with_hooks",
-    "call_with_hooks_async",
-    "check_callable",
-    "check_function",
-    "wrap_function",
-]
 
 F = TypeVar("F", bound=Callable[..., Any])
 Args = tuple[Any, ...]

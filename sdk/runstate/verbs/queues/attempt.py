@@ -25,11 +25,11 @@ from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
 from runstate.signals import AnyOf
+from runstate.verbs.calls.hooks import CallHooks
 from runstate.verbs.context import RunContext
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import delay_fields
-from runstate.verbs.wrapper import CallHooks
 
 
 class Attempt(CallHooks):
@@ -58,8 +58,10 @@ class Attempt(CallHooks):
         others = [await self._charge_other(each) for each in required if each["name"] != budget]
         # Every bill must be paid, so none is opened before the last step that can fail.
         own = [] if budget is None else [await self._bill_own(budget, admitted=len(others) < len(required))]
-        cost = {needs.budget: needs.cost}.get
-        self.bills = [*(Bill(each, amount, cost(each.budget["name"]), self.progress) for each, amount in others), *own]
+        self.bills = [
+            Bill(charge, amount, needs.cost if charge.budget["name"] == needs.budget else None, self.progress)
+            for charge, amount in others
+        ] + own
         if self._policy.timeout_seconds is not None:
             self._start_timer(self._policy.timeout_seconds, time.monotonic())
 

@@ -11,7 +11,7 @@ from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
-from runstate.verbs.once import lease_seconds
+from runstate.verbs.once import check_attempts, lease_seconds
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import serve
@@ -137,7 +137,7 @@ class WorkVerbs(Verbs):
             @runstate.queue("review", slots="gpu", concurrency=4)
             def review(document: str) -> dict: ...
         """
-        tries = ATTEMPTS if attempts is None else check_count(attempts, "attempts", 1, 100)
+        tries = ATTEMPTS if attempts is None else check_attempts(attempts)
         settings = Settings(
             JobRequirements.from_arguments(slots, limit, budget),
             None if handler is None and attempts is None else tries,

@@ -23,12 +23,11 @@ from runstate._values import payloads
 from runstate.errors import StoppedError
 from runstate.handles.consumer import consume
 from runstate.signals import AnyOf, Flag, Signal
-from runstate.verbs.calls.hooks import BLOCKING_LEASES
+from runstate.verbs.calls.hooks import BLOCKING_LEASES, call_with_hooks, call_with_hooks_async
 from runstate.verbs.jobs import Address
 from runstate.verbs.once import REOPENED
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.queue import Queue
-from runstate.verbs.wrapper import call_with_hooks, call_with_hooks_async
 
 WAIT_MS = 25_000  # duration of each long poll for a job
 
