@@ -1,4 +1,4 @@
-"""Fixtures for tests of verbs that behave the same at both feature levels."""
+"""Clients for the tests of verbs."""
 
 from collections.abc import Iterator
 
@@ -6,6 +6,7 @@ import pytest
 
 from runstate import Runstate
 from runstate.testing import server
+from tests.sdk.settings import options
 
 
 @pytest.fixture(params=[1, 2], ids=["level 1", "level 2"])
@@ -13,3 +14,14 @@ def each_level(request: pytest.FixtureRequest) -> Iterator[Runstate]:
     """A client of an empty in-memory server."""
     with server(feature_level=request.param) as made:
         yield made.client()
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def client(shared_space, name):
+    with Runstate(**options(shared_space, run=name)) as made:
+        yield made

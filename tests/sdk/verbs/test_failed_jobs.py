@@ -9,17 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from chaos.harness.waiting import eventually
-from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, Runstate, TaskFailedError
+from runstate import ConfigError, ConflictError, NonRetryableError, OnceFailedError, TaskFailedError
 from runstate.testing import server
 from runstate.verbs.queues import failed_jobs
-from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
-
-
-@pytest.fixture
-def client(shared_space, request):
-    with Runstate(**options(shared_space, run=request.node.name)) as made:
-        yield made
 
 
 @pytest.fixture

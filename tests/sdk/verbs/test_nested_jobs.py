@@ -12,17 +12,6 @@ from tests.sdk.settings import options
 from tests.sdk.verbs.workers import serving
 
 
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(shared_space, name):
-    with Runstate(**options(shared_space, run=name)) as made:
-        yield made
-
-
 def test_a_handler_can_call_its_own_queue(client, name):
     @client.queue(name)
     def fibonacci(number):

@@ -9,20 +9,8 @@ from datetime import timedelta
 import pytest
 
 import runstate
-from runstate import Backoff, ConfigError, NonRetryableError, Runstate, TaskFailedError
-from tests.sdk.settings import options
+from runstate import Backoff, ConfigError, NonRetryableError, TaskFailedError
 from tests.sdk.verbs.workers import serving
-
-
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(shared_space, name):
-    with Runstate(**options(shared_space, run=name)) as made:
-        yield made
 
 
 def next_delay_ms(events):

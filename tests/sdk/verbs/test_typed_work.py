@@ -30,17 +30,6 @@ class Page(pydantic.BaseModel):
 
 
 @pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(shared_space, name):
-    with Runstate(**options(shared_space, run=name)) as made:
-        yield made
-
-
-@pytest.fixture
 def storing(shared_space, name, tmp_path):
     """Another client in the same run, which has a payload store."""
     with Runstate(**options(shared_space, run=name, payload_store=str(tmp_path))) as made:
