@@ -16,7 +16,7 @@ def register(commands: "Commands") -> None:
     stop = commands.add_parser(
         "stop",
         help="cancel a run and its unfinished tasks",
-        description="Cancel a run and its descendants. Their pending tasks are cancelled, workers are told to stop, "
+        description="Cancel a run and its descendants. Their pending tasks are cancelled, workers are notified, "
         "and their failed tasks can no longer be retried. This is irreversible. A program that later joins the same "
         "name starts a new, empty run. To hold work back for a while, use `runstate pause`.",
     )
