@@ -94,6 +94,7 @@ class Context(View):
         "delivered_id",
         "error",
         "keyed",
+        "metered_steps",
         "position",
         "sequence",
         "unmetered_changes",
@@ -126,6 +127,7 @@ class Context(View):
         self.created = False
         self.waiting = False
         self.unmetered_changes = 0  # bookkeeping changes, which do not count against the plan
+        self.metered_steps = 0  # see `steps.run_step`
         # The idempotency key and fingerprint under which the response is stored if anything changes. An operation can
         # clear it to store nothing, or set it to the key of the request that it resumes.
         self.keyed: Idempotency | None = None

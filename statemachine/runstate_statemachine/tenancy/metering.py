@@ -1,7 +1,9 @@
 """Count each organization's operations per month, and enforce its plan's limit.
 
 A request to a space counts if it went through the log and changed something. Rejected requests, reads and replayed
-retries do not count, and a request that waits counts once. Months are UTC months of the cluster's wall time.
+retries do not count, and a request that waits counts once. A request with several steps, such as a bulk submission,
+counts once per step, and is accepted whole if any of the plan is left. Months are UTC months of the cluster's
+wall time.
 
 At the limit, new work is rejected until the month ends. Renewals, releases and settlements still succeed and still
 count, so usage can exceed the limit.
@@ -53,20 +55,20 @@ class EntryMeter:
     def add(self, context: Context, *, new_work: bool) -> None:
         """Count an operation that changed something. Raises OPERATIONS_EXHAUSTED for new work over the limit."""
         organization: Organization = context.organization
-        most = organization.plan.operations_per_month
+        most, count = organization.plan.operations_per_month, context.metered_steps or 1
         if most is not None:
-            self._add_bounded(context, organization, most, new_work)
+            self._add_bounded(context, organization, most, count, new_work)
         space = context.space
-        self._in_space[space] = self._in_space.get(space, 0) + 1
+        self._in_space[space] = self._in_space.get(space, 0) + count
 
-    def _add_bounded(self, context: Context, organization: Organization, most: int, new_work: bool) -> None:
+    def _add_bounded(self, context: Context, organization: Organization, most: int, count: int, new_work: bool) -> None:
         before = self._bounded.get(organization.id)
         if before is None:  # this entry may have set the limit after earlier operations
             rows = context.rows(SPACES)
             before = sum(n for space, n in self._in_space.items() if rows[space].organization_id == organization.id)
         if new_work:
             _require_left(context, organization, most, used(context, organization.id) + before)
-        self._bounded[organization.id] = before + 1
+        self._bounded[organization.id] = before + count
 
     def record(self, store: Store, wall_now_ms: int) -> Collection[str]:
         """Write the counts at the end of the entry, and return the spaces that had operations."""

@@ -1,0 +1,39 @@
+"""Run the handlers of several operations as the steps of one operation.
+
+The steps share one authentication, one idempotency record and one log operation, which cost more than most handlers.
+
+A successful response is part of the chain digest. It may therefore contain the code of a failed step, but never its
+message or details, which a later build may change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.schema.errors import ApiError
+
+RequestT = TypeVar("RequestT")
+ResponseT = TypeVar("ResponseT")
+
+
+def run_step(
+    context: Context, handler: Callable[[Context, RequestT], ResponseT], request: RequestT
+) -> ResponseT | ApiError:
+    """Run a handler, and return its response. If it rejects the request, roll back its changes and return the error.
+
+    A step that changes something counts against the plan like a separate operation.
+    """
+    store = context.store
+    mark, event_mark = len(store.changes), len(store.events)
+    sequence, unmetered = context.sequence, context.unmetered_changes
+    try:
+        response = handler(context, request)
+    except ApiError as error:
+        store.undo(mark, event_mark)
+        context.sequence, context.unmetered_changes = sequence, unmetered
+        return error
+    if len(store.changes) - mark + len(store.events) - event_mark > context.unmetered_changes - unmetered:
+        context.metered_steps += 1
+    return response
