@@ -7,7 +7,8 @@ next succeed. Batches save round trips, above all for renewing many leases.
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Any
+from collections.abc import AsyncIterator, Callable
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
@@ -31,6 +32,8 @@ from runstate_api.validation.error_messages import bounds, decode_body
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+
+T = TypeVar("T")
 
 
 class BatchItem(msgspec.Struct, frozen=True, rename="camel", forbid_unknown_fields=True):
@@ -137,24 +140,33 @@ class BatchEndpoint:
             raise ApiError(VALIDATION_FAILED, "query: a batch takes no query parameters")
         return decode_body(self._decode, call.body, self._bounds).operations
 
-    async def _start(self, call: Call, items: list[BatchItem]) -> list[asyncio.Task[Outcome]]:
-        """Start the items in order, spreading a large batch over several iterations of the event loop."""
+    async def _start(self, batch: Call, items: list[BatchItem]) -> list[asyncio.Task[Outcome]]:
+        """Start the items in order."""
+        routed = [self._route(batch, item) async for item in self._paced(batch, items, lambda item: len(item.path))]
+        # A shortcut waits for a ReadIndex, so it could miss an earlier write of the batch or see a later one.
+        ordered = not all(isinstance(one, OperationEndpoint) and one.declared.shortcut for _, one in routed)
         tasks: list[asyncio.Task[Outcome]] = []
-        size = 0
         try:
-            for item in items:
-                size += len(item.path) + (0 if item.body is UNSET else len(item.body))
-                if size > PARSE_BYTES:
-                    await self._guard.pace(call.space, size)
-                    size = 0
-                tasks.append(asyncio.create_task(self._run_item(call, item)))
+            async for call, endpoint in self._paced(batch, routed, lambda one: len(one[0].body)):
+                call.ordered = ordered
+                tasks.append(asyncio.create_task(self._run_item(call, endpoint)))
         except asyncio.CancelledError:
             for task in tasks:
                 task.cancel()
             raise
         return tasks
 
-    async def _run_item(self, batch: Call, item: BatchItem) -> Outcome:
+    async def _paced(self, batch: Call, items: list[T], size_of: Callable[[T], int]) -> AsyncIterator[T]:
+        """Yield the items, spreading the parsing of a large batch over several iterations of the event loop."""
+        size = 0
+        for item in items:
+            size += size_of(item)
+            if size > PARSE_BYTES:
+                await self._guard.pace(batch.space, size)
+                size = 0
+            yield item
+
+    def _route(self, batch: Call, item: BatchItem) -> tuple[Call, Endpoint]:
         path, query = split_target(item.path)
         prefix = f"/v1/spaces/{batch.space}"
         call = Call(
@@ -170,7 +182,9 @@ class BatchEndpoint:
         call.actor, call.space = batch.actor, batch.space
         body = b"" if item.body is UNSET else bytes(item.body)
         call.body = b"" if body == b"null" else body
-        endpoint = self._find(call)
+        return call, self._find(call)
+
+    async def _run_item(self, call: Call, endpoint: Endpoint) -> Outcome:
         try:
             self._rate_limiter.admit(call, endpoint)
             outcome: Any = await endpoint.handle(call)

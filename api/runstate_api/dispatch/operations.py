@@ -3,7 +3,7 @@
 The endpoint validates, encodes and proposes the operation once. The state machine authorizes and executes it. Besides:
 
 - A retry waits for the original request if that is still in flight.
-- A PUT of an object that already exists is served without a log entry.
+- A PUT of an object that already exists, and a known `once` result, are served without a log entry.
 - An operation that must wait keeps its request open, either in a replicated wait queue or parked on this node.
 - An unknown outcome is never reported in a way that a client could mistake for "not applied".
 
@@ -146,6 +146,10 @@ class OperationEndpoint:
             level = writes.replica.machine.feature_level
             decoded = decoded._replace(arguments=accept_earlier(declared, call, decoded.arguments, level))
             found = await writes.look_up(declared, call, self._decode(decoded.arguments))
+            if found is not None:
+                return found
+        if declared.shortcut is not None and not call.ordered:
+            found = await writes.take_shortcut(declared, call, self._decode(decoded.arguments))
             if found is not None:
                 return found
         if decoded.idempotency is None or declared.idempotent:

@@ -18,9 +18,10 @@ from runstate_api.longpoll.parking import ParkedRequests
 from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome, error_outcome
+from runstate_statemachine.membership.feature_level import require_operation
 from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 from runstate_statemachine.schema.log_entry import encode_operation
-from runstate_statemachine.schema.types import Request
+from runstate_statemachine.schema.types import Request, Response
 
 
 class WritePath:
@@ -46,6 +47,28 @@ class WritePath:
         call.read_index = machine.index
         found = machine.look_up(declared.name, request, call.space, call.actor)
         return None if found is None else Outcome(200, "", msgspec.json.encode(found), machine.index, 0)
+
+    async def take_shortcut(self, declared: Operation, call: Call, request: Request) -> Outcome | None:
+        """Return the outcome if the operation's `shortcut` has one, or else None. Raises ApiError or Unavailable."""
+        if self._shortcut(declared, call, request) is None:
+            return None
+        stored = await self.authorizer.admit(call, declared)
+        if stored is not None:
+            return stored
+        found = self._shortcut(declared, call, request)  # again, because only this state is known to be current
+        return None if found is None else Outcome(200, "", msgspec.json.encode(found), call.read_index, 0)
+
+    def _shortcut(self, declared: Operation, call: Call, request: Request) -> Response | None:
+        assert declared.shortcut is not None
+        view = self.replica.machine.view(call.space, call.actor)
+        view.wall_now_ms = view.read_now_ms  # an entry would advance the clock, and the last one may be old
+        try:
+            found = declared.shortcut(view, request)
+            if found is not None:
+                require_operation(declared.name, view.store, request)
+        except ApiError:
+            return None  # the apply loop reports it, in the guaranteed order of checks
+        return found
 
     async def propose(
         self,

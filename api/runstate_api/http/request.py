@@ -36,6 +36,7 @@ class Call:
         read_index: The log index of the local state that the call was evaluated against, or 0.
         invalid: A validation error to raise after authorization.
         held_bytes: The bytes that its body holds in the `BodyBudget`.
+        ordered: The call must keep its position among the writes of its batch, so it takes no shortcut past the log.
         waited: The call is a long poll or a stream, so the latency histogram excludes it.
         streaming: A streamed response has begun, so no other response is possible.
     """
@@ -50,6 +51,7 @@ class Call:
         "idempotency_key",
         "invalid",
         "method",
+        "ordered",
         "path",
         "query",
         "read_index",
@@ -88,6 +90,7 @@ class Call:
         self.request: web.BaseRequest | None = None
         self.values: list[str] = []
         self.invalid: ApiError | None = None
+        self.ordered = False
         self.streaming = False
         self.waited = False
 

@@ -139,6 +139,9 @@ class Operation:
             conflicting settings. A node calls it after a ReadIndex and proposes the operation only on None. The apply
             loop calls it again. A PUT of an existing resource therefore writes no log entry and needs only `work` or
             `read`.
+        shortcut: Returns the response that the operation would give if it would succeed and change nothing, otherwise
+            None. Unlike `lookup`, it suits operations that usually write: a node waits for a ReadIndex only if its
+            local state has a response, the permissions are the operation's own, and the apply loop never calls it.
         since: The feature level that introduced the operation.
         later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
             field continues with JSON names, as in `requirements.budgets.reserve`.
@@ -162,6 +165,7 @@ class Operation:
     audited: bool
     server_fields: tuple[str, ...]
     lookup: Callable[[Any, Any], Response | None] | None
+    shortcut: Callable[[Any, Any], Response | None] | None
     since: int
     later_fields: Mapping[str, int]
     doc: str
@@ -221,6 +225,7 @@ def operation(
     audited: bool | None = None,
     server_fields: tuple[str, ...] = (),
     lookup: Callable[[View, Any], Response | None] | None = None,
+    shortcut: Callable[[View, Any], Response | None] | None = None,
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
 ) -> Callable[[Callable[[Context, RequestT], ResponseT | None]], Callable[[Context, RequestT], ResponseT | None]]:
@@ -260,6 +265,7 @@ def operation(
             audited=access is Access.OPERATOR or permissions == ADMIN if audited is None else audited,
             server_fields=server_fields,
             lookup=lookup,
+            shortcut=shortcut,
             since=since,
             later_fields=later_fields,
             doc=doc,

@@ -29,10 +29,13 @@ class CheckedMachine(Machine):
         mark, told = len(self.store.changes), len(self.store.events)
         before = snapshot(self.store) if self.checked else None
         command = decode_operation(data)
-        found, offered = self._found(command), self._offered(command)
+        found, offered, shortcut = self._found(command), self._offered(command), self._shortcut(command)
         outcome = super()._run(index, position, data, entropy)
         if found is not None and not outcome.code and not outcome.replayed:
             assert (outcome.status, outcome.body) == (200, found), "the lookup and the operation disagree"
+        if shortcut is not None and not outcome.code and not outcome.replayed:
+            assert (outcome.status, outcome.body) == (200, shortcut), "the shortcut and the operation disagree"
+            assert len(self.store.changes) == mark, "the shortcut skips a change"
         if offered is not None and not outcome.code and not outcome.replayed:
             assert (outcome.status != 204) == offered, "the offer and the delivery disagree"
         if (outcome.code and not _leaves(command, outcome)) or outcome.replayed:
@@ -51,6 +54,18 @@ class CheckedMachine(Machine):
         try:
             request = msgspec.json.decode(command.arguments, type=declared.request)
             found = self.look_up(command.name, request, command.space, command.actor)
+        except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
+            return None
+        return None if found is None else msgspec.json.encode(found)
+
+    def _shortcut(self, command: Command) -> bytes | None:
+        """Return the response that a node gives from a shortcut, without proposing."""
+        declared = OPERATIONS.get(command.name)
+        if declared is None or declared.shortcut is None:
+            return None
+        try:
+            request = msgspec.json.decode(command.arguments, type=declared.request)
+            found = declared.shortcut(self.view(command.space, command.actor), request)
         except (ApiError, msgspec.ValidationError, msgspec.DecodeError):
             return None
         return None if found is None else msgspec.json.encode(found)

@@ -173,11 +173,23 @@ class OnceForgotten(Response, frozen=True):
     fingerprint: str | UnsetType = UNSET
 
 
+def known_outcome(view: View, request: AcquireOnce) -> OnceAcquired | None:
+    """Return what `acquire` would respond for a finished key, unless it would change anything. Raises ApiError."""
+    once = view.rows(ONCE).get((request.scope_id, request.key))
+    if once is None or once.state not in (DONE, FAILED) or once_state.must_record_use(view, once):
+        return None
+    runs.require_active(view, request.scope_id)
+    if request.fingerprint in (None, once.fingerprint):
+        return _not_acquired_response(view, once)
+    return None if once.fingerprint is UNSET else OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
+
+
 @operation(
     "once.acquire",
     "POST /once/acquire",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CONCURRENCY_LIMITED),
     events=("once.acquired", "once.lapsed", "once.exhausted"),
+    shortcut=known_outcome,
     later_fields={"fingerprint": 2},
 )
 def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
@@ -207,14 +219,14 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
 
 
-def _not_acquired_response(context: Context, once: Once) -> OnceAcquired:
-    view = _view(context, once, UNSET)
+def _not_acquired_response(view: View, once: Once) -> OnceAcquired:
+    shown = _view(view, once, UNSET)
     return OnceAcquired(
-        state="HELD" if view.state == "OPEN" else view.state,
-        attempts=view.attempts,
-        lease_expires_at=view.lease_expires_at,
-        result=view.result,
-        last_error=view.last_error,
+        state="HELD" if shown.state == "OPEN" else shown.state,
+        attempts=shown.attempts,
+        lease_expires_at=shown.lease_expires_at,
+        result=shown.result,
+        last_error=shown.last_error,
     )
 
 

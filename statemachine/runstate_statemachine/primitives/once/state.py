@@ -180,9 +180,14 @@ def expire(context: Context, once: Once) -> Once:
 
 def record_use(context: Context, once: Once) -> None:
     """Extend the retention of a key that was requested. Writes at most once an hour."""
-    if once.forget_at_ms is not None and context.wall_now_ms - once.used_ms >= USES_NOTED_MS:
+    if must_record_use(context, once):
         context.rows(ONCE).put(_extend_retention(context, once))
         context.unmetered_changes += 1
+
+
+def must_record_use(view: View, once: Once) -> bool:
+    """Return whether a request for the key would extend its retention."""
+    return once.forget_at_ms is not None and view.wall_now_ms - once.used_ms >= USES_NOTED_MS
 
 
 def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
