@@ -48,6 +48,7 @@ class BenchCluster:
         self.api_key = environment[API_KEY]
         self.operator_key = (data / "operator.key").read_text().strip()
         self.space_path = f"/v1/spaces/{environment[SPACE_ID]}"
+        self.environment = dict(environment)  # configures an SDK process
 
     def pids(self) -> list[int]:
         """The process IDs of the nodes."""

@@ -7,8 +7,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from ops.bench import machine
-from ops.bench.cluster import BUILD
+from ops.bench.framework import machine
 from ops.bench.llm.results import Results
 from ops.bench.llm.runs import run_metered, run_uncoordinated
 from ops.bench.llm.workload import Workload
@@ -19,7 +18,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="ops.bench.llm", description="Benchmark LLM metering on this machine.")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
     arguments = parser.parse_args()
-    workload, about = Workload(), machine.describe(BUILD)
+    workload, about = Workload(), machine.describe()
     print(f"running {workload.agents} agents with the meter, for about two minutes", file=sys.stderr)
     metered = run_metered(workload)
     print("running them without the meter", file=sys.stderr)

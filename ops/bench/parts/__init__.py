@@ -1,1 +1,12 @@
-"""The parts of `make bench`. Each module has a `figures` function and runs in its own process."""
+"""The benchmark parts. Each is a module with a function `measure(bench: Bench) -> list[Figure]`."""
+
+# Modules by part name, in the order of the published page. They are imported on demand, because they need the client
+# libraries of other systems.
+PARTS = {
+    "calls": "ops.bench.parts.calls",
+    "jobs": "ops.bench.jobs.part",
+    "tasks": "ops.bench.parts.tasks",
+    "claims": "ops.bench.parts.claims",
+    "finished": "ops.bench.parts.finished",
+    "failover": "ops.bench.parts.failover",
+}

@@ -1,10 +1,9 @@
-"""Locate the executables of the other systems. `ops/bench/peers/install` installs them on Debian."""
+"""Locate and run the executables of the other systems. `ops/bench/peers/install` installs them on Debian."""
 
+import re
 import shutil
+import subprocess
 from pathlib import Path
-
-# The executable that each system needs, by its name in `--peers`.
-PEERS = {"etcd": "etcd", "postgres": "initdb", "redis": "redis-server"}
 
 
 class MissingProgram(RuntimeError):
@@ -13,20 +12,16 @@ class MissingProgram(RuntimeError):
 
 def program(name: str) -> str:
     """Return the executable's path. Raises MissingProgram."""
-    found = shutil.which(name)
-    if found is not None:
-        return str(Path(found).resolve()) if name == "initdb" else found
+    if found := shutil.which(name):
+        return found
     # Debian installs each PostgreSQL release in its own directory, outside PATH.
     packaged = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
     if not packaged:
-        raise MissingProgram(f"there is no `{name}` on this machine")
+        raise MissingProgram(f"`{name}` is not installed. On Debian and Ubuntu, run ops/bench/peers/install.")
     return str(packaged[-1])
 
 
-def missing(peer: str) -> str:
-    """Return why the system cannot be measured here, or an empty string."""
-    try:
-        program(PEERS[peer])
-    except MissingProgram as why:
-        return str(why)
-    return ""
+def program_version(name: str) -> str:
+    """Return the version that the executable reports. Raises MissingProgram."""
+    output = subprocess.run([program(name), "--version"], capture_output=True, text=True, check=True).stdout
+    return str(re.findall(r"\d+(?:\.\d+)+", output)[0])

@@ -1,0 +1,1 @@
+"""What every benchmark part uses: alternating rounds, the control measurement, figures and their files."""

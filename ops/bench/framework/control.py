@@ -1,0 +1,44 @@
+"""The control: a fixed workload that shows whether the machine kept its speed during a run.
+
+It computes and syncs in about the proportion that a node does, but runs none of the measured code.
+"""
+
+import os
+import statistics
+import time
+from collections.abc import Sequence
+
+from ops.bench.framework.paths import scratch_directory
+
+# An idle virtual machine varies by about a quarter. One that has lost a core to a neighbor varies by a factor of two.
+MAX_DRIFT = 1.5
+
+_BATCHES = 5
+_STEPS = 15
+_WINDOW = 3
+
+
+def measure_control() -> float:
+    """Return the milliseconds that one step of the control takes now."""
+    durations = []
+    with scratch_directory("control") as directory, (directory / "file").open("wb", buffering=0) as file:
+        for _ in range(_BATCHES):
+            began = time.perf_counter()
+            for _ in range(_STEPS):
+                sum(len(str(number)) for number in range(20_000))
+                file.write(bytes(4096))
+                os.fdatasync(file.fileno())
+            durations.append(time.perf_counter() - began)
+    return 1000 * statistics.median(durations) / _STEPS
+
+
+def drift(samples: Sequence[float]) -> float:
+    """Return the slowest level of the control divided by the fastest.
+
+    A level is the median of three consecutive samples. A lone outlier does not count, because it disturbs one round at
+    most, and figures are medians over the rounds.
+    """
+    levels = samples
+    if len(samples) >= 2 * _WINDOW:
+        levels = [statistics.median(samples[start : start + _WINDOW]) for start in range(len(samples) - _WINDOW + 1)]
+    return max(levels) / min(levels)

@@ -1,0 +1,75 @@
+"""Measure systems in alternation, so that a change in the machine's speed affects them alike."""
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ops.bench.framework.control import measure_control
+from ops.bench.framework.figures import Figure, Peer
+
+OURS = "runstate"
+
+# Measures one system once, and returns its values by metric.
+Turn = Callable[[], Mapping[str, float]]
+
+
+@dataclass(frozen=True)
+class Rounds:
+    """The values of one alternation: by side, then by round, then by metric."""
+
+    sides: Mapping[str, Sequence[Mapping[str, float]]]
+
+    def figure(
+        self,
+        label: str,
+        metric: str,
+        unit: str,
+        *,
+        ours: str = OURS,
+        peers: Mapping[str, float | None] | None = None,
+        target: float | None = None,
+        headline: bool = False,
+    ) -> Figure:
+        """Build a figure from one metric. All its values come from these rounds, so its ratios never mix rounds.
+
+        Args:
+            ours: The side that the figure reports.
+            peers: The sides to compare it with, each with a target for the ratio or None.
+            target: A target for the value itself.
+        """
+        compared = [Peer(name, self._values(name, metric), ratio) for name, ratio in (peers or {}).items()]
+        return Figure(label, unit, self._values(ours, metric), compared, target, headline)
+
+    def _values(self, side: str, metric: str) -> list[float]:
+        return [float(f"{values[metric]:.5g}") for values in self.sides[side]]
+
+
+@dataclass
+class Bench:
+    """A run of one part. A part is a function that takes this and returns its figures.
+
+    Attributes:
+        quick: Whether to use the smallest sizes that still exercise the part.
+        versions: The part records the version of each other system here.
+    """
+
+    quick: bool = False
+    control: Callable[[], float] = measure_control
+    versions: dict[str, str] = field(default_factory=dict)
+    control_ms: list[float] = field(default_factory=list)
+
+    def alternate(self, sides: Mapping[str, Turn], rounds: int = 5) -> Rounds:
+        """Give each side one turn per round, and sample the control around every turn.
+
+        Every other round runs in reverse order, so that no side always goes first. A quick run has one round.
+        """
+        measured: dict[str, list[Mapping[str, float]]] = {name: [] for name in sides}
+        self.control_ms.append(round(self.control(), 3))
+        for number in range(1 if self.quick else rounds):
+            for name in reversed(list(sides)) if number % 2 else sides:
+                values = sides[name]()
+                measured[name].append(values)
+                self.control_ms.append(round(self.control(), 3))
+                shown = ", ".join(f"{metric} {value:.4g}" for metric, value in values.items())
+                print(f"  round {number + 1}, {name}: {shown} (control {self.control_ms[-1]} ms)", file=sys.stderr)
+        return Rounds(measured)

@@ -1,0 +1,41 @@
+"""Format figures as table rows, for the terminal and the documentation."""
+
+import statistics
+from collections.abc import Sequence
+
+from ops.bench.framework.figures import Figure
+
+HEADER = ("Measurement", "runstate", "Compared with", "Its result", "Ratio", "Target")
+
+
+def rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
+    """Return a row for each comparison, and one for each figure that has its own target or no comparison."""
+    found: list[tuple[str, ...]] = []
+    for figure in figures:
+        ours = (figure.label, _with_range(figure.values, figure.unit))
+        if figure.target is not None or not figure.peers:
+            found.append((*ours, "", "", "", _target(figure, figure.value, figure.target, figure.unit)))
+            ours = ("", "")
+        for peer in figure.peers:
+            theirs, ratio = _with_range(peer.values, figure.unit), _with_range(figure.ratios(peer), "")
+            found.append((*ours, peer.name, theirs, ratio, _target(figure, figure.ratio(peer), peer.target, "")))
+            ours = ("", "")
+    return found
+
+
+def amount(value: float, unit: str) -> str:
+    """Format a value with its unit: three significant digits, or an integer from 100 upwards."""
+    number = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
+    return f"{number}{unit}" if unit in {"", "/s", "%"} else f"{number} {unit}"
+
+
+def _with_range(values: Sequence[float], unit: str) -> str:
+    median, low, high = amount(statistics.median(values), unit), amount(min(values), ""), amount(max(values), "")
+    return median if low == high else f"{median} ({low}–{high})"
+
+
+def _target(figure: Figure, value: float, target: float | None, unit: str) -> str:
+    if target is None:
+        return ""
+    bound = f"{'≥' if figure.higher_is_better else '≤'} {amount(target, unit)}"
+    return bound if figure.meets(value, target) else f"{bound}, missed"

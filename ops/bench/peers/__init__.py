@@ -1,0 +1,1 @@
+"""The systems that runstate is compared with: temporary servers, and their workloads."""
