@@ -19,11 +19,14 @@ import atexit
 import logging
 import os
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from runstate import _native
 from runstate._runtime import holds
 from runstate._runtime.threads import run_in_thread
+from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
 
@@ -49,6 +52,8 @@ class PrivateLoop:
 
     loop: asyncio.AbstractEventLoop
     thread_id: int
+    inbox: Inbox
+    outbox: Outbox
 
     def __init__(self) -> None:
         self._background: set[asyncio.Task[Any]] = set()
@@ -66,6 +71,7 @@ class PrivateLoop:
             # Bypass the event loop policy: a loop implementation that the program installed may not be fork-safe.
             # Create the loop in this thread, because gevent ties its sockets to the thread that creates them.
             self.loop, self.thread_id = _EventLoop(), _native.thread_id()
+            self.inbox, self.outbox = Inbox(self.loop), Outbox(self.loop)
         except Exception as error:  # for example, no file descriptor is free
             self._failure = error
             return
@@ -75,6 +81,11 @@ class PrivateLoop:
         self.loop.run_forever()
         self.loop.close()
         self._on_stopped()
+
+    def post(self, callback: Callable[[], object]) -> None:
+        """Run a callback on this loop before any later `run_async` or `run_sync`, unless it is closed. Thread-safe."""
+        with suppress(RuntimeError):
+            self.inbox.put(callback)
 
     def spawn(self, call: Call[Any]) -> None:
         """Run `call` in the background and log a failure. Shutdown waits for it. Call this on the private loop."""
@@ -175,9 +186,14 @@ class _CrossThreadCall(Generic[T]):
     """A call on the private loop whose caller waits in another thread and can abandon it at any time."""
 
     def __init__(
-        self, call: Call[T], undelivered: Callable[[T], None] | None, insist: bool, notify: Callable[[], bool]
+        self,
+        call: Call[T],
+        undelivered: Callable[[T], None] | None,
+        insist: bool,
+        notify: Callable[[], None],
+        caller_loop: asyncio.AbstractEventLoop | None,
     ) -> None:
-        """`notify` runs on the private loop to wake the caller, and returns False if the caller's loop is closed."""
+        """`notify` wakes the caller. It runs on `caller_loop`, or on the private loop if the caller blocks."""
         self._private = private_loop()
         if _native.thread_id() == self._private.thread_id:
             _detach_or_close(call, insist)
@@ -189,12 +205,14 @@ class _CrossThreadCall(Generic[T]):
         self._undelivered = undelivered
         self._insist = insist
         self._notify = notify
+        self._caller_loop = caller_loop
         self.ended = self._abandoned = False
         self._task: asyncio.Task[T] | None = None
 
-    def begin(self, *, blocking: bool) -> None:
+    def begin(self) -> None:
         """Schedule the call. Ctrl-C often lands here, so call this inside the `try` block that calls `abandon`."""
-        self._private.loop.call_soon_threadsafe(self._begin, context=holds.call_context(blocking=blocking))
+        context = holds.call_context(blocking=self._caller_loop is None)
+        self._private.inbox.put(partial(context.run, self._begin))
 
     def _begin(self) -> asyncio.Task[T]:
         task = self._task = self._private.loop.create_task(self._call)
@@ -207,7 +225,11 @@ class _CrossThreadCall(Generic[T]):
         if task.cancelled() or task.exception() is not None:
             self._undelivered = None  # there is no result to dispose of
         self.ended = True
-        if not self._notify() or self._abandoned:
+        if self._caller_loop is None:
+            self._notify()
+        else:
+            self._private.outbox.put(self._caller_loop, self._notify, self._dispose_result)
+        if self._abandoned:
             self._dispose_result()
 
     def _dispose_result(self) -> None:
@@ -228,7 +250,7 @@ class _CrossThreadCall(Generic[T]):
     def abandon(self) -> None:
         """Give up on the result, and cancel the call unless `insist` is set."""
         if not self.ended or self._undelivered is not None:
-            call_in(self._private.loop, self._abandon)
+            self._private.post(self._abandon)
 
     def _abandon(self) -> None:
         task = self._task or self._begin()  # the caller may have been interrupted before `begin`
@@ -264,19 +286,23 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
         _detach_or_close(call, insist)
         raise
     done: asyncio.Future[None] = loop.create_future()
+    notified = False
 
     def notify() -> None:
+        nonlocal notified
+        notified = True
         if not done.done():
             done.set_result(None)
 
-    pending = _CrossThreadCall(call, undelivered, insist, lambda: call_in(loop, notify))
+    pending = _CrossThreadCall(call, undelivered, insist, notify, loop)
     try:
-        pending.begin(blocking=False)
-        await asyncio.shield(done)
+        pending.begin()
+        await done
         return pending.result()
     except BaseException as error:
         pending.abandon()
-        if isinstance(error, asyncio.CancelledError) and not insist:  # a closed coroutine cannot await
+        if isinstance(error, asyncio.CancelledError) and not (insist or notified):  # a closed coroutine cannot await
+            done = loop.create_future()
             await done
         raise
 
@@ -284,14 +310,9 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
 def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
     """Run a coroutine on the private loop, and block until it ends. The arguments are those of `run_async`."""
     done = _native.new_latch()
-
-    def notify() -> bool:
-        done.open()
-        return True
-
-    pending = _CrossThreadCall(call, undelivered, insist, notify)
+    pending = _CrossThreadCall(call, undelivered, insist, done.open, None)
     try:
-        pending.begin(blocking=True)
+        pending.begin()
         done.wait()
         return pending.result()
     except BaseException:

@@ -32,6 +32,10 @@ class SingleFlightCache:
         value = await asyncio.shield(in_flight)
         return value
 
+    def peek(self, key: Hashable) -> Any:
+        """Return the cached value for `key`, or None. This never fetches."""
+        return self._values.get(key)
+
     def discard(self, is_stale: Callable[[Any], bool]) -> None:
         """Remove the values that `is_stale` selects, so that they are fetched again."""
         self._values = {key: value for key, value in self._values.items() if not is_stale(value)}

@@ -1,6 +1,7 @@
 """Call a user's synchronous function from async code, in a thread of its own.
 
-A thread pool would limit concurrency, and deadlock when running functions wait for one that is still queued. The
+A fixed pool would limit concurrency, and deadlock when running functions wait for one that is still queued. A call
+therefore gets an idle thread if there is one, and otherwise a new one. Each call has its own context variables. The
 threads are daemons, so that a function that never returns cannot block process exit.
 
 Under gevent, a blocking call such as `serve` runs its event loop in another OS thread. The user's functions then run as
@@ -11,15 +12,18 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from runstate._native import greenlet_starter, new_latch, start_thread, uses_gevent
+from runstate._native import Latch, greenlet_starter, new_latch, start_thread, uses_gevent
 from runstate.signals import call_in
 
 T = TypeVar("T")
+
+IDLE_SECONDS = 5.0  # how long a thread waits for another call before it ends
 
 
 class GreenletCallerLoop(asyncio.SelectorEventLoop):
@@ -30,8 +34,48 @@ class GreenletCallerLoop(asyncio.SelectorEventLoop):
         self.start_greenlet = start_greenlet
 
 
+class _Worker:
+    """A thread that runs one function at a time, and ends when it has been idle for `IDLE_SECONDS`."""
+
+    def __init__(self, target: Callable[[], None]) -> None:
+        self._targets = [target]
+        self._assigned = Latch()
+        start_thread(self._serve, "runstate-work")
+
+    def assign(self, target: Callable[[], None]) -> None:
+        """Give the thread its next function. Only the caller that removed it from `_idle` may do so."""
+        self._targets.append(target)
+        self._assigned.open()
+
+    def _serve(self) -> None:
+        pid = os.getpid()
+        while self._targets:
+            self._targets.pop()()
+            if os.getpid() != pid:  # the function forked, and nothing in the child will use this thread
+                return
+            self._assigned = Latch()
+            _idle[self] = True
+            if not self._assigned.wait(IDLE_SECONDS) and not _idle.pop(self, False):
+                self._assigned.wait()  # a caller took this thread at the last moment
+
+
+# Single dict operations are atomic. The latest thread is reused first, so that the others can end.
+_idle: dict[_Worker, bool] = {}
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_idle.clear)
+
+
+def _start(target: Callable[[], None]) -> None:
+    try:
+        worker, _ = _idle.popitem()
+    except KeyError:
+        _Worker(target)
+    else:
+        worker.assign(target)
+
+
 async def run_in_thread(call: Callable[[], T]) -> T:
-    """Run `call` in a new thread and return its result.
+    """Run `call` in another thread and return its result.
 
     If the caller is cancelled, the thread continues and its outcome is discarded.
     """
@@ -53,7 +97,7 @@ async def run_in_thread(call: Callable[[], T]) -> T:
     if isinstance(loop, GreenletCallerLoop):
         loop.start_greenlet(run)
     else:
-        start_thread(run, "runstate-work")
+        _start(run)
     value, error = await outcome
     if error is not None:
         raise error

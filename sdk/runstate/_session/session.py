@@ -18,7 +18,7 @@ from runstate import _native
 from runstate._runtime import loop, tracing
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease_renewer import LeaseRenewer
-from runstate._transport.retrying import Reply, Transport
+from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
 from runstate.errors import ConfigError, RunstateError
 
@@ -171,7 +171,7 @@ class Space:
         """Return a copy that ignores later `configure` calls, so that a lease is released where it was acquired."""
         return Space(self.session, self.id, self.leases)
 
-    async def request(self, method: str, path: str, body: Mapping[str, Any] | None = None, **options: Any) -> Reply:
+    async def request(self, method: str, path: str, body: Body | None = None, **options: Any) -> Reply:
         """Call `Transport.request` with a path relative to the space."""
         return await self._send(self._transport.request, method, path, body, **options)
 
@@ -185,7 +185,7 @@ class Space:
         send: Callable[..., Awaitable[Reply]],
         method: str,
         path: str,
-        body: Mapping[str, Any] | None,
+        body: Body | None,
         **options: Any,
     ) -> Reply:
         key = None

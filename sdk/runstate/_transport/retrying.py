@@ -39,6 +39,9 @@ _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
+
+Body = Mapping[str, Any] | bytes  # a JSON object, or the result of `encode_json`
 
 
 @dataclass(frozen=True)
@@ -74,7 +77,7 @@ class Transport:
         self,
         method: str,
         path: str,
-        body: Mapping[str, Any] | None = None,
+        body: Body | None = None,
         *,
         query: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
@@ -103,7 +106,7 @@ class Transport:
         headers, data = dict(self._headers), None
         if body is not None:
             headers["Content-Type"] = "application/json"
-            data = encode_json(body)
+            data = body if isinstance(body, bytes) else encode_json(body)
         if method != "GET":
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
@@ -283,7 +286,7 @@ def drop_none(**fields: Any) -> dict[str, Any]:
 def encode_json(body: Mapping[str, Any]) -> bytes:
     """Serialize a request body. Raises ValidationError if it is not JSON-serializable."""
     try:
-        return json.dumps(body, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+        return _ENCODER.encode(body).encode()
     except UnicodeEncodeError:
         raise ValidationError("failed to encode the request as JSON: a string contains a lone surrogate") from None
     except (TypeError, ValueError, RecursionError) as error:
