@@ -35,6 +35,7 @@ from runstate_api.validation.decoders import DecodedOperation, OperationDecoder
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, Park, Wait
 from runstate_statemachine.leasing.waiter_probes import needs_confirmation
 from runstate_statemachine.machine import Outcome
+from runstate_statemachine.membership.feature_level import require_operation
 from runstate_statemachine.primitives.pools.waiter_handlers import ConfirmWaiter
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
@@ -215,20 +216,26 @@ class OperationEndpoint:
         """Run a parked operation. It is authorized on this node, because it reaches the log only when there is work."""
         writes, declared = self._writes, self.declared
 
-        async def confirm() -> Outcome | None:
-            return await writes.authorizer.admit(call, declared)
+        request = self._decode(decoded.arguments)
 
-        async def propose() -> Outcome:
+        async def confirm() -> Outcome | None:
+            stored = await writes.authorizer.admit(call, declared)
+            require_operation(declared.name, writes.replica.machine.store)
+            return stored
+
+        async def propose(share: int) -> Outcome:
             if call.waited:
                 writes.reset_deadline(call)
-            return await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
+            arguments = decoded.arguments
+            if park.size_field:  # the idempotency fingerprint remains that of the client's request
+                arguments = msgspec.json.encode(msgspec.structs.replace(request, **{park.size_field: share}))
+            return await writes.propose(declared, call, decoded.idempotency, arguments)
 
-        request = self._decode(decoded.arguments)
         outcome = await writes.parked.serve(declared, call, request, decoded.wait_ms, running, confirm, propose)
         gone = call.connection is not None and call.connection.lost
         if gone and outcome.body and not outcome.code and decoded.idempotency is None:
-            undo = msgspec.json.encode(park.undo(msgspec.json.decode(outcome.body, type=declared.response)))
+            undo = map(msgspec.json.encode, park.undo(msgspec.json.decode(outcome.body, type=declared.response)))
             writes.reset_deadline(call)
-            await writes.propose(OPERATIONS[park.rollback], call, None, undo)
+            await asyncio.gather(*[writes.propose(OPERATIONS[park.rollback], call, None, one) for one in undo])
             raise NoResponse
         return outcome

@@ -50,18 +50,20 @@ class ParkedRequests:
         wait_ms: int,
         running: InFlightOperation | None,
         confirm: Callable[[], Awaitable[Outcome | None]],
-        propose: Callable[[], Awaitable[Outcome]],
+        propose: Callable[[int], Awaitable[Outcome]],
     ) -> Outcome:
         """Run an operation declared with `park`. Return its outcome, or 204 if no work arrives within `wait_ms`.
 
         `confirm` waits for a ReadIndex and authorizes the caller. It returns the stored response if the request is a
-        retry. `propose` proposes the operation.
+        retry. `propose` proposes the operation for at most the given number of items.
 
         Raises NoResponse if the client has disconnected, and any error of `offer`, `confirm` or `propose`.
         """
         until = call.started + wait_ms / 1000
         can_wait = wait_ms > 0 and call.connection is not None
-        waiter = Waiter(request, call.actor)
+        assert declared.park is not None
+        size = getattr(request, declared.park.size_field) if declared.park.size_field else 1
+        waiter = Waiter(declared.name, request, call.actor, size)
         group = self._group(declared, call.space, request)
         try:
             if not group.try_wake(waiter):
@@ -97,8 +99,10 @@ class ParkedRequests:
         finally:
             group.leave(waiter)
 
-    async def _propose(self, group: WaiterGroup, waiter: Waiter, propose: Callable[[], Awaitable[Outcome]]) -> Outcome:
-        outcome = await propose()
+    async def _propose(
+        self, group: WaiterGroup, waiter: Waiter, propose: Callable[[int], Awaitable[Outcome]]
+    ) -> Outcome:
+        outcome = await propose(waiter.share)
         if _found_nothing(outcome):
             self._counters.empty_wakeups += 1
             group.requeue(waiter, outcome.index)
@@ -109,11 +113,11 @@ class ParkedRequests:
 
     def _group(self, declared: Operation, space: str, request: Request) -> WaiterGroup:
         assert declared.park is not None
-        key = (space, declared.name, declared.park.group(request))
+        key = (space, declared.park.offer, declared.park.group(request))
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = WaiterGroup(
-                self._replica, self._registry, self._contention, declared.name, space, lambda: self._drop(key)
+                self._replica, self._registry, self._contention, space, lambda: self._drop(key)
             )
         return group
 

@@ -2,14 +2,15 @@
 
 A `WaiterGroup` holds the requests that the same work can satisfy. It evaluates `Machine.offer` when an entry touches a
 topic of the last offer, when the offer's deadline passes, and when a woken request finishes. It wakes as many waiters
-as the offer counts, minus those already woken: one new message wakes one request, and ten wake ten.
+as the offer counts, minus the shares of those already woken: one new message wakes one request, and ten wake ten. If
+there are more items than waiters, it divides them evenly, and a request that accepts several asks for its share.
 
 No wakeup is lost, because the group checks again whether a woken request succeeds, fails, finds nothing or disconnects.
 A check and the registration of its topics happen in one step of the event loop, so no entry is applied in between.
 
 Several groups may draw on one resource, such as a pool that tasks of many runs need. A freed unit then appears in the
-offer of every group. `Contention` counts the requests woken for it and blocks the other groups until they finish, so
-this node proposes once per unit, however many runs wait.
+offer of every group. `Contention` counts the shares of the requests woken for it and blocks the other groups until they
+finish, so this node proposes once per unit, however many runs wait.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ from runstate_statemachine.store.tables import Topic
 
 
 class Contention:
-    """Counts the woken requests per shared resource on one node, and tracks the groups that they block."""
+    """Counts the shares of woken requests per shared resource on one node, and tracks the groups that they block."""
 
     def __init__(self) -> None:
         self._pending: Counter[Topic] = Counter()
         self._blocked: dict[Topic, dict[Watcher, None]] = {}  # each in FIFO order
 
     def available(self, shared: Sequence[tuple[Topic, int]], wanted: int, watcher: Watcher) -> int:
-        """Return how many of `wanted` requests may be woken now, given `Offer.shared`.
+        """Return how many of `wanted` items may be shared out now, given `Offer.shared`.
 
         If woken requests limit the number, `watcher` is woken when one of them finishes.
         """
@@ -50,14 +51,15 @@ class Contention:
             self._blocked.setdefault(scarcest, {})[watcher] = None
         return least
 
-    def begin(self, resources: Sequence[Topic]) -> None:
-        """Count a woken request against each resource."""
-        self._pending.update(resources)
+    def begin(self, resources: Sequence[Topic], share: int) -> None:
+        """Count a woken request's share against each resource."""
+        for resource in resources:
+            self._pending[resource] += share
 
-    def end(self, resources: Sequence[Topic]) -> None:
+    def end(self, resources: Sequence[Topic], share: int) -> None:
         """Stop counting a request that has finished, successfully or not, and wake the groups that it blocked."""
         for resource in resources:
-            self._pending[resource] -= 1
+            self._pending[resource] -= share
             if not self._pending[resource]:
                 del self._pending[resource]
             for watcher in self._blocked.pop(resource, ()):
@@ -74,17 +76,34 @@ class Waiter:
     """One parked request. It is queued, woken or failed.
 
     Attributes:
+        size: How many items it accepts.
         number: Its arrival order in the group.
+        share: How many items it was woken for.
         resources: The shared resources that it was woken for.
         failure: The error that it must return.
         failed_at: The log index of the state that caused `failure`.
         poll: The poll that it sleeps on, once it waits.
     """
 
-    __slots__ = ("actor", "failed_at", "failure", "number", "poll", "queued", "request", "resources", "woken")
+    __slots__ = (
+        "actor",
+        "failed_at",
+        "failure",
+        "number",
+        "operation",
+        "poll",
+        "queued",
+        "request",
+        "resources",
+        "share",
+        "size",
+        "woken",
+    )
 
-    def __init__(self, request: Request, actor: bytes) -> None:
+    def __init__(self, operation: str, request: Request, actor: bytes, size: int) -> None:
         self.number = 0
+        self.operation = operation
+        self.size = self.share = size
         self.request = request
         self.actor = actor
         self.queued = False
@@ -109,20 +128,18 @@ class WaiterGroup:
         replica: Replica,
         registry: WatchRegistry,
         contention: Contention,
-        operation: str,
         space: str,
         when_empty: Callable[[], object],
     ) -> None:
         self._machine = replica.machine
         self._registry = registry
         self._contention = contention
-        self._operation = operation
         self._space = space
         self._when_empty = when_empty
         self._loop = asyncio.get_running_loop()
         self._queue: list[Waiter] = []  # in arrival order, so requeued waiters come first
         self._numbers = count()
-        self._woken = 0  # waiters that were woken and have not finished
+        self._promised = 0  # the shares of the waiters that were woken and have not finished
         self._topics: tuple[Topic, ...] = ()  # registered with the WatchRegistry
         self._next_check: asyncio.Handle | None = None  # scheduled for the next loop iteration
         self._timer: asyncio.TimerHandle | None = None
@@ -132,7 +149,7 @@ class WaiterGroup:
 
     @property
     def empty(self) -> bool:
-        return not self._queue and not self._woken
+        return not self._queue and not self._promised
 
     def try_wake(self, waiter: Waiter) -> bool:
         """Wake a new waiter if the queue is empty and local state has unclaimed work. Return whether it was woken.
@@ -142,13 +159,13 @@ class WaiterGroup:
         if self._queue or self._backoff_seconds:
             return False
         try:
-            offer = self._machine.offer(self._operation, waiter.request, self._space, waiter.actor)
+            offer = self._offer_for(waiter)
         except ApiError:
             return False
-        if self._count(offer) <= self._woken or not self._contention.available(offer.shared, 1, self):
+        if self._count(offer) <= self._promised or not self._contention.available(offer.shared, 1, self):
             return False
         waiter.number = next(self._numbers)
-        self._wake(waiter, offer)
+        self._wake(waiter, offer, waiter.size)
         return True
 
     def enter(self, waiter: Waiter, *, can_wait: bool) -> None:
@@ -158,9 +175,9 @@ class WaiterGroup:
         """
         waiter.number = next(self._numbers)
         if not can_wait:  # ignore woken waiters, so that a 204 really means that there is no work
-            offer = self._machine.offer(self._operation, waiter.request, self._space, waiter.actor)
+            offer = self._offer_for(waiter)
             if self._count(offer):
-                self._wake(waiter, offer)
+                self._wake(waiter, offer, waiter.size)
             return
         waiter.queued = True
         self._queue.append(waiter)
@@ -209,11 +226,8 @@ class WaiterGroup:
         ):
             self._backoff_seconds = 0.0
         paused = self._backoff_seconds > 0 and now < self._backoff_until
-        free = 0 if paused else min(max(available - self._woken, 0), len(self._queue))
-        free = self._contention.available(offer.shared, free, self)
-        for waiter in self._queue[:free]:
-            self._wake(waiter, offer)
-        del self._queue[:free]
+        if not paused and available > self._promised:
+            self._share_out(offer, self._contention.available(offer.shared, available - self._promised, self))
         if not self._queue:
             self._go_idle()
             return
@@ -227,6 +241,20 @@ class WaiterGroup:
             ahead_seconds = (offer.again_at_ms - self._machine.read_wall_ms()) / 1000
             self._timer = self._loop.call_at(now + max(ahead_seconds, MIN_DELAY_SECONDS), self._check)
 
+    def _share_out(self, offer: Offer, items: int) -> None:
+        """Divide the items evenly among the first waiters, and wake those that get any.
+
+        Other nodes divide the same items among their waiters, so a node leaves a share for each of them. A worker that
+        can take more asks again at once.
+        """
+        each, extra = divmod(items, max(len(self._queue), len(self._machine.members())))
+        for position, waiter in enumerate(self._queue[:items]):
+            self._wake(waiter, offer, min(each + (position < extra), waiter.size))
+        del self._queue[:items]
+
+    def _offer_for(self, waiter: Waiter) -> Offer:
+        return self._machine.offer(waiter.operation, waiter.request, self._space, waiter.actor)
+
     def _offer(self) -> Offer | None:
         """Return the offer for the first waiter, or None if none is left. Waiters whose offer raises are failed."""
         failed = 0
@@ -234,7 +262,7 @@ class WaiterGroup:
         while offer is None and failed < len(self._queue):
             first = self._queue[failed]
             try:
-                offer = self._machine.offer(self._operation, first.request, self._space, first.actor)
+                offer = self._offer_for(first)
             except Exception as failure:  # an API error or a bug; waiting would fix neither
                 first.failure, first.failed_at = failure, self._machine.index
                 first.notify()
@@ -243,7 +271,7 @@ class WaiterGroup:
         return offer
 
     def _count(self, offer: Offer) -> int:
-        """Return how many waiters to wake.
+        """Return how many items to share out.
 
         Work that time alone makes available appears only with an entry of that time, so one waiter is woken to write
         it.
@@ -251,18 +279,18 @@ class WaiterGroup:
         due = offer.again_at_ms is not None and offer.again_at_ms <= self._machine.read_wall_ms()
         return offer.count or int(due)
 
-    def _wake(self, waiter: Waiter, offer: Offer) -> None:
-        waiter.woken = True
-        self._woken += 1
+    def _wake(self, waiter: Waiter, offer: Offer, share: int) -> None:
+        waiter.woken, waiter.share = True, share
+        self._promised += share
         waiter.resources = tuple(resource for resource, _ in offer.shared)
-        self._contention.begin(waiter.resources)
+        self._contention.begin(waiter.resources, share)
         waiter.notify()
 
     def _finish(self, waiter: Waiter) -> None:
         """Stop counting a woken waiter, whether or not it proposed."""
         waiter.woken = False
-        self._woken -= 1
-        self._contention.end(waiter.resources)
+        self._promised -= waiter.share
+        self._contention.end(waiter.resources, waiter.share)
 
     def _cancel_check(self) -> None:
         """Cancel any scheduled check."""

@@ -17,7 +17,7 @@ from msgspec import UNSET, Raw
 from runstate_api.http.urls import parameters
 from runstate_api.validation.error_messages import bounds, decode_body, format_validation_error
 from runstate_api.validation.payloads import compact_payload
-from runstate_api.validation.request_types import WAITS, base_types, partial_struct, payload_paths
+from runstate_api.validation.request_types import WAITS, Path, base_types, partial_struct, payload_paths
 from runstate_statemachine.core.declarations import Operation, Query
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import NULL, PAYLOAD_BYTES_MAX
@@ -89,17 +89,10 @@ class OperationDecoder:
 
     def _compact(self, decoded: Any, bytes_max: int) -> None:
         for path in self._payloads:
-            holder = decoded
-            for name in path[:-1]:
-                holder = None if holder is None else getattr(holder, name)
-            if holder is None:
-                continue
-            value = getattr(holder, path[-1])
-            if value is UNSET:
-                if path[-1] in self._needs_payload:
-                    setattr(holder, path[-1], NULL)
-                continue
-            setattr(holder, path[-1], Raw(compact_payload(".".join(path), bytes(value), bytes_max)))
+            if len(path) == 1 and path[0] in self._needs_payload and getattr(decoded, path[0]) is UNSET:
+                setattr(decoded, path[0], NULL)
+            else:
+                _compact_at(decoded, path, "", bytes_max)
 
     def _clamp(self, decoded: Any) -> int:
         for name, most in self._waits:
@@ -146,6 +139,21 @@ class QueryDecoder:
                 if isinstance(given.get(name), int):
                     given[name] = min(given[name], most)
         return _convert(given, self.request, self._bounds, "query")
+
+
+def _compact_at(holder: Any, path: Path, prefix: str, bytes_max: int) -> None:
+    """Compact the payloads at a path below `holder`. `prefix` names `holder` in errors, as in `tasks[3].`."""
+    name = path[0]
+    value = getattr(holder, name)
+    if value is None or value is UNSET:
+        return
+    if len(path) == 1:
+        setattr(holder, name, Raw(compact_payload(prefix + name, bytes(value), bytes_max)))
+    elif isinstance(value, list | tuple):
+        for position, item in enumerate(value):
+            _compact_at(item, path[1:], f"{prefix}{name}[{position}].", bytes_max)
+    else:
+        _compact_at(value, path[1:], f"{prefix}{name}.", bytes_max)
 
 
 def _convert(values: Mapping[str, Any], into: type[Any], bounds: Mapping[str, str], whole: str) -> Any:

@@ -43,7 +43,7 @@ def partial_struct(
 
 
 def payload_paths(struct: type[Any]) -> list[Path]:
-    """Return the attribute path of each payload in a struct from `partial_struct`."""
+    """Return the attribute path of each payload in a struct from `partial_struct`. It can lead through lists."""
     return list(_payloads(struct, ()))
 
 
@@ -109,8 +109,14 @@ def _allow_null(declared: Any) -> Any:
 
 def _payloads(struct: type[Any], prefix: Path) -> Iterator[Path]:
     for field in msgspec.structs.fields(struct):
-        for base in base_types(field.type):
-            if base is Raw:
-                yield (*prefix, field.name)
-            elif isinstance(base, type) and issubclass(base, msgspec.Struct):
-                yield from _payloads(base, (*prefix, field.name))
+        yield from _payloads_in(field.type, (*prefix, field.name))
+
+
+def _payloads_in(declared: Any, path: Path) -> Iterator[Path]:
+    if declared is Raw:
+        yield path
+    elif isinstance(declared, type) and issubclass(declared, msgspec.Struct):
+        yield from _payloads(declared, path)
+    else:
+        for inner in get_args(declared):
+            yield from _payloads_in(inner, path)

@@ -80,11 +80,11 @@ class Offer:
     """The work that a parked request could receive now.
 
     Attributes:
-        count: An estimate of how many requests could be served. It is 0 if and only if none could.
+        count: An estimate of how many items could be delivered. It is 0 if and only if none could.
         topics: The topics that change when the count may have changed.
         again_at_ms: The wall time at which the count may change without any topic changing, or None.
-        shared: The resources that other groups of requests also draw on, each with the number of requests that it could
-            serve. This keeps a node from proposing more requests than a resource can serve.
+        shared: The resources that other groups of requests also draw on, each with the number of items that it
+            suffices for. This keeps a node from asking for more than a resource can serve.
     """
 
     count: int
@@ -102,16 +102,20 @@ class Park:
 
     Attributes:
         offer: Reports the available work. An error that it raises becomes the response.
-        group: Returns a key that is equal for requests that the same work can serve.
+        group: Returns a key that is equal for requests that the same work can serve. Operations with the same `offer`
+            share their groups.
         rollback: The operation to propose if the client disconnects before receiving the response and has no
             idempotency key to retry with.
-        undo: Builds the request for `rollback` from the response.
+        undo: Builds the requests for `rollback` from the response, one for each item.
+        size_field: The request field that says how many items to deliver at most, or "" for a single item. The node
+            lowers it to the request's fair share.
     """
 
     offer: Callable[[View, Any], Offer]
     group: Callable[[Any], Hashable]
     rollback: str
-    undo: Callable[[Any], Request]
+    undo: Callable[[Any], Sequence[Request]]
+    size_field: str = ""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -142,6 +146,7 @@ class Operation:
         shortcut: Returns the response that the operation would give if it would succeed and change nothing, otherwise
             None. Unlike `lookup`, it suits operations that usually write: a node waits for a ReadIndex only if its
             local state has a response, the permissions are the operation's own, and the apply loop never calls it.
+        items_field: The list in the response of a bulk operation. Each of its items counts against API rate limits.
         since: The feature level that introduced the operation.
         later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
             field continues with JSON names, as in `requirements.budgets.reserve`.
@@ -166,6 +171,7 @@ class Operation:
     server_fields: tuple[str, ...]
     lookup: Callable[[Any, Any], Response | None] | None
     shortcut: Callable[[Any, Any], Response | None] | None
+    items_field: str
     since: int
     later_fields: Mapping[str, int]
     doc: str
@@ -226,6 +232,7 @@ def operation(
     server_fields: tuple[str, ...] = (),
     lookup: Callable[[View, Any], Response | None] | None = None,
     shortcut: Callable[[View, Any], Response | None] | None = None,
+    items_field: str = "",
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
 ) -> Callable[[Callable[[Context, RequestT], ResponseT | None]], Callable[[Context, RequestT], ResponseT | None]]:
@@ -266,6 +273,7 @@ def operation(
             server_fields=server_fields,
             lookup=lookup,
             shortcut=shortcut,
+            items_field=items_field,
             since=since,
             later_fields=later_fields,
             doc=doc,

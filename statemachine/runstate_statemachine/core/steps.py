@@ -8,7 +8,7 @@ message or details, which a later build may change.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from runstate_statemachine.core.context import Context
@@ -16,6 +16,10 @@ from runstate_statemachine.schema.errors import ApiError
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
+
+ITEMS_MAX = 256  # in the request of a bulk operation
+CHANGES_MAX = 1_000  # record changes after which a bulk operation stops
+ENTRY_CHANGES_MAX = 8_192  # the same for its log entry, which can hold many bulk operations
 
 
 def run_step(
@@ -37,3 +41,13 @@ def run_step(
     if len(store.changes) - mark + len(store.events) - event_mark > context.unmetered_changes - unmetered:
         context.metered_steps += 1
     return response
+
+
+def bounded(context: Context, items: Iterable[RequestT]) -> Iterator[RequestT]:
+    """Yield a bulk operation's items until it or its entry has changed too many records. The first always passes."""
+    changes = context.store.changes
+    limit = min(len(changes) + CHANGES_MAX, ENTRY_CHANGES_MAX)
+    for item in items:
+        yield item
+        if len(changes) >= limit:
+            return

@@ -19,7 +19,8 @@ from runstate_statemachine.core.context import View, last_number, numbers_lost
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.core.events import EVENTS, Event, events_after, events_before, floor
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import message_id_of
+from runstate_statemachine.primitives.queues.records import TASK_EVENTS, TASK_FINAL_STATES, Message, message_id_of
+from runstate_statemachine.primitives.tasks.views import TaskView, task_view
 from runstate_statemachine.runs.state import find, in_subtree
 from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
@@ -29,7 +30,9 @@ from runstate_statemachine.store.tables import Store, Topic
 ReverseReader: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # a space's events before a position
 
 WAIT_SECONDS_DEFAULT = 5  # released clients time out after 10 seconds
+TASK_BYTES_MAX = 256 << 10  # a page ends once the results and errors of its tasks reach this size
 
+_TASK_END_EVENTS = frozenset(TASK_EVENTS[state] for state in TASK_FINAL_STATES)
 _CURSOR = re.compile(r"evt_([0-9a-f]{20})\Z")
 
 
@@ -51,6 +54,7 @@ class WatchEvents(Request, frozen=True):
     wait_seconds: Annotated[
         int, Meta(ge=0, description="how long to wait for an event; values above 30 are treated as 30")
     ] = WAIT_SECONDS_DEFAULT
+    include_tasks: bool = False
 
 
 class Aggregate(Response, frozen=True):
@@ -59,12 +63,15 @@ class Aggregate(Response, frozen=True):
 
 
 class EventView(Response, frozen=True):
+    """An event. `task` is present only in a watch with `includeTasks`."""
+
     event_id: str
     type: str
     aggregate: Aggregate
     scope_id: str | None
     created_at: str
     payload: Raw
+    task: TaskView | UnsetType = UNSET
 
 
 class EventPage(Response, frozen=True):
@@ -169,19 +176,31 @@ def _retained(view: View, cursor: str) -> int:
     return position
 
 
-def _read(view: View, after: int, limit: int, wanted: Filter) -> EventPage:
+def _read(view: View, after: int, limit: int, wanted: Filter, *, include_tasks: bool = False) -> EventPage:
     found: list[EventView] = []
+    size = 0
     after = max(after, wanted.start())
     for examined, event in enumerate(events_after(view.store, view.space, after)):
-        if len(found) == limit or examined == EXAMINED_MAX:
+        if len(found) == limit or examined == EXAMINED_MAX or size >= TASK_BYTES_MAX:
             return EventPage(events=found, next_cursor=cursor_of(after), more=True)
         after = event.position
-        if wanted.matches(event):
+        if not wanted.matches(event):
+            continue
+        task = _ended_task(view, event) if include_tasks else None
+        if task is None:
             found.append(event_view(event))
+        else:
+            found.append(event_view(event, task_view(view, task)))
+            size += len(task.outcome or b"") + len(task.error or "") + len(task.reason)
     return EventPage(events=found, next_cursor=cursor_of(max(after, last_number(view))))
 
 
-def event_view(event: Event) -> EventView:
+def _ended_task(view: View, event: Event) -> Message | None:
+    """Return the task whose end the event reports, unless it has been purged."""
+    return view.rows(MESSAGES).get(message_id_of(event.aggregate_id)) if event.type in _TASK_END_EVENTS else None
+
+
+def event_view(event: Event, task: TaskView | UnsetType = UNSET) -> EventView:
     return EventView(
         event_id=cursor_of(event.position),
         type=event.type,
@@ -189,6 +208,7 @@ def event_view(event: Event) -> EventView:
         scope_id=event.scope_id,
         created_at=time_text(event.created_at_ms),
         payload=Raw(event.payload),
+        task=task,
     )
 
 
@@ -234,7 +254,10 @@ def watch(view: View, request: WatchEvents) -> EventPage:
 
     The watch starts after `cursor`, or at the current position. `types` is a comma-separated list, in which `claim.*`
     matches all claim events. `aggregate` has the form `type:id`. `scopeId` matches a run and its descendants.
+
+    With `includeTasks`, each `task.succeeded`, `task.failed`, `task.cancelled` and `task.expired` event has the `task`
+    as `GET /tasks` lists it, with its result, unless the task has been purged. Large results end a page early.
     """
     wanted = Filter(view, request)
     after = last_number(view) if request.cursor is None else _retained(view, request.cursor)
-    return _read(view, after, request.limit, wanted)
+    return _read(view, after, request.limit, wanted, include_tasks=request.include_tasks)

@@ -41,6 +41,7 @@ class StoredResponse(Record, frozen=True):
     Attributes:
         at_ms: The lease time at which the retention period starts.
         message_id: The message that holds the payload omitted from `body`. See `stored_payloads`.
+        message_ids: The same for a response with several deliveries.
     """
 
     space: str
@@ -52,6 +53,7 @@ class StoredResponse(Record, frozen=True):
     position: int
     at_ms: int
     message_id: str | UnsetType = UNSET
+    message_ids: tuple[str, ...] | UnsetType = UNSET
 
 
 class PurgeSchedule(Record, frozen=True):
@@ -174,7 +176,13 @@ def withdraw(context: Context, key: str) -> None:
 
 
 def keep(
-    context: Context, key: str, fingerprint: bytes, status: int, body: bytes, message_id: str | UnsetType = UNSET
+    context: Context,
+    key: str,
+    fingerprint: bytes,
+    status: int,
+    body: bytes,
+    message_id: str | UnsetType = UNSET,
+    message_ids: tuple[str, ...] | UnsetType = UNSET,
 ) -> None:
     """Store the response of a successful operation."""
     context.rows(RESPONSES).put(
@@ -188,6 +196,7 @@ def keep(
             position=context.position,
             at_ms=context.lease_now_ms + context.wait_ttl_ms,
             message_id=message_id,
+            message_ids=message_ids,
         )
     )
     if not context.rows(PURGE_SCHEDULE):

@@ -51,8 +51,8 @@ async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monk
     first, second = await box.park(2)
     real = WaiterGroup._wake
 
-    def goes(crowd: WaiterGroup, place: Waiter, offer: Offer) -> None:
-        real(crowd, place, offer)
+    def goes(crowd: WaiterGroup, place: Waiter, offer: Offer, share: int) -> None:
+        real(crowd, place, offer, share)
         monkeypatch.undo()
         assert place.poll is not None
         place.poll.end(EndReason.GONE)  # woken, but not yet running

@@ -1,6 +1,7 @@
-"""A model test of waiter groups: no wakeup is lost.nnWork appears and disappears, proposals are slow or fail, clients
-disconnect, and time alone makes work available. Once everything has settled, no request may be waiting for work that
-exists.
+"""A model test of waiter groups: no wakeup is lost.
+
+Work appears and disappears, proposals are slow or fail, clients disconnect, and time alone makes work available. Once
+everything has settled, no request may be waiting for work that exists.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ BEHIND_MS = 3  # entry timestamps lag the time that readers see
 
 
 class Shop:
-    """A fake single-node replica whose state is a stock of identical items of each kind."""
+    """A fake replica whose state is a stock of identical items of each kind."""
 
     def __init__(self, seed: int, rough: str) -> None:
         self.random = random.Random(seed)
@@ -61,7 +62,11 @@ class Shop:
     def there(self, kind: str) -> int:
         return sum(self.stock[one] for one in self.serving(kind))
 
-    def offer(self, name: str, kind: str, space: str, actor: bytes) -> Offer:
+    def members(self) -> list[str]:
+        return ["n1", "n2", "n3"]
+
+    def offer(self, name: str, request: Any, space: str, actor: bytes) -> Offer:
+        kind = request.kind
         if self.ended:
             raise ApiError(SCOPE_CANCELLED, "the run ended")
         count = self.there(kind)
@@ -99,26 +104,27 @@ class Shop:
                 subscriber(self.index, ApplyResult([], touched))
         return answer
 
-    def take(self, kind: str) -> int:
+    def take(self, kind: str, share: int = 1) -> int:
         """Apply a proposal and return its status."""
         if self.ended:
             return 409
         found = [one for one in self.serving(kind) if self.stock[one]]
         if not found:
             return 204
-        self.stock[found[0]] -= 1
+        self.stock[found[0]] -= min(share, self.stock[found[0]])
         return 200
 
     async def confirm(self) -> None:
         await self.dawdle()
 
-    async def propose(self, kind: str) -> Outcome:
+    async def propose(self, kind: str, share: int) -> Outcome:
+        assert share > 0
         self.proposals += 1
         await self.dawdle()
         fate = self.random.random()
         if fate < 0.04:
             raise Unavailable("no leader")
-        status = self.apply(lambda: self.take(kind))
+        status = self.apply(lambda: self.take(kind, share))
         index = self.index
         if fate < 0.08:
             raise NoResponse
@@ -138,7 +144,8 @@ class Scene:
         self.parking = ParkedRequests(self.shop, self.registry, self.counters)  # type: ignore[arg-type]
         self.waiting: dict[asyncio.Task[Outcome], tuple[str, Link]] = {}
         self.ended = Counter[Any]()
-        self.declared: Any = SimpleNamespace(name="recv", park=SimpleNamespace(group=lambda kind: kind))
+        park = SimpleNamespace(offer=None, group=lambda request: request.kind, size_field="size")
+        self.declared: Any = SimpleNamespace(name="recv", park=park)
 
     def ask(self, kind: str, wait_ms: int) -> asyncio.Task[Outcome]:
         link = Link()
@@ -147,11 +154,11 @@ class Scene:
         work = self.parking.serve(
             self.declared,
             call,
-            kind,  # type: ignore[arg-type]
+            SimpleNamespace(kind=kind, size=self.shop.random.choice((1, 1, 1, 4))),  # type: ignore[arg-type]
             wait_ms,
             None,
             self.shop.confirm,
-            lambda: self.shop.propose(kind),
+            lambda share: self.shop.propose(kind, share),
         )
         task = asyncio.get_running_loop().create_task(work)
         self.waiting[task] = (kind, link)

@@ -43,7 +43,15 @@ class Box:
 
     async def admit(self, wait_ms: int = 0) -> Reply:
         body = {"scopeId": self.run, "mailboxId": self.mailbox, **ME, "waitMs": wait_ms}
-        return await self.api.call("POST", "/tasks/admit", body)
+        return await self.api.call("POST", "/tasks/admit", {**body, "includeDescendants": True})
+
+    async def admit_many(self, max_tasks: int, wait_ms: int = 0, **options: Any) -> Reply:
+        body = {"scopeId": self.run, "mailboxId": self.mailbox, **ME, "maxTasks": max_tasks, "waitMs": wait_ms}
+        return await self.api.call("POST", "/tasks/admit-many", {**body, "includeDescendants": True}, **options)
+
+    async def submit_many(self, tasks: list[Any]) -> Reply:
+        body = {"scopeId": self.run, "mailboxId": self.mailbox, "tasks": tasks}
+        return await self.api.call("POST", "/tasks/submit-many", body)
 
     async def send(self, payload: Any) -> Reply:
         """Send a message. `payload` is a JSON value, or its text as bytes."""

@@ -36,13 +36,13 @@ dead_letter deadline debt deleted depth discard_input dry_run effective ended en
 expected expected_members failed_only feature_level final firings floor generation generation_floor grants handed_back
 has_requirements holder holder_session inbox incarnation include_descendants index input_tokens key_released key_update
 kind lapses latest lease lease_floor leave lengths limit line log lost max_attempts max_bytes max_lapses max_outstanding
-max_records message meter min_ended missed mode model name named nearly_full needs next_cursor now number
+max_records max_tasks message message_ids messages meter min_ended missed mode model name named nearly_full needs next_cursor now number
 observation_bytes of on_expiry once_key operation operations operations_per_month output_tokens outstanding overall part
 parts path payload_bytes pending period permissions place plan pools position previous_end previous_holder
 previous_max_outstanding previous_units priority probed provisional_period quotas rate records recurrence rejected
 released remaining replaces requirements reservations reserve reserved reset_every resets result_days retention_days
 retried_as retry retry_of revoked scale seconds session settings settle_by since skipped slot soft_limit spaces spent
-spread status stored_state suspected suspended target task task_key task_state terms threshold through time_zone type
+spread status stored_state suspected suspended target task task_key task_state tasks terms threshold through time_zone type
 uncharged undelivered unheard units units_limit units_total used verdict waiter waiter_ids waits window_start work_key
 work_limit
 """

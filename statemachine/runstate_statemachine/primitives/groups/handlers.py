@@ -11,12 +11,14 @@ succeed is rejected automatically.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Any, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups import notifications, recursion
 from runstate_statemachine.primitives.groups import state as groups
@@ -33,10 +35,10 @@ from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import GROUP_FINALIZED_EVENTS
 from runstate_statemachine.primitives.queues.records import SUCCEEDED
-from runstate_statemachine.primitives.queues.requirements import Requirements
 from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks import bulk
 from runstate_statemachine.primitives.tasks import submission as task_submission
-from runstate_statemachine.primitives.tasks.labels import Label
+from runstate_statemachine.primitives.tasks.submission import NewTask
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import (
@@ -51,13 +53,9 @@ from runstate_statemachine.schema.errors import (
     ApiError,
 )
 from runstate_statemachine.schema.types import (
-    DelayMs,
-    DelaySeconds,
     Id,
     Key,
-    Name,
     Payload,
-    Priority,
     Request,
     Response,
     Time,
@@ -131,17 +129,15 @@ class CreateGroup(Request, frozen=True):
     caller_task_id: Id | None = None
 
 
-class SubmitToGroup(Request, frozen=True):
+class SubmitToGroup(NewTask, frozen=True):
     group_id: Id
     task_key: Key
     input: Payload
-    deadline: Time | None = None
-    requirements: Requirements | None = None
-    work_limit: Name | None = None
-    priority: Priority = 0
-    delay_seconds: DelaySeconds = 0
-    delay_ms: DelayMs | None = None
-    label: Label | None = None
+
+
+class SubmitManyToGroup(Request, frozen=True):
+    group_id: Id
+    tasks: Annotated[list[NewTask], Meta(min_length=1, max_length=ITEMS_MAX)]
 
 
 class JoinGroup(Request, frozen=True):
@@ -171,6 +167,12 @@ class GroupSubmitted(Response, frozen=True):
 
     task_id: str
     created: bool
+
+
+class GroupSubmittedMany(Response, frozen=True):
+    """The tasks that were submitted to a group: a prefix of the request's, in the same order."""
+
+    tasks: list[GroupSubmitted]
 
 
 # ---------------------------------------------------------------------- creation
@@ -224,17 +226,21 @@ def _validate_threshold(request: CreateGroup) -> None:
 # ---------------------------------------------------------------------- members
 
 
+SUBMIT_ERRORS = (NOT_FOUND, CONFLICT, DEADLOCK, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED)
+SUBMIT_EVENTS = (
+    "task.submitted",
+    "group.joined",
+    "group.sealed",
+    *dict.fromkeys((*backlog.SWEPT_EVENTS, *task_submission.ENDED_EVENTS)),
+)
+
+
 @operation(
     "groups.submit",
     "POST /task-groups/{groupId}/tasks",
     idempotent=True,
-    errors=(NOT_FOUND, CONFLICT, DEADLOCK, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
-    events=(
-        "task.submitted",
-        "group.joined",
-        "group.sealed",
-        *dict.fromkeys((*backlog.SWEPT_EVENTS, *task_submission.ENDED_EVENTS)),
-    ),
+    errors=SUBMIT_ERRORS,
+    events=SUBMIT_EVENTS,
     later_fields=task_submission.LATER_SUBMIT_FIELDS,
 )
 def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
@@ -245,30 +251,42 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     finalized or full, or if the key belongs to a task in another queue. Fails with DEADLOCK if the group's caller, or a
     caller of that one's group, is a running task with the same key.
     """
-    group = groups.find(context, request.group_id)
+    submitted = _submit(request.group_id, context, request)
+    if submitted.created:
+        context.mark_created()
+    return submitted
+
+
+@operation(
+    "groups.submit-many",
+    "POST /task-groups/{groupId}/tasks/submit-many",
+    idempotent=True,
+    errors=SUBMIT_ERRORS,
+    events=SUBMIT_EVENTS,
+    items_field="tasks",
+    since=2,
+)
+def submit_many(context: Context, request: SubmitManyToGroup) -> GroupSubmittedMany:
+    """Submit up to 256 tasks to a group, each as `POST /task-groups/{groupId}/tasks` does.
+
+    The response can cover only the first tasks. Send the others again: they were not submitted. The operation stops
+    before a task that is rejected, and fails with that task's error if it is the first.
+    """
+    return GroupSubmittedMany(list(bulk.run_until_rejected(context, partial(_submit, request.group_id), request.tasks)))
+
+
+def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
+    group = groups.find(context, group_id)
     gate, queue = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
-    task = None if gate is None else task_submission.find_existing(context, gate, queue, request.task_key)
+    task = None if gate is None else task_submission.find_existing(context, gate, queue, new.task_key)
     if task is not None and group_members.find(context, group.id, task.task_id) is not None:
         return GroupSubmitted(task.task_id, created=False)
     created = task is None
     if task is None:
         _require_open(context, group.id)
         assert gate is not None, group
-        recursion.require_no_cycle(context, group, request.task_key)
-        task = task_submission.submit(
-            context,
-            gate,
-            queue,
-            request.task_key,
-            bytes(request.input),
-            deadline_ms=None if request.deadline is None else time_ms(request.deadline),
-            wanted=request.requirements,
-            work_limit=request.work_limit,
-            priority=request.priority,
-            delay_ms=request.delay_seconds * 1000 if request.delay_ms is None else request.delay_ms,
-            label=request.label,
-        )
-        context.mark_created()
+        recursion.require_no_cycle(context, group, new.task_key)
+        task = task_submission.submit(context, gate, queue, new)
     task = lifecycle.catch_up(context, task)
     groups.add(context, _require_open(context, group.id), task)
     return GroupSubmitted(task.task_id, created)

@@ -10,10 +10,12 @@ Reads never return a token. Only the worker that received the delivery has it.
 from __future__ import annotations
 
 from hashlib import blake2b
+from typing import Annotated
 
 import msgspec
-from msgspec import UNSET, Raw, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType
 
+from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.leasing import leases
@@ -136,6 +138,7 @@ TRACEBACK_BYTES_MAX = 8_192  # a longer traceback loses its start, because the e
 
 # Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
+COMPLETE_EVENTS = ("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS)
 
 
 class SendMessage(Request, frozen=True):
@@ -158,6 +161,10 @@ class CompleteMessage(Request, frozen=True):
     message_id: Id
     token: Token
     result: MessageResult | None = None
+
+
+class CompleteMessages(Request, frozen=True):
+    messages: Annotated[list[CompleteMessage], Meta(min_length=1, max_length=steps.ITEMS_MAX)]
 
 
 class NackMessage(Request, frozen=True):
@@ -191,6 +198,21 @@ class MessageSettled(Response, frozen=True):
     message_id: str
     task_id: str | UnsetType = UNSET
     state: str | UnsetType = UNSET
+
+
+class Completion(Response, frozen=True):
+    """The result for one message: `errorCode` if it was not completed, and otherwise `taskId` and `state` of a task."""
+
+    message_id: str
+    task_id: str | UnsetType = UNSET
+    state: str | UnsetType = UNSET
+    error_code: str | UnsetType = UNSET
+
+
+class MessagesCompleted(Response, frozen=True):
+    """The results for a prefix of the request's messages, in the same order."""
+
+    messages: list[Completion]
 
 
 class MessageRenewed(Response, frozen=True):
@@ -247,7 +269,7 @@ def send(context: Context, request: SendMessage) -> MessageSent:
     idempotent=True,
     urgent=True,
     errors=(STALE_CLAIM,),
-    events=("message.completed", "task.succeeded", *RELEASE_EVENTS, *TASK_END_GROUP_EVENTS),
+    events=COMPLETE_EVENTS,
 )
 def complete(context: Context, request: CompleteMessage) -> MessageSettled:
     """Acknowledge a message or task as successfully processed.
@@ -262,6 +284,30 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
             context, _require_leased(context, message), outcome if message.task else None, digest
         )
     return _settled_response(message)
+
+
+@operation(
+    "messages.complete-many",
+    "POST /messages/complete-many",
+    idempotent=True,
+    urgent=True,
+    events=COMPLETE_EVENTS,
+    since=2,
+)
+def complete_many(context: Context, request: CompleteMessages) -> MessagesCompleted:
+    """Acknowledge up to 256 messages or tasks, each as `POST /messages/{messageId}/complete` does.
+
+    They succeed or fail independently. One whose lease was lost has the `errorCode` STALE_CLAIM. The response can cover
+    only the first messages. Send the others again: they were not completed.
+    """
+    results = []
+    for item in steps.bounded(context, request.messages):
+        settled = steps.run_step(context, complete, item)
+        if isinstance(settled, ApiError):
+            results.append(Completion(item.message_id, error_code=settled.error.code))
+        else:
+            results.append(Completion(settled.message_id, settled.task_id, settled.state))
+    return MessagesCompleted(results)
 
 
 @operation(

@@ -77,20 +77,26 @@ class _MessageRef(msgspec.Struct, frozen=True):
 
 
 class _StoredDelivery(msgspec.Struct, frozen=True, rename="camel"):
-    """The fields that a withdrawal reads from a stored receive or admit response.
+    """The fields that a withdrawal reads from a stored receive or admit response. `tasks` is that of a bulk admission.
 
     The payload is deliberately left undecoded, because it can contain numbers outside the decoder's range.
     """
 
-    token: str
+    token: str | None = None
     message: _MessageRef | None = None
     message_id: str | None = None
+    tasks: tuple[_StoredDelivery, ...] = ()
 
 
 class Withdrawn(Response, frozen=True):
-    """The result of a withdrawal. `messageId` is the message whose delivery was rolled back, or null."""
+    """The result of a withdrawal.
+
+    `messageId` is the message whose delivery was rolled back, or null. If there were several, it is the first, and
+    `messageIds` lists them all.
+    """
 
     message_id: str | None
+    message_ids: list[str] | UnsetType = UNSET
 
 
 ROLLBACK_EVENTS = (
@@ -127,26 +133,31 @@ def roll_back(context: Context, request: RollBackDelivery) -> TakenBack:
 def withdraw(context: Context, request: Withdraw) -> Withdrawn:
     """Withdraw a receive or admit request whose response the client will not read.
 
-    `idempotencyKey` identifies that request. If it delivered a message, the delivery is rolled back and no attempt is
-    counted. If it arrives after the withdrawal, it fails with IDEMPOTENCY_CONFLICT. Other requests cannot be withdrawn.
+    `idempotencyKey` identifies that request. Each of its deliveries that is still leased is rolled back, and no attempt
+    is counted. If it arrives after the withdrawal, it fails with IDEMPOTENCY_CONFLICT. Other requests cannot be
+    withdrawn.
     """
     stored = context.rows(idempotency.RESPONSES).get((context.space, request.idempotency_key))
-    delivery = None if stored is None or not stored.body else _parse_delivery(stored.body)
-    if stored is not None and delivery is None:
+    delivered = [] if stored is None or not stored.body else _parse_deliveries(stored.body)
+    if stored is not None and not delivered:
         return Withdrawn(None)
     idempotency.withdraw(context, request.idempotency_key)
-    undone = delivery is not None and _roll_back_delivery(context, *delivery)
-    return Withdrawn(delivery[0] if delivery is not None and undone else None)
+    undone = [message_id for message_id, token in delivered if _roll_back_delivery(context, message_id, token)]
+    return Withdrawn(undone[0] if undone else None, undone if len(undone) > 1 else UNSET)
 
 
-def _parse_delivery(body: bytes) -> tuple[str, str] | None:
-    """Return the message ID and token from a stored response, or None if it is not a delivery."""
+def _parse_deliveries(body: bytes) -> list[tuple[str, str]]:
+    """Return the message ID and token of each delivery in a stored response."""
     try:
         response = msgspec.json.decode(body, type=_StoredDelivery)
     except msgspec.ValidationError:
-        return None
-    message_id = response.message_id if response.message is None else response.message.id
-    return None if message_id is None else (message_id, response.token)
+        return []
+    found = []
+    for delivery in response.tasks or (response,):
+        message_id = delivery.message_id if delivery.message is None else delivery.message.id
+        if message_id is not None and delivery.token is not None:
+            found.append((message_id, delivery.token))
+    return found
 
 
 def _roll_back_delivery(context: Context, message_id: str, token: str) -> bool:
@@ -216,8 +227,8 @@ def _waiter_group_key(request: Receive) -> Hashable:
     return request.mailbox_id, request.scope_id, request.include_descendants
 
 
-def _rollback_request(received: Received) -> RollBackDelivery:
-    return RollBackDelivery(message_id=received.message.id, token=received.token)
+def _undo(received: Received) -> list[RollBackDelivery]:
+    return [RollBackDelivery(received.message.id, received.token)]
 
 
 @operation(
@@ -225,7 +236,7 @@ def _rollback_request(received: Received) -> RollBackDelivery:
     "POST /mailboxes/{mailboxId}/recv",
     errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
     events=("message.delivered", "task.started"),
-    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
+    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
 )
 def receive(context: Context, request: Receive) -> Received | None:
     """Receive the next message or task of a run.

@@ -8,8 +8,11 @@ state.
 from __future__ import annotations
 
 from collections.abc import Hashable
+from functools import partial
+from itertools import repeat
+from typing import Annotated
 
-from msgspec import UNSET, Raw, UnsetType
+from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer, Park, operation
@@ -18,6 +21,8 @@ from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
 from runstate_statemachine.primitives.queues.records import task_id_of
+from runstate_statemachine.primitives.queues.state import Queue
+from runstate_statemachine.primitives.tasks import bulk
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
@@ -31,6 +36,21 @@ from runstate_statemachine.schema.types import (
 )
 from runstate_statemachine.tenancy import agent_limit
 
+TASKS_MAX = 64  # admitted by one operation
+INPUT_BYTES_MAX = 256 << 10  # an operation admits no further task once their inputs reach this size
+
+ADMIT_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED)
+ADMIT_EVENTS = (
+    "task.started",
+    "grant.acquired",
+    "grant.lapsed",
+    "permit.waiter-signaled",
+    "allowance.consumed",
+    "budget.reserved",
+    "budget.released",
+    "budget.reset",
+)
+
 
 class AdmitTask(Request, frozen=True):
     scope_id: Id
@@ -40,6 +60,10 @@ class AdmitTask(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     wait_ms: WaitMs = 0
     include_descendants: bool = False
+
+
+class AdmitTasks(AdmitTask, frozen=True, kw_only=True):
+    max_tasks: Annotated[int, Meta(ge=1, le=TASKS_MAX)]
 
 
 class TaskAdmitted(Response, frozen=True):
@@ -66,6 +90,12 @@ class TaskAdmitted(Response, frozen=True):
     retry_of: str | UnsetType = UNSET
 
 
+class TasksAdmitted(Response, frozen=True):
+    """At least one admitted task, in delivery order. Each has its own lease."""
+
+    tasks: list[TaskAdmitted]
+
+
 def _offer(view: View, request: AdmitTask) -> Offer:
     run = dispatch.require_run(view, request.scope_id)
     queue = queues.find(view, request.mailbox_id)
@@ -79,25 +109,20 @@ def _waiter_group_key(request: AdmitTask) -> Hashable:
     return request.scope_id, request.mailbox_id, request.include_descendants
 
 
-def _rollback_request(admitted: TaskAdmitted) -> RollBackDelivery:
-    return RollBackDelivery(message_id=admitted.message_id, token=admitted.token)
+def _undo(admitted: TaskAdmitted) -> list[RollBackDelivery]:
+    return [RollBackDelivery(admitted.message_id, admitted.token)]
+
+
+def _undo_many(admitted: TasksAdmitted) -> list[RollBackDelivery]:
+    return [RollBackDelivery(task.message_id, task.token) for task in admitted.tasks]
 
 
 @operation(
     "tasks.admit",
     "POST /tasks/admit",
-    errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
-    events=(
-        "task.started",
-        "grant.acquired",
-        "grant.lapsed",
-        "permit.waiter-signaled",
-        "allowance.consumed",
-        "budget.reserved",
-        "budget.released",
-        "budget.reset",
-    ),
-    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_rollback_request),
+    errors=ADMIT_ERRORS,
+    events=ADMIT_EVENTS,
+    park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
 )
 def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     """Lease the first task that can start now, together with the resources that it requires.
@@ -105,19 +130,54 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     Waits up to `waitMs`, and returns 204 if no task can start. `includeDescendants` also admits tasks of descendant
     runs. Fails with SCOPE_CANCELLED if the run has ended for any reason.
     """
-    run = dispatch.require_run(context, request.scope_id)
-    queue = queues.find(context, request.mailbox_id)
-    task = dispatch.next_message(context, queue, run.id, descendants=request.include_descendants, admission=True)
+    dispatch.require_run(context, request.scope_id)
+    return _admit(queues.find(context, request.mailbox_id), context, request)
+
+
+@operation(
+    "tasks.admit-many",
+    "POST /tasks/admit-many",
+    errors=ADMIT_ERRORS,
+    events=ADMIT_EVENTS,
+    park=Park(
+        offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo_many, size_field="max_tasks"
+    ),
+    items_field="tasks",
+    since=2,
+)
+def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
+    """Lease up to `maxTasks` tasks that can start now, each as `POST /tasks/admit` does.
+
+    Waits up to `waitMs` for the first task, and returns 204 if none can start. It never waits for more. Waiting workers
+    share the tasks, and large inputs end a response early, so fewer than `maxTasks` does not mean that none is left.
+    """
+    dispatch.require_run(context, request.scope_id)
+    admit_one = partial(_admit, queues.find(context, request.mailbox_id))
+    tasks: list[TaskAdmitted] = []
+    size = 0
+    for task in bulk.run_until_rejected(context, admit_one, repeat(request, request.max_tasks)):
+        if task is None:
+            break
+        tasks.append(task)
+        size += len(task.payload)
+        if size >= INPUT_BYTES_MAX:
+            break
+    return TasksAdmitted(tasks) if tasks else None
+
+
+def _admit(queue: Queue, context: Context, request: AdmitTask) -> TaskAdmitted | None:
+    run_id = request.scope_id
+    task = dispatch.next_message(context, queue, run_id, descendants=request.include_descendants, admission=True)
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     wanted, _ = dispatch.bucket_requirements(queue, (task.needs, task.limit_id))
     holder, session = request.holder, request.holder_session
-    taken = queue_resources.take(context, wanted, scope_id=run.id, holder=holder, session=session, seconds=seconds)
+    taken = queue_resources.take(context, wanted, scope_id=run_id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
-        context, task, through=run.id, holder=holder, session=session, seconds=seconds, taken=taken
+        context, task, through=run_id, holder=holder, session=session, seconds=seconds, taken=taken
     )
     assert task.lease is not None
     return TaskAdmitted(

@@ -7,9 +7,14 @@ through `queues.message_handlers`.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
+from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -23,12 +28,13 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     message_id_of,
 )
-from runstate_statemachine.primitives.queues.requirements import Requirements
+from runstate_statemachine.primitives.queues.state import Queue
+from runstate_statemachine.primitives.tasks import bulk, subscriptions
 from runstate_statemachine.primitives.tasks import submission as task_submission
-from runstate_statemachine.primitives.tasks import subscriptions
-from runstate_statemachine.primitives.tasks.labels import Label
+from runstate_statemachine.primitives.tasks.submission import NewTask
 from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
 from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import (
     BACKLOG_FULL,
     CONFLICT,
@@ -41,22 +47,14 @@ from runstate_statemachine.schema.errors import (
 )
 from runstate_statemachine.schema.types import (
     LIST_LIMIT_DEFAULT,
-    NULL,
     Cursor,
-    DelayMs,
-    DelaySeconds,
     Id,
     Key,
     Limit,
-    Name,
-    Payload,
-    Priority,
     Request,
     Response,
     Text,
-    Time,
     WaitMs,
-    time_ms,
 )
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Topic
@@ -65,19 +63,21 @@ CANCELLED_BY_CALLER = "cancelled"  # the reason when none is given
 RESERVED_REASONS = ("scope_cancelled", "group_finalized")  # set only by the cluster; clients act on them
 
 
-class SubmitTask(Request, frozen=True):
+class NewRunTask(NewTask, frozen=True, kw_only=True):
+    """A task to submit, with the fields of `POST /tasks`. `subscriberId` also subscribes to the task."""
+
+    subscriber_id: Key | None = None
+
+
+class SubmitTask(NewRunTask, frozen=True):
     scope_id: Id
     mailbox_id: Id
-    task_key: Key
-    input: Payload = NULL
-    deadline: Time | None = None
-    subscriber_id: Key | None = None
-    requirements: Requirements | None = None
-    work_limit: Name | None = None
-    priority: Priority = 0
-    delay_seconds: DelaySeconds = 0
-    delay_ms: DelayMs | None = None
-    label: Label | None = None
+
+
+class SubmitTasks(Request, frozen=True):
+    scope_id: Id
+    mailbox_id: Id
+    tasks: Annotated[list[NewRunTask], Meta(min_length=1, max_length=ITEMS_MAX)]
 
 
 class GetTask(Request, frozen=True):
@@ -118,6 +118,12 @@ class TaskSubmitted(Response, frozen=True):
     created: bool
 
 
+class TasksSubmitted(Response, frozen=True):
+    """The tasks that were submitted: a prefix of the request's, in the same order."""
+
+    tasks: list[TaskSubmitted]
+
+
 class Tasks(Response, frozen=True):
     tasks: list[TaskView]
     next_cursor: str | None
@@ -126,12 +132,16 @@ class Tasks(Response, frozen=True):
 # ---------------------------------------------------------------------- submitting
 
 
+SUBMIT_ERRORS = (NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED)
+SUBMIT_EVENTS = ("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS)
+
+
 @operation(
     "tasks.submit",
     "POST /tasks",
     idempotent=True,
-    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
-    events=("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS),
+    errors=SUBMIT_ERRORS,
+    events=SUBMIT_EVENTS,
     later_fields=task_submission.LATER_SUBMIT_FIELDS,
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
@@ -145,26 +155,39 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     required resource or the work limit does not exist.
     """
     run = runs.require_active(context, request.scope_id)
-    queue = queues.find(context, request.mailbox_id)
-    task = task_submission.find_existing(context, run, queue, request.task_key)
+    submitted = _submit(run, queues.find(context, request.mailbox_id), context, request)
+    if submitted.created:
+        context.mark_created()
+    return submitted
+
+
+@operation(
+    "tasks.submit-many",
+    "POST /tasks/submit-many",
+    idempotent=True,
+    errors=SUBMIT_ERRORS,
+    events=SUBMIT_EVENTS,
+    items_field="tasks",
+    since=2,
+)
+def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
+    """Submit up to 256 tasks to one run and queue, each as `POST /tasks` does.
+
+    The response can cover only the first tasks. Send the others again: they were not submitted. The operation stops
+    before a task that is rejected, and fails with that task's error if it is the first.
+    """
+    run = runs.require_active(context, request.scope_id)
+    submit_one = partial(_submit, run, queues.find(context, request.mailbox_id))
+    return TasksSubmitted(list(bulk.run_until_rejected(context, submit_one, request.tasks)))
+
+
+def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSubmitted:
+    task = task_submission.find_existing(context, run, queue, new.task_key)
     created = task is None
     if task is None:
-        task = task_submission.submit(
-            context,
-            run,
-            queue,
-            request.task_key,
-            bytes(request.input),
-            deadline_ms=None if request.deadline is None else time_ms(request.deadline),
-            wanted=request.requirements,
-            work_limit=request.work_limit,
-            priority=request.priority,
-            delay_ms=request.delay_seconds * 1000 if request.delay_ms is None else request.delay_ms,
-            label=request.label,
-        )
-        context.mark_created()
-    if request.subscriber_id is not None:
-        subscriptions.subscribe(context, task, request.subscriber_id, run, submitted=created)
+        task = task_submission.submit(context, run, queue, new)
+    if new.subscriber_id is not None:
+        subscriptions.subscribe(context, task, new.subscriber_id, run, submitted=created)
     return TaskSubmitted(task.task_id, state_of(context, task), created)
 
 

@@ -1,0 +1,45 @@
+"""Submit or admit several tasks in one operation, with the same effect as one operation for each.
+
+Like write(2), a bulk operation can handle only a prefix of what was asked. The client then asks again for the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from operator import gt
+from typing import TypeVar
+
+from runstate_statemachine.core import steps
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.tenancy import spaces
+
+ItemT = TypeVar("ItemT")
+ResponseT = TypeVar("ResponseT")
+
+
+def run_until_rejected(
+    context: Context, handler: Callable[[Context, ItemT], ResponseT], items: Iterable[ItemT]
+) -> Iterator[ResponseT]:
+    """Yield the handler's response for each item. Stop at a rejection, and raise it if it is the first item's.
+
+    As a separate operation would be, an item is rejected if it adds data to a full space.
+    """
+
+    def handle_if_it_fits(context: Context, item: ItemT) -> ResponseT:
+        full = spaces.full_error(context)
+        if full is None:
+            return handler(context, item)
+        before = spaces.current_usage(context)
+        response = handler(context, item)
+        if any(map(gt, spaces.current_usage(context), before)):
+            raise full
+        return response
+
+    for position, item in enumerate(steps.bounded(context, items)):
+        response = steps.run_step(context, handle_if_it_fits, item)
+        if isinstance(response, ApiError):
+            if position == 0:
+                raise response
+            return
+        yield response
