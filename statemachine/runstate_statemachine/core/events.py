@@ -77,13 +77,10 @@ def _key(space: str, position: int) -> tuple[str, int]:
     return space, position
 
 
-_IN_SPACE: Ordered[Chunk] = Ordered(
-    group=lambda c: c.space, order=lambda c: c.position, rising=True, fixed=True, key=_key
-)
+_IN_SPACE: Ordered[Chunk] = Ordered(group=lambda c: c.space, order=lambda c: c.position, fixed=True, key=_key)
 _NOTABLE: Ordered[Chunk] = Ordered(
     group=lambda c: None if c.milestones == _NONE else c.space,
     order=lambda c: c.position,
-    rising=True,
     fixed=True,
     key=_key,
 )

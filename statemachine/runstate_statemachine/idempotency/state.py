@@ -70,9 +70,7 @@ def _weight(stored: StoredResponse) -> int:
     return 256 + len(stored.key) + len(stored.body)
 
 
-OLDEST: Ordered[StoredResponse] = Ordered(
-    group=lambda _: 0, order=lambda a: (a.at_ms, a.index, a.position), rising=True
-)
+OLDEST: Ordered[StoredResponse] = Ordered(group=lambda _: 0, order=lambda a: (a.at_ms, a.index, a.position))
 SPACE_BYTES: Sum[StoredResponse] = Sum(group=lambda a: a.space, amount=_weight)
 
 RESPONSES = Table(

@@ -63,7 +63,7 @@ def _purge(context: Context, ended: WaiterOutcome) -> None:
     context.rows(OUTCOMES).delete(ended.id)
 
 
-OLDEST: Ordered[WaiterOutcome] = Ordered(group=lambda e: e.space, order=lambda e: (e.forget_at_ms, e.id), rising=True)
+OLDEST: Ordered[WaiterOutcome] = Ordered(group=lambda e: e.space, order=lambda e: (e.forget_at_ms, e.id))
 IN_RUN: Ordered[WaiterOutcome] = Ordered(group=lambda e: e.scope_id, order=lambda e: e.id)
 
 OUTCOMES = Table(

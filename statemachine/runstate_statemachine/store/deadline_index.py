@@ -17,7 +17,7 @@ from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
 from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
-from runstate_statemachine.store.sorted_deque import SortedDeque
+from runstate_statemachine.store.sorted_set import SortedSet
 
 Key: TypeAlias = Any  # a record key: a str or a tuple of str and int, with one shape per kind
 Item: TypeAlias = tuple[int, str, Key]
@@ -28,7 +28,7 @@ class DeadlineIndex:
     """Due items in order. Updates take amortized O(log n)."""
 
     def __init__(self) -> None:
-        self._slots: dict[Slot, Key | SortedDeque] = {}  # one key, or a deque of several
+        self._slots: dict[Slot, Key | SortedSet] = {}  # one key, or a set of several
         self._heap: list[Slot] = []
         self._items = 0
         self._when: dict[str, Callable[[Key], int | None]] = {}
@@ -83,7 +83,7 @@ class DeadlineIndex:
             if keys is None:
                 heappop(heap)
                 continue
-            key = keys[0] if type(keys) is SortedDeque else keys
+            key = keys.first() if type(keys) is SortedSet else keys
             when = self._when.get(kind)
             due_ms = at_ms if when is None else when(key)
             if due_ms == at_ms:
@@ -109,25 +109,23 @@ class DeadlineIndex:
             if len(self._heap) > 2 * len(self._slots) + 64:
                 self._heap = list(self._slots)
                 heapify(self._heap)
-        elif type(keys) is SortedDeque:
+        elif type(keys) is SortedSet:
             if not keys.add(key):
                 return
         elif keys == key:
             return
         else:
-            self._slots[slot] = several = SortedDeque()
-            several.add(keys)
-            several.add(key)
+            self._slots[slot] = SortedSet(sorted((keys, key)))
         self._items += 1
 
     def _remove(self, slot: Slot, key: Key) -> None:
         keys = self._slots.get(slot)
-        if type(keys) is SortedDeque:
+        if type(keys) is SortedSet:
             try:
                 keys.remove(key)
             except ValueError:
                 return
-            if not len(keys):
+            if not keys.size:
                 del self._slots[slot]
         elif keys == key:
             del self._slots[slot]
@@ -143,7 +141,8 @@ class DeadlineObserver(TableObserver):
         self._kind, self._at, self._items = kind, at, items
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
-        self._items.move(self._kind, key, None, self._at(new))
+        if (at_ms := self._at(new)) is not None:
+            self._items.move(self._kind, key, None, at_ms)
 
     def load(self, found: KeyedRecords) -> None:
         keys: dict[int | None, list[Key]] = defaultdict(list)

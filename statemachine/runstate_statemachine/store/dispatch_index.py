@@ -16,10 +16,9 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from sortedcontainers import SortedList
-
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.index_updates import States, TableObserver
+from runstate_statemachine.store.sorted_set import SortedSet
 
 R = TypeVar("R", bound=Record)
 Place: TypeAlias = Hashable
@@ -56,8 +55,8 @@ class DispatchIndex(TableObserver):
 
     def __init__(self, declared: Dispatch[Any]) -> None:
         self._declared = declared
-        self._lanes: dict[Hashable, Any] = {}  # lane to its sorted (order, key, placement)
-        self._buckets: dict[tuple[Place, Requirements], Any] = {}  # bucket to its sorted heads: (order, key)
+        self._lanes: dict[Hashable, SortedSet] = {}  # lane to its sorted (order, key, placement)
+        self._buckets: dict[tuple[Place, Requirements], SortedSet] = {}  # bucket to its heads: (order, key)
         # Place to its sorted buckets: (order of the first head, requirements).
         self._bucket_order: dict[Place, list[tuple[Any, Requirements]]] = {}
         self._counts: dict[tuple[Place, Requirements], int] = {}  # records that have a placement
@@ -116,7 +115,7 @@ class DispatchIndex(TableObserver):
     def before(self, lane: Hashable, order: Any) -> int:
         """Return the number of records in a lane that sort before `order`."""
         members = self._lanes.get(lane)
-        return 0 if members is None else members.bisect_left((order,))
+        return 0 if members is None else members.size - members.count_after((order,))
 
     def kinds(self, place: Place) -> int:
         """Return the number of distinct requirements at a place of `Dispatch.kind`."""
@@ -127,10 +126,10 @@ class DispatchIndex(TableObserver):
     def _add(self, lane: Hashable, member: Member) -> None:
         members = self._lanes.get(lane)
         if members is None:
-            self._lanes[lane] = SortedList((member,))
+            self._lanes[lane] = SortedSet((member,))
             self._add_head(member)
         else:
-            first = members[0]
+            first = members.first()
             members.add(member)
             if member < first:
                 self._replace_head(first, member)
@@ -138,14 +137,12 @@ class DispatchIndex(TableObserver):
 
     def _remove(self, lane: Hashable, member: Member) -> None:
         members = self._lanes[lane]
-        if members[0] != member:
-            members.remove(member)
-        elif len(members) > 1:
-            del members[0]
-            self._replace_head(member, members[0])
-        else:
+        members.remove(member)
+        if not members.size:
             del self._lanes[lane]
             self._remove_head(member)
+        elif member < (first := members.first()):
+            self._replace_head(member, first)
         self._count_placement(member[2], -1)
 
     def _add_head(self, first: Member) -> None:
@@ -156,12 +153,12 @@ class DispatchIndex(TableObserver):
         for place in places:
             bucket = self._buckets.get((place, requirements))
             if bucket is None:
-                self._buckets[place, requirements] = SortedList(((order, key),))
+                self._buckets[place, requirements] = SortedSet(((order, key),))
                 self._reorder_bucket(place, requirements, None, order)
             else:
-                before = bucket[0][0]
+                before = bucket.first()[0]
                 bucket.add((order, key))
-                self._reorder_bucket(place, requirements, before, bucket[0][0])
+                self._reorder_bucket(place, requirements, before, bucket.first()[0])
 
     def _remove_head(self, first: Member) -> None:
         order, key, placement = first
@@ -170,10 +167,10 @@ class DispatchIndex(TableObserver):
         places, requirements = placement
         for place in places:
             bucket = self._buckets[place, requirements]
-            before = bucket[0][0]
+            before = bucket.first()[0]
             bucket.remove((order, key))
-            self._reorder_bucket(place, requirements, before, bucket[0][0] if bucket else None)
-            if not bucket:
+            self._reorder_bucket(place, requirements, before, bucket.first()[0] if bucket.size else None)
+            if not bucket.size:
                 del self._buckets[place, requirements]
 
     def _replace_head(self, last: Member, first: Member) -> None:
@@ -183,12 +180,17 @@ class DispatchIndex(TableObserver):
             self._add_head(first)
         elif first[2] is not None:
             places, requirements = first[2]
+            old_head, new_head = last[:2], first[:2]
             for place in places:
                 bucket = self._buckets[place, requirements]
-                before = bucket[0][0]
-                bucket.remove(last[:2])
-                bucket.add(first[:2])
-                self._reorder_bucket(place, requirements, before, bucket[0][0])
+                if bucket.size == 1:
+                    bucket.replace_all(new_head)
+                    self._reorder_bucket(place, requirements, last[0], first[0])
+                else:
+                    before = bucket.first()[0]
+                    bucket.add(new_head)
+                    bucket.remove(old_head)
+                    self._reorder_bucket(place, requirements, before, bucket.first()[0])
 
     def _reorder_bucket(self, place: Place, requirements: Requirements, before: Any, after: Any) -> None:
         """Reposition a bucket whose first head changed. `before` or `after` is None for an empty bucket."""

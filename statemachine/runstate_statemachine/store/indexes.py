@@ -10,13 +10,11 @@ those states.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
-
-from sortedcontainers import SortedList
 
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.agent_index import (
@@ -28,17 +26,17 @@ from runstate_statemachine.store.agent_index import (
 )
 from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
 from runstate_statemachine.store.index_updates import KeyedRecords, States, TableObserver
-from runstate_statemachine.store.sorted_deque import SortedDeque
+from runstate_statemachine.store.sorted_set import SortedSet
 
 R = TypeVar("R", bound=Record)
 
 
 @dataclass(frozen=True, eq=False)
 class Sum(Generic[R]):
-    """Declares a sum of `amount` per group. An empty group sums to 0. For `states` and `fixed`, see `Unique`."""
+    """Declares a sum per group. Without `amount`, it counts records. For `states` and `fixed`, see `Unique`."""
 
     group: Callable[[R], Hashable | None]
-    amount: Callable[[R], int] = lambda _: 1
+    amount: Callable[[R], int] | None = None
     states: States = ()
     fixed: bool = False
 
@@ -60,17 +58,18 @@ class SumIndex(TableObserver):
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
-            self._count(group, self.amount(new))
+            self._count(group, 1 if self.amount is None else self.amount(new))
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
-            self._count(group, -self.amount(old))
+            self._count(group, -1 if self.amount is None else -self.amount(old))
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.group(old), self.group(new)
-        less = 0 if before is None else -self.amount(old)
-        more = 0 if after is None else self.amount(new)
+        amount = self.amount
+        less = 0 if before is None else -1 if amount is None else -amount(old)
+        more = 0 if after is None else 1 if amount is None else amount(new)
         if before == after:
             if less + more:
                 self._count(after, less + more)
@@ -94,22 +93,28 @@ class CountsIndex(SumIndex):
         self.sums = {}
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
-        for group in self.groups(new):
-            self._count(group, 1)
+        self._count_each(self.groups(new), 1)
 
     def load(self, found: KeyedRecords) -> None:
         for group, amount in Counter(chain.from_iterable([self.groups(record) for _, record in found])).items():
             self._count(group, amount)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
-        for group in self.groups(old):
-            self._count(group, -1)
+        self._count_each(self.groups(old), -1)
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.groups(old), self.groups(new)
         if before != after:
-            self.on_insert(key, None, new)
-            self.on_delete(key, old, None)
+            self._count_each(after, 1)
+            self._count_each(before, -1)
+
+    def _count_each(self, groups: tuple[Hashable, ...], amount: int) -> None:
+        sums = self.sums
+        for group in groups:
+            if total := sums.get(group, 0) + amount:
+                sums[group] = total
+            else:
+                del sums[group]
 
 
 @dataclass(frozen=True, eq=False)
@@ -136,7 +141,6 @@ class Ordered(Generic[R]):
     Attributes:
         group: Returns the record's group, or None to exclude the record.
         order: Returns the record's sort key, which must be unique within the group.
-        rising: Records are mostly added at the end and removed from the front, so a `SortedDeque` is used.
         states: See `Unique`.
         fixed: See `Unique`. It applies to both group and order.
         key: Computes the record key from group and order. Set it if keys sort like their records. The index then stores
@@ -145,7 +149,6 @@ class Ordered(Generic[R]):
 
     group: Callable[[R], Hashable | None]
     order: Callable[[R], Any]
-    rising: bool = False
     states: States = ()
     fixed: bool = False
     key: Callable[[Any, Any], Any] | None = None
@@ -166,8 +169,6 @@ class UniqueIndex(TableObserver):
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         value = self.by(new)
         if value is not None:
-            taken = self.find(value)
-            assert taken is None, (value, key, taken)
             self._add(value, key)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
@@ -181,7 +182,8 @@ class UniqueIndex(TableObserver):
             self.on_delete(key, old, None)
 
     def _add(self, value: Any, key: Any) -> None:
-        self.keys[value] = key
+        taken = self.keys.setdefault(value, key)
+        assert taken is key, (value, key, taken)
 
     def _remove(self, value: Any) -> None:
         del self.keys[value]
@@ -203,7 +205,8 @@ class ManyUniqueIndex(UniqueIndex):
                 keys[value[-1]] = key
 
     def _add(self, value: Any, key: Any) -> None:
-        self.keys.setdefault(value[:-1], {})[value[-1]] = key
+        taken = self.keys.setdefault(value[:-1], {}).setdefault(value[-1], key)
+        assert taken is key, (value, key, taken)
 
     def _remove(self, value: Any) -> None:
         keys = self.keys[value[:-1]]
@@ -213,58 +216,60 @@ class ManyUniqueIndex(UniqueIndex):
 
 
 class OrderedIndex(TableObserver):
-    """An ordered index whose `groups` holds a sorted list of (order, key) per group."""
+    """An ordered index whose `groups` holds a sorted set of (order, key) per group."""
 
     def __init__(self, declared: Ordered[Any]) -> None:
         self.group, self.order = declared.group, declared.order
         self.groups: dict[Hashable, Any] = {}
-        self.members = SortedDeque if declared.rising else SortedList
 
     def count(self, group: Hashable, after: Any) -> int:
         """Return the number of records in the group after the order value. None counts all."""
-        members = self.groups.get(group)
+        members: SortedSet | None = self.groups.get(group)
         if members is None:
             return 0
-        return len(members) if after is None else len(members) - self._position_after(members, group, after)
+        return members.size if after is None else members.count_after(self._above(group, after))
 
     def ordered(self, group: Hashable, after: Any) -> Iterator[Any]:
         """Iterate over the group's keys after the order value, in ascending order."""
         members = self.groups.get(group)
-        return iter(()) if members is None else map(_key, members.islice(self._position_after(members, group, after)))
+        if members is None:
+            return iter(())
+        return self._keys(members if after is None else members.ascending(self._above(group, after)))
 
     def backwards(self, group: Hashable, before: Any) -> Iterator[Any]:
         """Iterate over the group's keys before the order value, in descending order. None starts at the end."""
-        members = self.groups.get(group, ())
-        place = len(members) if before is None or not members else members.bisect_left((before,))
-        while place:
-            place -= 1
-            yield members[place][1]
+        members = self.groups.get(group)
+        if members is None:
+            return iter(())
+        return self._keys(members.descending(None if before is None else self._below(group, before)))
 
     def first(self, group: Hashable) -> Any:
         """Return the key of the group's first record, or None."""
         members = self.groups.get(group)
-        return None if members is None else members[0][1]
+        return None if members is None else members.first()[1]
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
-            self._add(group, (self.order(new), key))
+            member = self.order(new), key
+            members = self.groups.get(group)
+            if members is None:
+                members = self.groups[group] = SortedSet()
+            members.add(member)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
-            self._remove(group, (self.order(old), key))
+            members = self.groups[group]
+            members.remove((self.order(old), key))
+            if not members.size:
+                del self.groups[group]
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
         before, after = self.group(old), self.group(new)
-        left = None if before is None else (self.order(old), key)
-        place = None if after is None else (self.order(new), key)
-        if before == after and left == place:
-            return
-        if place is not None:
-            self._add(after, place)
-        if left is not None:
-            self._remove(before, left)
+        if before != after or (after is not None and self.order(old) != self.order(new)):
+            self.on_insert(key, None, new)
+            self.on_delete(key, old, None)
 
     def load(self, found: KeyedRecords) -> None:
         """Collect records in plain lists, which `finish_load` sorts. Snapshots are not in index order."""
@@ -274,7 +279,7 @@ class OrderedIndex(TableObserver):
     def finish_load(self) -> Iterator[int]:
         for group, members in self.groups.items():
             members.sort()
-            self.groups[group] = self.members(members)
+            self.groups[group] = SortedSet(members)
             yield len(members)
 
     def _gather(self, found: list[tuple[Hashable, Any]]) -> None:
@@ -285,60 +290,45 @@ class OrderedIndex(TableObserver):
             else:
                 groups[group] = [member]
 
-    def _add(self, group: Hashable, member: Any) -> None:
-        members = self.groups.get(group)
-        if members is None:
-            members = self.groups[group] = self.members()
-        members.add(member)
+    def _keys(self, members: Iterable[Any]) -> Iterator[Any]:
+        return map(_key, members)
 
-    def _remove(self, group: Hashable, member: Any) -> None:
-        members = self.groups[group]
-        members.remove(member)
-        if not members:
-            del self.groups[group]
+    def _below(self, group: Hashable, order: Any) -> Any:
+        """Return the value that exactly the members before this order value are less than."""
+        return (order,)
 
-    def _position_after(self, members: Any, group: Hashable, after: Any) -> int:
-        """Return the position of the first member after the order value, which may be a tuple prefix."""
-        if after is None:
-            return 0
-        place: int = members.bisect_left((after,))
-        while place < len(members) and members[place][0] == after:
-            place += 1
-        return place
+    def _above(self, group: Hashable, order: Any) -> Any:
+        """Return the value that exactly the members after this order value are greater than."""
+        return order, _HIGHEST
 
 
 class KeyedIndex(OrderedIndex):
-    """An ordered index whose `groups` holds only a sorted list of keys per group."""
+    """An ordered index whose `groups` holds only a sorted set of keys per group."""
 
     def __init__(self, declared: Ordered[Any]) -> None:
         super().__init__(declared)
         assert declared.key is not None
         self.key = declared.key
 
-    def ordered(self, group: Hashable, after: Any) -> Iterator[Any]:
-        members = self.groups.get(group)
-        return iter(()) if members is None else members.islice(self._position_after(members, group, after))
-
-    def backwards(self, group: Hashable, before: Any) -> Iterator[Any]:
-        members = self.groups.get(group, ())
-        place = len(members) if before is None or not members else members.bisect_left(self.key(group, before))
-        while place:
-            place -= 1
-            yield members[place]
-
     def first(self, group: Hashable) -> Any:
         members = self.groups.get(group)
-        return None if members is None else members[0]
+        return None if members is None else members.first()
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:
-            self._add(group, key)
+            members = self.groups.get(group)
+            if members is None:
+                members = self.groups[group] = SortedSet()
+            members.add(key)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(old)
         if group is not None:
-            self._remove(group, key)
+            members = self.groups[group]
+            members.remove(key)
+            if not members.size:
+                del self.groups[group]
 
     def load(self, found: KeyedRecords) -> None:
         self._gather([(group, key) for key, one in found if (group := self.group(one)) is not None])
@@ -348,14 +338,23 @@ class KeyedIndex(OrderedIndex):
             self.on_insert(key, None, new)
             self.on_delete(key, old, None)
 
-    def _position_after(self, members: Any, group: Hashable, after: Any) -> int:
-        if after is None:
-            return 0
-        key = self.key(group, after)
-        place: int = members.bisect_left(key)
-        return place + (place < len(members) and members[place] == key)
+    def _keys(self, members: Iterable[Any]) -> Iterator[Any]:
+        return iter(members)
+
+    def _below(self, group: Hashable, order: Any) -> Any:
+        return self.key(group, order)
+
+    _above = _below
 
 
+class _Highest:
+    """Sorts after every key."""
+
+    def __lt__(self, other: object) -> bool:
+        return False
+
+
+_HIGHEST = _Highest()
 _key = itemgetter(1)  # of an (order, key) pair
 
 

@@ -224,5 +224,5 @@ def _shorten(members: Any) -> Iterator[None]:
     """Shrink an index group until the remainder can be freed in one step."""
     while len(members) > DROPPED_AT_ONCE:
         for _ in range(DROPPED_AT_ONCE):
-            members.remove(members[len(members) - 1])
+            members.remove(members.last())
         yield

@@ -24,11 +24,8 @@ from runstate_statemachine.store.indexes import (
     Counts,
     IndexDeclaration,
     Ordered,
-    OrderedIndex,
     Sum,
-    SumIndex,
     Unique,
-    UniqueIndex,
     build,
 )
 from runstate_statemachine.store.packed_records import PackedRecords, packing
@@ -49,8 +46,8 @@ class Rows(Generic[R]):
         self._packing = None if table.settled is None else packing(table.record, table.settled)
         self._records: dict[Any, Any] = {} if self._packing is None else PackedRecords(self._packing)
         self.get = self._records.get
-        self._indexes: dict[Any, TableObserver] = {one: build(one, store.agents) for one in table.indexes}
-        self._index_list = tuple(self._indexes.values())
+        self._indexes: dict[Any, Any] = {one: build(one, store.agents) for one in table.indexes}
+        self._index_list: tuple[TableObserver, ...] = tuple(self._indexes.values())
         self._has_state = "state" in table.record.__struct_fields__
         observers = [(index, one.states, one.fixed) for one, index in self._indexes.items()]
         for due in table.due:
@@ -117,42 +114,33 @@ class Rows(Generic[R]):
             yield from index.finish_load()
 
     def find(self, index: Unique[R], value: Hashable) -> R | None:
-        found = self._indexes[index]
-        assert isinstance(found, UniqueIndex)
-        key = found.find(value)
+        key = self._indexes[index].find(value)
         return None if key is None else self._records[key]
 
     def total(self, index: Sum[R] | Counts[R], group: Hashable) -> int:
-        found = self._indexes[index]
-        assert isinstance(found, SumIndex)
-        return found.sums.get(group, 0)
+        total: int = self._indexes[index].sums.get(group, 0)
+        return total
 
     def count(self, index: Ordered[R], group: Hashable, after: Any = None) -> int:
         """Return the number of records in the group after the order value, which may be a tuple prefix."""
-        count: int = self._indexes[index].count(group, after)  # type: ignore[attr-defined]
+        count: int = self._indexes[index].count(group, after)
         return count
 
     def ordered(self, index: Ordered[R], group: Hashable, after: Any = None) -> Iterator[R]:
         """Iterate over the group's records after the order value. The table must not change meanwhile."""
-        return map(self._records.__getitem__, self._ordered(index).ordered(group, after))
+        return map(self._records.__getitem__, self._indexes[index].ordered(group, after))
 
     def backwards(self, index: Ordered[R], group: Hashable, before: Any = None) -> Iterator[R]:
         """Iterate over the group's records before the order value, in descending order."""
-        return map(self._records.__getitem__, self._ordered(index).backwards(group, before))
+        return map(self._records.__getitem__, self._indexes[index].backwards(group, before))
 
     def first(self, index: Ordered[R], group: Hashable) -> R | None:
-        key = self._ordered(index).first(group)
+        key = self._indexes[index].first(group)
         return None if key is None else self._records[key]
-
-    def _ordered(self, index: Ordered[R]) -> OrderedIndex:
-        found = self._indexes[index]
-        assert isinstance(found, OrderedIndex)
-        return found
 
     def dispatch_index(self, index: Dispatch[R]) -> DispatchIndex:
         """Return the index itself. Its methods return keys instead of records."""
-        found = self._indexes[index]
-        assert isinstance(found, DispatchIndex)
+        found: DispatchIndex = self._indexes[index]
         return found
 
     def _replace(self, key: Any, old: R | None, new: R | None) -> None:
@@ -319,16 +307,17 @@ class Store:
         dirty = self.dirty
         for rows, key, old, new in self.changes:
             table = rows.table
-            place = (table.name, key)
+            name = table.name
+            place = name, key
             if dirty is not None:
                 dirty[place] = new
             if not table.watchable:
                 continue
-            topic = table.topic
-            touched[place if topic is None else (table.name, topic(new if new is not None else old))] = None
-            if table.also is not None:
-                for extra in table.also(new if new is not None else old):
-                    touched[table.name, extra] = None
+            topic, also, record = table.topic, table.also, old if new is None else new
+            touched[place if topic is None else (name, topic(record))] = None
+            if also is not None:
+                for extra in also(record):
+                    touched[name, extra] = None
         self.changes.clear()
         self.events = []
         return list(touched)

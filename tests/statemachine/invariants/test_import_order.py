@@ -46,7 +46,7 @@ def test_changes_come_in_the_same_order_for_opposite_import_orders():
 
 
 IMPORT_EACH = """
-import importlib, os, pathlib, msgspec, sortedcontainers
+import importlib, os, pathlib, msgspec
 root = pathlib.Path("statemachine")
 for path in sorted(root.glob("runstate_statemachine/**/*handlers.py")):
     name = ".".join(path.relative_to(root).with_suffix("").parts)

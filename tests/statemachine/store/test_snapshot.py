@@ -28,7 +28,7 @@ from runstate_statemachine.store.snapshot import (
     record_hash,
     record_name,
 )
-from runstate_statemachine.store.sorted_deque import SortedDeque
+from runstate_statemachine.store.sorted_set import SortedSet
 from runstate_statemachine.store.tables import Store, encode_record
 from tests.statemachine.invariants.test_properties import happen
 from tests.statemachine.support.driver import Driver
@@ -222,14 +222,14 @@ def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypa
     answers = [StoredResponse("spc", f"{draw.getrandbits(64):x}", b"", 201, b"{}", at, 0, at) for at in range(2_000)]
     moved: list[object] = []
     with monkeypatch.context() as patched:
-        patched.setattr(SortedDeque, "add", lambda _, value: moved.append(value))
+        patched.setattr(SortedSet, "add", lambda _, value: moved.append(value))
         for answered in sorted(answers, key=lambda answered: answered.key):
             loader.add(record_name("idempotency", (answered.space, answered.key)), encode_record(answered))
         deque(loader.finish(), 0)
     store = loader.store
     assert not moved
     assert list(store.rows(RESPONSES).ordered(OLDEST, 0)) == answers
-    assert isinstance(store.rows(RESPONSES)._ordered(OLDEST).groups[0], SortedDeque)
+    assert isinstance(store.rows(RESPONSES)._indexes[OLDEST].groups[0], SortedSet)
 
 
 @pytest.mark.parametrize("changed", [{"format": 2}, {"format": 0}, {"feature_level": 3}])

@@ -8,7 +8,7 @@ from typing import Any
 from runstate_statemachine.store.deadline_index import DeadlineIndex
 from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.indexes import OrderedIndex, UniqueIndex
-from runstate_statemachine.store.sorted_deque import SortedDeque
+from runstate_statemachine.store.sorted_set import SortedSet
 from runstate_statemachine.store.tables import Rows, Store, Usage, encode_record
 
 
@@ -37,7 +37,7 @@ def _due(items: DeadlineIndex) -> set[tuple[int, str, Any]]:
     """Return every item with its effective deadline. A postponed item may still be indexed at its old one."""
     found, noted = set(), 0
     for (at_ms, kind), keys in items._slots.items():
-        for key in keys if isinstance(keys, SortedDeque) else [keys]:
+        for key in keys if isinstance(keys, SortedSet) else [keys]:
             when = items._when.get(kind)
             due_ms = at_ms if when is None else when(key)
             assert due_ms is not None

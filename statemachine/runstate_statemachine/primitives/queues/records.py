@@ -10,6 +10,7 @@ The stored state can lag behind deadlines and ended runs, because the sweep does
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
 
 from msgspec import UNSET, UnsetType
@@ -200,9 +201,13 @@ def _order(message: Message) -> tuple[int, int, int]:
 def _bucket(message: Message) -> Placement | None:
     if message.state != READY:
         return None
-    mailbox_id, path = message.mailbox_id, message.path
-    places = (run_partition(mailbox_id, path[-1]), *[subtree_partition(mailbox_id, scope_id) for scope_id in path])
-    return places, bucket_key(message)
+    return _partitions(message.mailbox_id, message.path), bucket_key(message)
+
+
+@lru_cache(maxsize=1_024)
+def _partitions(mailbox_id: str, path: tuple[str, ...]) -> tuple[tuple[str | None, ...], ...]:
+    """Return the partitions that list a run's ready messages. Cached, so that the messages share one tuple."""
+    return run_partition(mailbox_id, path[-1]), *[subtree_partition(mailbox_id, scope_id) for scope_id in path]
 
 
 def _counted_bucket(message: Message) -> Placement | None:
@@ -212,8 +217,12 @@ def _counted_bucket(message: Message) -> Placement | None:
 
 
 def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
-    state = message.state
-    return tuple([(run, state) for run in message.path]) if message.task and message.retried_as is UNSET else ()
+    return _with_state(message.path, message.state) if message.task and message.retried_as is UNSET else ()
+
+
+@lru_cache(maxsize=1_024)
+def _with_state(path: tuple[str, ...], state: str) -> tuple[tuple[str, str], ...]:
+    return tuple([(run, state) for run in path])
 
 
 def _runs_and_queue(task: Message) -> tuple[tuple[str, str | None], ...]:
@@ -269,10 +278,10 @@ TASKS_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1] if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
 TASKS_IN_QUEUE: Ordered[Message] = Ordered(
-    group=lambda m: m.mailbox_id if m.task else None, order=lambda m: m.number, rising=True, fixed=True, key=_key
+    group=lambda m: m.mailbox_id if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
 TASKS_IN_SPACE: Ordered[Message] = Ordered(
-    group=lambda m: m.space if m.task else None, order=lambda m: m.number, rising=True, fixed=True, key=_key
+    group=lambda m: m.space if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
 HELD_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(LEASED,), fixed=True, key=_key
