@@ -34,6 +34,7 @@ _MODULES = {
     "primitives.tasks": ("admission", "failure_handlers", "handlers", "subscriptions"),
     "primitives.groups": ("state", "handlers", "members", "notifications"),
     "primitives.holds": ("state", "handlers", "lease_handlers"),
+    "primitives.calls": ("begin_handlers", "end_handlers"),
     "primitives.deadlocks": ("state", "handlers"),
     "primitives.deletion": ("handlers",),
     "diagnostics": ("alerts", "explain", "history", "queue_stats", "run_overview", "waiters", "watch"),

@@ -35,6 +35,7 @@ SILENT = {
     "once.renew": RENEWED,
     "claims.take": "an owner fetches its token; that it owns the key was told when its turn came",
     "once.acquire": IN_USE,
+    "calls.begin": "a refusal is stored, so that a delayed copy of the request acquires nothing",
     "groups.submit": IN_USE,
     "cluster.genesis": "there is no space yet",
     "messages.withdraw": BOOKKEEPING,

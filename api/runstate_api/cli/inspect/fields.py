@@ -30,21 +30,22 @@ _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|
 
 _PUBLIC_NAMES = """
 accept_earlier accepted action after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at attempt
-attempts available backlog_limit bounds budgets bytes calls cancels_as changed charge_on_expiry charged checkpoint
-child_limit claim_key condition consumptions cooldown_until count count_max counts created cron currency cursor
-dead_letter deadline debt deleted depth discard_input dry_run effective ended ends_as epoch event_count event_days exact
-expected expected_members failed_only feature_level final firings floor generation generation_floor grants handed_back
-has_requirements holder holder_session inbox incarnation include_descendants index input_tokens key_released key_update
-kind lapses latest lease lease_floor leave lengths limit line log lost max_attempts max_bytes max_lapses max_outstanding
-max_records max_tasks message message_ids messages meter min_ended missed mode model name named nearly_full needs next_cursor now number
-observation_bytes of on_expiry once_key operation operations operations_per_month output_tokens outstanding overall part
-parts path payload_bytes pending period permissions place plan pools position previous_end previous_holder
-previous_max_outstanding previous_units priority probed provisional_period quotas rate records recurrence rejected
-released remaining replaces requirements reservations reserve reserved reset_every resets result_days retention_days
-retried_as retry retry_of revoked scale seconds session settings settle_by since skipped slot soft_limit spaces spent
-spread status stored_state suspected suspended target task task_key task_state tasks terms threshold through time_zone type
-uncharged undelivered unheard units units_limit units_total used verdict waiter waiter_ids waits window_start work_key
-work_limit
+attempts available backlog_limit bounds budget budgets bytes calls cancels_as changed charge_on_expiry charged
+checkpoint child_limit claim_key complete_once condition consumptions cooldown_until count count_max counts created cron
+currency cursor dead_letter deadline debt deleted depth discard_input dry_run effective ended ends_as epoch error_code
+event_count event_days exact expected expected_members fail_once failed_only feature_level final firings floor
+generation generation_floor grants handed_back has_requirements hold holder holder_session inbox incarnation
+include_descendants index input_tokens key_released key_update kind lapses latest lease lease_floor leave lengths limit
+line log lost max_attempts max_bytes max_lapses max_outstanding max_records max_tasks message message_ids messages meter
+min_ended missed mode model name named nearly_full needs next_cursor now number observation_bytes of on_expiry once
+once_key operation operations operations_per_month output_tokens outstanding overall part parts path payload_bytes
+pending period permissions place plan pool pools position previous_end previous_holder previous_max_outstanding
+previous_units priority probed provisional_period quota quotas rate records recurrence rejected release_grant
+release_hold release_once released remaining renew_once replaces requirements reservations reserve reserved reset_every
+resets result_days retention_days retried_as retry retry_of revoked scale seconds session settings settle_by settle_hold
+settle_reservation since skipped slot soft_limit spaces spent spread status steps stored_state suspected suspended
+target task task_key task_state tasks terms threshold through time_zone type uncharged undelivered unheard units
+units_limit units_total used verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
 """
 
 _KINDS = {
@@ -60,6 +61,7 @@ _KINDS_BY_SOURCE = {
     "allowances": {"key": Kind.PUBLIC},
     "audit": {"request": Kind.JSON, "answer": Kind.JSON},
     "barrier_arrivals": {"key": Kind.PUBLIC},
+    "calls": {"key": Kind.PUBLIC},
     "claims": {"key": Kind.PUBLIC},
     "ended_waiters": {"result": Kind.PUBLIC},
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "data": Kind.PUBLIC, "key": Kind.PUBLIC},
