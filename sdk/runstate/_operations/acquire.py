@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import send_with_retries
+from runstate._operations.endings import send_end
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
@@ -234,20 +235,21 @@ async def _send_acquire(
         if clock.now() - reply.sent_at < options["hold_seconds"] - EARLY_SECONDS:
             await asyncio.sleep(random.uniform(0.05, 0.2))
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
-    path, identity = request.locate(reply.body)
-    lease = Lease(
-        request.label,
-        space.id,
-        f"{path}/renew",
-        {"token": reply.body["token"]},
-        body.get("leaseSeconds", LEASE_SECONDS),
-        reply.sent_at,
-        reply.body["leaseExpiresAt"],
-        identity,
-    )
-    lease.grant_ids = [grant["grantId"] for grant in reply.body.get("grants", ())]
-    await space.leases.begin_after_wait(lease)
-    return Acquisition(space, lease, path, reply.body)
+    seconds = body.get("leaseSeconds", LEASE_SECONDS)
+    acquisition = record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, reply.sent_at)
+    await space.leases.begin_after_wait(acquisition.lease)
+    return acquisition
+
+
+def record_grant(
+    space: Space, label: str, location: tuple[str, Identity], seconds: int, response: Mapping[str, Any], sent_at: float
+) -> Acquisition:
+    """Return the acquisition for an acquire response. Its lease is not renewed yet. See `AcquireRequest.locate`."""
+    path, identity = location
+    token, expires_at = {"token": response["token"]}, response["leaseExpiresAt"]
+    lease = Lease(label, space.id, f"{path}/renew", token, seconds, sent_at, expires_at, identity)
+    lease.grant_ids = [grant["grantId"] for grant in response.get("grants", ())]
+    return Acquisition(space, lease, path, response)
 
 
 async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str) -> None:
@@ -316,8 +318,12 @@ async def _release(acquisition: Acquisition, observation: Any) -> None:
 
 async def _send_release(acquisition: Acquisition, observation: Any) -> None:
     body = {"token": acquisition.response["token"]} | ({} if observation is None else {"observation": observation})
+    space, path = acquisition.space, f"{acquisition.path}/release"
     try:
-        await acquisition.space.request("POST", f"{acquisition.path}/release", body)
+        if "grantId" in acquisition.response:
+            await send_end(space, "releaseGrant", path, body, grantId=acquisition.response["grantId"])
+        else:
+            await space.request("POST", path, body)
     except LeaseLostError:
         logger.debug("%s was lost before it was released", acquisition.lease.label)
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo, send_charge, send_with_retries
+from runstate._operations.endings import send_end
 from runstate._operations.lookup import forget, get_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
@@ -68,7 +69,7 @@ async def _void(space: Space, budget: Budget, reservation_id: str) -> bool:
     """Void a reservation, and return whether the budget has it."""
     body = {"reservationId": reservation_id, "workKey": f"void:{reservation_id}"}
     try:
-        await space.request("POST", f"/budgets/{budget['id']}/void", body)
+        await send_end(space, "voidReservation", f"/budgets/{budget['id']}/void", body, budgetId=budget["id"])
     except (ConflictError, NotFoundError) as error:
         logger.debug("the reservation has already ended: %s", error)
         return isinstance(error, ConflictError)
@@ -165,7 +166,8 @@ class Charge:
             "final" if final else "allowOverrun": True,
             **await amount_field(space, budget, amount),
         }
-        settled = (await space.request("POST", f"/budgets/{budget['id']}/settle", body)).body
+        path = f"/budgets/{budget['id']}/settle"
+        settled = await send_end(space, "settleReservation", path, body, budgetId=budget["id"])
         if settled["state"] == "ACTIVE":
             await void(space, budget, reservation_id)
         if settled["unchargedMinor"] != "0":

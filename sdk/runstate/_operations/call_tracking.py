@@ -66,8 +66,9 @@ class Progress:
         interrupted: The function was cancelled, or raised because its lease or its run had ended.
     """
 
-    def __init__(self) -> None:
-        self.outer = _stack.get()
+    def __init__(self, within: Progress | None = None) -> None:
+        """`within` is the progress of the next outer decorator, if the call has not entered that one yet."""
+        self.outer: tuple[Progress, ...] = _stack.get() if within is None else (*within.outer, within)
         self.result: tuple[Any, ...] = ()
         self.started = self.interrupted = False
         self.started_at: float | None = None

@@ -10,9 +10,10 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire
+from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.background_retry import send_charge
 from runstate._operations.budgets import Budget, Charge
+from runstate._operations.endings import send_end
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop
@@ -71,8 +72,9 @@ class Hold:
 
     async def _send(self, action: str, fields: Mapping[str, Any]) -> None:
         space, body = self._acquisition.space, {**fields, "token": self._acquisition.response["token"]}
+        path, hold_id = f"{self._acquisition.path}/{action}", self._acquisition.response["holdId"]
         try:
-            await space.request("POST", f"{self._acquisition.path}/{action}", body)
+            await send_end(space, f"{action}Hold", path, body, holdId=hold_id)
         except LeaseLostError:
             if not self._reservations:
                 raise
@@ -149,6 +151,20 @@ async def acquire_hold(
     )
     wait = timeout_ms is not None
     return Hold(await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms or 0), body)
+
+
+def hold_step(requirements: Mapping[str, Any], *, charge_on_expiry: bool = False) -> dict[str, Any]:
+    """Return the fields of a hold as a step of `POST /calls/begin`."""
+    on_expiry = "CHARGE" if charge_on_expiry else None
+    return drop_none(requirements=requirements, leaseSeconds=LEASE_SECONDS, onExpiry=on_expiry)
+
+
+def record_hold(
+    space: Space, scope_id: str, step: Mapping[str, Any], label: str, response: Mapping[str, Any], sent_at: float
+) -> Hold:
+    """Return the hold that a `hold_step` was granted. Its lease is not renewed yet."""
+    acquisition = record_grant(space, label, _locate(response), step["leaseSeconds"], response, sent_at)
+    return Hold(acquisition, {**step, "scopeId": scope_id})
 
 
 def _locate(response: Mapping[str, Any]) -> tuple[str, Identity]:

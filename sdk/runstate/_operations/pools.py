@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire
+from runstate._operations.acquire import AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.lookup import KeyCount, ResourceRef
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
@@ -84,15 +84,23 @@ async def acquire_slots(
         rows = (await space.request("GET", path, query={"key": pool.key})).body["grants"]
         return [((row["id"], row["generation"]), row) for row in rows if row["scopeId"] == scope_id]
 
-    def locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
-        return f"/grants/{response['grantId']}", (response["grantId"], response["generation"])
-
     body = drop_none(scopeId=scope_id, units=units, key=pool.key)
     target = drop_none(permitId=path.rpartition("/")[2], units=units, key=pool.key)
     request = AcquireRequest(
-        f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", locate, list_holders, target
+        f"pool {pool}", f"{path}/acquire", body, "CAPACITY_UNAVAILABLE", _locate, list_holders, target
     )
     return await acquire(space, request, lease_seconds=lease_seconds, wait=wait, timeout_ms=timeout_ms)
+
+
+def record_slots(
+    space: Space, pool: ResourceRef, lease_seconds: int, response: Mapping[str, Any], sent_at: float
+) -> Acquisition:
+    """Return the acquisition for slots that another request was granted. Its lease is not renewed yet."""
+    return record_grant(space, f"pool {pool}", _locate(response), lease_seconds, response, sent_at)
+
+
+def _locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
+    return f"/grants/{response['grantId']}", (response["grantId"], response["generation"])
 
 
 async def pool_status(space: Space, pool: ResourceRef) -> PoolStatus:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TypedDict, cast
+from typing import Any, TypedDict, cast
 
 from runstate._operations.holds import Hold, acquire_hold
 from runstate._operations.lookup import ResourceRef, put_by_name
@@ -80,16 +80,21 @@ class HeldUnits:
         await self.hold.settle({"quotas": [{"name": self.name, "units": min(total, UNITS_MAX)}]})
 
 
+def estimate_requirements(quota: ResourceRef, estimate: int) -> dict[str, Any]:
+    """Return the requirements of a hold. An estimate of 0 holds one unit, so that it waits for an exhausted quota."""
+    return {"quotas": [drop_none(name=quota.name, units=max(estimate, 1), key=quota.key)]}
+
+
 async def hold_units(space: Space, scope_id: str, quota: ResourceRef, estimate: int, timeout_ms: float) -> HeldUnits:
     """Wait for the estimated units of a named quota, and hold them. See `acquire_hold` for the errors.
 
-    An estimate of 0 holds one unit, so that it waits for an exhausted quota. One above the limit holds the limit.
+    An estimate above the limit holds the limit.
     """
     assert quota.name is not None
     time = asyncio.get_running_loop().time
     until = time() + timeout_ms / 1000
     while True:
-        requirements = {"quotas": [drop_none(name=quota.name, units=max(estimate, 1), key=quota.key)]}
+        requirements = estimate_requirements(quota, estimate)
         try:
             hold = await acquire_hold(space, scope_id, requirements, label=f"limit {quota}", timeout_ms=timeout_ms)
         except ValidationError:

@@ -105,9 +105,14 @@ def check_store(store: str | None) -> None:
     _checked.add(store)
 
 
+def is_checked(store: str | None) -> bool:
+    """Return whether `check_store` has nothing left to do."""
+    return store is None or store in _checked
+
+
 async def acheck_store(store: str | None) -> None:
     """Async version of `check_store`."""
-    if store is not None and store not in _checked:
+    if not is_checked(store):
         await run_in_thread(lambda: check_store(store))
 
 

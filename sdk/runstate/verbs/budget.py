@@ -12,17 +12,19 @@ from typing import Any, Literal, get_args, overload
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.call_tracking import Progress
 from runstate._operations.charges import Bill
-from runstate._operations.holds import HeldCharge, Hold, acquire_hold
+from runstate._operations.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold
 from runstate._runtime import money
+from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
 from runstate.handles.budgets import budget_settings
 from runstate.keys import check_name
 from runstate.units import Amount, Duration, parse_duration
 from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import BillingHooks, CallHooks
+from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
+from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import with_declared
+from runstate.verbs.declarations import Declaration
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
 
@@ -76,13 +78,15 @@ class Budget(BlockVerb[BudgetContext]):
         """Validate the arguments of `Runstate.budget`. Raises ConfigError."""
         super().__init__(run)
         self.name = name
-        self._settings = settings
+        self.declaration = Declaration("budgets", name, settings)
+        self.label = f"budget {name!r}"
         self._reserve = PerCall(reserve, "reserve", money.parse)
         self._cost = cost
         self._timeout_ms = None if timeout is None else 1000 * parse_duration(timeout, "timeout")
         if on_expiry not in (None, *get_args(OnExpiry)):
             raise ConfigError(f'on_expiry: must be "release" or "charge", not {on_expiry!r:.80}')
         self._charge_on_expiry = on_expiry == "charge"
+        self._uses_hold = timeout is not None or self._charge_on_expiry
 
     async def open_bill(self, amount: int, progress: Progress) -> Bill:
         """Reserve the amount for one call. Runs on the private loop."""
@@ -92,22 +96,35 @@ class Budget(BlockVerb[BudgetContext]):
         async def open_charge(budget: Mapping[str, Any]) -> Charge:
             if not amount:
                 raise ConfigError("reserve: must be more than 0; reserve the expected cost of the call")
-            if self._timeout_ms is not None or self._charge_on_expiry:
+            if self._uses_hold:
                 return HeldCharge(space, budget, run.id, await self._hold(space, run.id, amount))
             held = await reserve(space, budget, run.id, amount, await space.timestamp_after(SETTLE_SECONDS))
             return Charge(space, budget, run.id, [held["reservationId"]])
 
-        charge = await with_declared(space, "budgets", self.name, self._settings, open_charge)
+        return self.bill(await self.declaration.use(space, open_charge), amount, progress)
+
+    def bill(self, charge: Charge, amount: int, progress: Progress) -> Bill:
+        """Return the bill for one call's reservation. Runs on the private loop."""
         return Bill(charge, amount, self._cost, progress)
 
+    async def step(self, space: Space, budget_id: str, amount: int) -> dict[str, Any]:
+        """Return the step of `POST /calls/begin` that reserves the amount as `open_bill` does."""
+        if self._uses_hold:
+            return {"hold": hold_step(self._requirements(amount), charge_on_expiry=self._charge_on_expiry)}
+        settle_by = await space.timestamp_after(SETTLE_SECONDS)
+        return {"budget": {"budgetId": budget_id, "amount": money.text(amount), "settleBy": settle_by}}
+
+    def _requirements(self, amount: int) -> dict[str, Any]:
+        return {"budgets": [{"name": self.name, "reserve": money.text(amount)}]}
+
     async def _hold(self, space: Space, scope_id: str, amount: int) -> Hold:
-        label = f"budget {self.name!r}"
+        label = self.label
         await space.require_feature_level(2, f"{'on_expiry' if self._charge_on_expiry else 'timeout'}= of {label}")
         try:
             return await acquire_hold(
                 space,
                 scope_id,
-                {"budgets": [{"name": self.name, "reserve": money.text(amount)}]},
+                self._requirements(amount),
                 label=label,
                 timeout_ms=self._timeout_ms,
                 charge_on_expiry=self._charge_on_expiry,
@@ -126,10 +143,10 @@ class Budget(BlockVerb[BudgetContext]):
         """Wrap a function so that each call is charged."""
         check_callable(function, "budget")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
+        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
             return _BudgetHooks(self._run, self, self._reserve.for_call(args, kwargs))
 
-        return wrap_function(self._run, function, make)
+        return wrap_function(self._run, function, Layer(make, self._reserve.is_callback))
 
     def _block_hooks(self) -> CallHooks:
         if self._cost is not None:
@@ -148,6 +165,22 @@ class _BudgetHooks(BillingHooks):
     async def begin(self) -> None:
         self.context = await self._run.context()
         self.bills = [await self._budget.open_bill(self._amount, self.progress)]
+
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        if (found := self._budget.declaration.cached(space)) is None or not self._amount:
+            return None
+        self._run_id, self._found = run_id, found
+        self._step = await self._budget.step(space, found["id"], self._amount)
+        return self._step
+
+    def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease | None:
+        if "hold" in granted:
+            hold = record_hold(space, self._run_id, self._step["hold"], self._budget.label, granted["hold"], sent_at)
+            charge: Charge = HeldCharge(space, self._found, self._run_id, hold)
+        else:
+            hold, charge = None, Charge(space, self._found, self._run_id, [granted["budget"]["reservationId"]])
+        self.bills = [self._budget.bill(charge, self._amount, self.progress)]
+        return None if hold is None else hold.lease
 
 
 class _BlockHooks(_BudgetHooks):

@@ -31,17 +31,30 @@ _WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
 _warned: set[tuple[object, ...]] = set()
 
 
+class Declaration:
+    """The settings with which a verb declares a resource. Only a client's first declaration of them is sent."""
+
+    def __init__(self, kind: str, name: str, settings: Mapping[str, Any]) -> None:
+        self._arguments = kind, name, settings
+        self._key = kind, name, json.dumps(settings, sort_keys=True)
+
+    def cached(self, space: Space) -> Resource | None:
+        """Return the resource if the client has declared it. It may have been deleted since."""
+        found: Resource | None = space.session.cache.peek((space.id, *self._key))
+        return found
+
+    async def resolve(self, space: Space) -> Resource:
+        """Return the cached resource, or else call `declare_now`."""
+        return await space.session.cache.get((space.id, *self._key), lambda: declare_now(space, *self._arguments))
+
+    async def use(self, space: Space, call: Callable[[Resource], Awaitable[T]]) -> T:
+        """Call `call` with the resource. If that has been deleted, declare it again and repeat the call."""
+        return await with_current(space, lambda: self.resolve(space), call)
+
+
 async def declare(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:
     """Like `declare_now`, but send only a client's first declaration of these settings."""
-    key = (space.id, kind, name, json.dumps(settings, sort_keys=True))
-    return await space.session.cache.get(key, lambda: declare_now(space, kind, name, settings))
-
-
-async def with_declared(
-    space: Space, kind: str, name: str, settings: Mapping[str, Any], use: Callable[[Resource], Awaitable[T]]
-) -> T:
-    """Declare a resource and call `use` with it. If it has been deleted, declare it again and repeat the call."""
-    return await with_current(space, lambda: declare(space, kind, name, settings), use)
+    return await Declaration(kind, name, settings).resolve(space)
 
 
 async def declare_now(space: Space, kind: str, name: str, settings: Mapping[str, Any]) -> Resource:

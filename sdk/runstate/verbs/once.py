@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
 from runstate._operations import deadlocks
+from runstate._operations.endings import send_end
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply
 from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
@@ -34,7 +34,8 @@ from runstate.errors import (
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs import once_fallback, once_frameworks
-from runstate.verbs.calls.hooks import CallHooks, StoredResult
+from runstate.verbs.calls.hooks import StackableHooks, StoredResult
+from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
 from runstate.verbs.once_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run
@@ -122,7 +123,10 @@ def once(
     async def aforget(*args: Any, **kwargs: Any) -> bool:
         return await run_async(forgetting(args, kwargs))
 
-    wrapper = wrap_function(run, function, lambda args, kwargs: _OnceHooks(run, settings, keys.key(args, kwargs)))
+    def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+        return _OnceHooks(run, settings, keys.key(args, kwargs))
+
+    wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
     vars(wrapper).update(forget=forget, aforget=aforget)
     return wrapper
 
@@ -166,7 +170,7 @@ def describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
 
 
-class _OnceHooks(CallHooks):
+class _OnceHooks(StackableHooks):
     """Acquires the key or fetches its stored result before one call, and records the outcome after it."""
 
     lease: Lease
@@ -185,28 +189,50 @@ class _OnceHooks(CallHooks):
 
     async def begin(self) -> StoredResult | None:
         await payloads.acheck_store(self._store)
-        run, self._space = await self._run.join(), self._run.space.pin()
-        self._level = await self._space.feature_level()
-        self._key.resolve_locally(self._space, run.id, self._level)
-        while True:
-            target = {"scopeId": run.id, "key": self._key.text}
-            response = await self._acquire(target)
-            if response["state"] == "ACQUIRED":
-                break
+        await self._prepare(self._run.space.pin())
+        return await self.resume(await self._acquire())
+
+    async def _prepare(self, space: Space) -> None:
+        self._info, self._space = await self._run.join(), space
+        self._level = await space.feature_level()
+        self._key.resolve_locally(space, self._info.id, self._level)
+
+    @property
+    def _target(self) -> dict[str, Any]:
+        return {"scopeId": self._info.id, "key": self._key.text}
+
+    async def resume(self, response: Mapping[str, Any]) -> StoredResult | None:
+        while response["state"] != "ACQUIRED":
             if response["state"] == "MISMATCH":
                 self._key.resolve(response["fingerprint"], self._level)
-                continue
-            if response["state"] == "FAILED" and await self._reopen(target):
-                continue
-            if response["state"] == "HELD":
-                response = await _wait_while_held(self._space, target)
-            if response["state"] == "FAILED":
-                self._raise_failure(response)
-            if response["state"] == "DONE":
-                return StoredResult(response["result"])
-        signal = AnyOf([self.lease.signal, self._run.signal])
-        self.context = RunContext(run, signal, response["attempts"] - self._unstarted + 1, self._key.text)
+            elif not (response["state"] == "FAILED" and await self._reopen(self._target)):
+                if response["state"] == "HELD":
+                    response = await _wait_while_held(self._space, self._target)
+                if response["state"] == "FAILED":
+                    self._raise_failure(response)
+                if response["state"] == "DONE":
+                    return StoredResult(response["result"])
+            response = await self._acquire()
+        self._set_context()
         return None
+
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        if not payloads.is_checked(self._store):
+            return None
+        await self._prepare(space)
+        seconds = self._settings.lease_seconds
+        return {"once": {"key": self._key.text, "leaseSeconds": seconds, "fingerprint": self._key.fingerprint}}
+
+    def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
+        return self._record_grant(granted["once"], sent_at)
+
+    async def start(self, outer: RunContext) -> None:
+        await self._count_unstarted()
+        self._set_context()
+
+    def _set_context(self) -> None:
+        signal = AnyOf([self.lease.signal, self._run.signal])
+        self.context = RunContext(self._info, signal, self._attempts - self._unstarted + 1, self._key.text)
 
     async def _reopen(self, target: dict[str, Any]) -> bool:
         """Forget a failed key if the caller is a retried job, and return whether to acquire it again."""
@@ -224,7 +250,7 @@ class _OnceHooks(CallHooks):
             "its forget(...) method with the same arguments."
         )
 
-    async def _acquire(self, target: dict[str, Any]) -> dict[str, Any]:
+    async def _acquire(self) -> dict[str, Any]:
         """Try to acquire the key, and return the response.
 
         If the caller is cancelled or the outcome is unknown, the key is released in the background, so that it does not
@@ -232,7 +258,7 @@ class _OnceHooks(CallHooks):
         """
         session, key = self._space.session, self._space.new_key()
         body = {
-            **target,
+            **self._target,
             "holder": session.holder,
             "holderSession": session.id,
             "leaseSeconds": self._settings.lease_seconds,
@@ -242,10 +268,11 @@ class _OnceHooks(CallHooks):
         try:
             reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
             if reply.body["state"] == "ACQUIRED":
-                await self._count_unstarted(target, reply)
-                self.lease = await self._space.leases.begin_after_wait(self._build_lease(target, reply))
+                self._record_grant(reply.body, reply.sent_at)
+                await self._count_unstarted()
+                await self._space.leases.begin_after_wait(self.lease)
         except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
-            return await self._acquire(target)
+            return await self._acquire()
         except (asyncio.CancelledError, UnavailableError) as error:
             if not isinstance(error, UnavailableError) or error.outcome_unknown:
                 private_loop().spawn(self._release_orphan(body, key))
@@ -253,32 +280,34 @@ class _OnceHooks(CallHooks):
         self._space.acknowledge(key)
         return reply.body
 
-    async def _count_unstarted(self, target: dict[str, Any], acquired: Reply) -> None:
+    async def _count_unstarted(self) -> None:
         """Read the count from the key's last error, at any level: the key may date from level 1."""
-        if acquired.body["attempts"]:
+        if self._attempts:
             _, self._unstarted = once_fallback.last_error(
-                (await self._space.request("GET", "/once", query=target)).body
+                (await self._space.request("GET", "/once", query=self._target)).body
             )
 
-    def _build_lease(self, target: dict[str, Any], reply: Reply) -> Lease:
-        return Lease(
+    def _record_grant(self, acquired: Mapping[str, Any], sent_at: float) -> Lease:
+        self._attempts: int = acquired["attempts"]
+        self.lease = Lease(
             f"once {self._key.text!r}",
             self._space.id,
             "/once/renew",
-            {**target, "token": reply.body["token"]},
+            {**self._target, "token": acquired["token"]},
             self._settings.lease_seconds,
-            reply.sent_at,
-            reply.body["leaseExpiresAt"],
-            (self._key.text, reply.body["generation"]),
+            sent_at,
+            acquired["leaseExpiresAt"],
+            (self._key.text, acquired["generation"]),
         )
+        return self.lease
 
     async def _release_orphan(self, body: dict[str, Any], key: str) -> None:
         """Repeat an acquire whose response was lost, to get its token, and release the key with it."""
         reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
         if reply.body["state"] == "ACQUIRED":
-            target = {"scopeId": body["scopeId"], "key": body["key"]}
-            await self._count_unstarted(target, reply)
-            await self._release({**target, "token": reply.body["token"]}, asyncio.CancelledError())
+            lease = self._record_grant(reply.body, reply.sent_at)
+            await self._count_unstarted()
+            await self._release(lease.body, asyncio.CancelledError())
 
     def prepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
@@ -298,8 +327,8 @@ class _OnceHooks(CallHooks):
             self._unstorable = True
             raise
 
-    async def end(self, value: Any) -> Any:
-        await self._finish("/once/complete", {"result": value})
+    async def end(self, value: Any) -> None:
+        await self._finish("complete", {"result": value})
 
     def restore_result(self, value: Any) -> Any:
         return self._settings.codec.decode(self._data if self._ran else payloads.unpack(self._store, value))
@@ -320,7 +349,7 @@ class _OnceHooks(CallHooks):
         attempts = 1 if self._unstorable or isinstance(error, NonRetryableError) else self._settings.attempts
         fields = once_fallback.failure(describe_error(error), attempts, self._unstarted)
         try:
-            failed = await self._finish("/once/fail", fields)
+            failed = await self._finish("fail", fields)
         except RunstateError as failure:
             logger.warning(
                 "once: failed to record the failure of %s, so its lease will expire: %s", self._key.text, failure
@@ -338,22 +367,25 @@ class _OnceHooks(CallHooks):
         """Hand the key to the next caller immediately, without using an attempt."""
         try:
             if self._level >= 2:
-                await self._space.request("POST", "/once/release", owned)
+                await self._send("release", owned)
             else:
                 fields = once_fallback.failure(describe_error(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
-                await self._space.request("POST", "/once/fail", {**owned, **fields})
+                await self._send("fail", {**owned, **fields})
         except RunstateError as failure:
             logger.debug("failed to release %s, so its lease will expire: %s", self._key.text, failure)
 
-    async def _finish(self, path: str, more: dict[str, Any]) -> dict[str, Any]:
+    async def _finish(self, action: str, more: dict[str, Any]) -> dict[str, Any]:
         """Stop renewing the lease, and send the request that completes or fails the key."""
         self._space.leases.end(self.lease)
-        return (await self._space.request("POST", path, {**self.lease.body, **more})).body
+        return await self._send(action, {**self.lease.body, **more})
+
+    async def _send(self, action: str, body: Mapping[str, Any]) -> dict[str, Any]:
+        return await send_end(self._space, f"{action}Once", f"/once/{action}", body)
 
     async def _shorten_lease(self, owned: Mapping[str, Any]) -> None:
         """Let the lease expire in a second, so that a waiter takes over. Cancellation must not use an attempt."""
         try:
-            await self._space.request("POST", "/once/renew", {**owned, "leaseSeconds": 1})
+            await self._send("renew", {**owned, "leaseSeconds": 1})
         except RunstateError as failure:
             logger.debug(
                 "failed to shorten the lease of %s, so it will expire at its normal time: %s", self._key.text, failure

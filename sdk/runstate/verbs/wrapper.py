@@ -7,25 +7,26 @@ import functools
 import inspect
 import sys
 from collections.abc import AsyncGenerator, Callable, Generator
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any, TypeVar, cast
 
 from runstate._operations import call_tracking
 from runstate._operations.lease_guard import is_async
+from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.errors import ConfigError
 from runstate.verbs.calls.deferred import Deferred
-from runstate.verbs.calls.hooks import CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
+from runstate.verbs.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.verbs.calls.open_call import OpenCall
 from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
 from runstate.verbs.calls.results import is_stream
+from runstate.verbs.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
 from runstate.verbs.calls.streams import Follower, follow, start_async_generator
 from runstate.verbs.runs import Run
 
 F = TypeVar("F", bound=Callable[..., Any])
-Args = tuple[Any, ...]
-Kwargs = dict[str, Any]
 
+_CALLS = "_runstate_calls"  # the attribute of a wrapper that holds its `_Calls`
 _COLLECT = "collect the items and return them, such as in a list"
 
 
@@ -51,68 +52,107 @@ def _is(test: Callable[[Any], bool], function: Any) -> bool:
     return test(function) or test(type(function).__call__)
 
 
-def wrap_function(run: Run, function: F, make: Callable[[Args, Kwargs], CallHooks], *, before: bool = False) -> F:
-    """Wrap a function so that hooks run around each call.
-
-    Args:
-        run: The run that the calls belong to.
-        function: The function to wrap.
-        make: Creates the hooks from a call's arguments, in the caller's thread. May raise ConfigError.
-        before: Whether the hooks act only before the call, so that its result is returned as it is.
-    """
-    calls = _Calls(run, function, make, before)
+def wrap_function(run: Run, function: F, layer: Layer) -> F:
+    """Wrap a function so that the layer's hooks run around each call. `run` is the run that the calls belong to."""
+    calls = _Calls(run, function, layer)
     wrapper: Callable[..., Any]
     if _is(inspect.isasyncgenfunction, function):
         wrapper = _async_generator_wrapper(calls)
-    elif _is(inspect.isgeneratorfunction, function) and not before:
+    elif _is(inspect.isgeneratorfunction, function) and not layer.only_before:
         wrapper = _generator_wrapper(calls)
     elif is_async(function) or _is(inspect.iscoroutinefunction, function):
         wrapper = _async_wrapper(calls)
     else:
         wrapper = _plain_wrapper(calls)
-    return cast(F, call_tracking.mark_wrapper(functools.wraps(function)(wrapper)))
+    # Only its code identifies an inner wrapper, because `functools.wraps` copies attributes to other decorators.
+    if type(function) is FunctionType and function.__code__ == wrapper.__code__:
+        calls.stack_on(getattr(function, _CALLS))
+    functools.update_wrapper(wrapper, function)
+    setattr(wrapper, _CALLS, calls)
+    return cast(F, call_tracking.mark_wrapper(wrapper))
 
 
 class _Calls:
     """Makes the calls of one wrapped function."""
 
-    def __init__(
-        self, run: Run, function: Callable[..., Any], make: Callable[[Args, Kwargs], CallHooks], before: bool
-    ) -> None:
+    def __init__(self, run: Run, function: Callable[..., Any], layer: Layer) -> None:
         self.function = function
-        self.predictor = Predictor(function, learns=not before)
+        self.predictor = Predictor(function, learns=not layer.only_before)
+        self.before = layer.only_before
         self._run = run
-        self._make = make
-        self.before = before
+        self._make = layer.make
+        self._layers: tuple[Layer, ...] = (layer,)
+        self._inner: tuple[_Calls, ...] = ()  # the adjacent wrappers inside this one, whose requests it merges
 
-    def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
+    def stack_on(self, inner: _Calls) -> None:
+        """Merge requests with those of `function`, which is a wrapper of the same kind, if that is possible."""
+        layers = (*self._layers, *inner._layers)
+        if inner._run is self._run and len(layers) <= LAYERS_MAX and sum(each.stores_result for each in layers) < 2:
+            self._layers, self._inner = layers, (inner, *inner._inner)
+
+    def call_plain(self, args: Args, kwargs: Kwargs, in_loop: bool) -> Any:
+        """Make a blocking call of a plain function. Inner wrappers are merged if each of them would block too."""
+        if not self._inner or any(each.predicts_async(args, kwargs, in_loop) for each in self._inner):
+            return self.blocking(args, kwargs, in_loop)
+        stack = Stack(self._run, self._layers, args, kwargs)
+        try:
+            return self.blocking(args, kwargs, in_loop, stack)
+        finally:
+            if stack.must_finish:
+                run_sync(stack.finish(), insist=True)
+
+    async def call_async(self, args: Args, kwargs: Kwargs) -> Any:
+        """Call an async function."""
+        if not self._inner:
+            return await self.waiting(args, kwargs, _invoke, awaited=True)
+        stack = Stack(self._run, self._layers, args, kwargs)
+        try:
+            return await self.waiting(args, kwargs, _invoke, awaited=True, stack=stack)
+        finally:
+            if stack.must_finish:
+                await run_async(stack.finish(), insist=True)
+
+    def predicts_async(self, args: Args, kwargs: Kwargs, in_loop: bool) -> bool:
+        """Return whether this wrapper would not block, although an outer one does. Only earlier results can differ."""
+        return in_loop and self.predictor.predict(args, kwargs, in_loop) is not Returns.VALUE
+
+    def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool, stack: Stack | None = None) -> Any:
         """Wait for the verb in this thread, and call the function."""
         with call_tracking.PREPARING:
-            hooks = self._make(args, kwargs)
+            hooks = self._make(args, kwargs) if stack is None else stack.enter()
 
         def work() -> Any:
             with call_tracking.calling(self.function) as returned:
-                value = self.function(*args, **kwargs)
+                if stack is not None and self._inner:
+                    value = self._inner[0].blocking(args, kwargs, in_loop, stack)
+                else:
+                    value = self.function(*args, **kwargs)
                 self.predictor.observe(args, kwargs, in_loop, value)
                 return Unfinished(value) if self._continues(hooks, value, awaited=False) else returned(value)
 
-        return self._deliver(hooks, call_with_hooks(self._run, hooks, work))
+        return self._deliver(hooks, call_with_hooks(self._run, hooks, work, stack or ALONE))
 
-    async def waiting(self, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool) -> Any:
+    async def waiting(
+        self, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool, stack: Stack | None = None
+    ) -> Any:
         """Wait for the verb in this task, and call the function through `invoke`. Await its result if `awaited`."""
         with call_tracking.PREPARING:
-            hooks = self._make(args, kwargs)
+            hooks = self._make(args, kwargs) if stack is None else stack.enter()
 
         async def work() -> Any:
             with call_tracking.calling(self.function) as returned:
-                value = invoke(self.function, args, kwargs)
+                value: Any
+                if stack is not None and self._inner:
+                    value = self._inner[0].waiting(args, kwargs, invoke, awaited=True, stack=stack)
+                else:
+                    value = invoke(self.function, args, kwargs)
                 if invoke is not _invoke:
                     self.predictor.observe(args, kwargs, True, value)
                 if awaited and inspect.isawaitable(value):
                     value = await value
                 return Unfinished(value) if self._continues(hooks, value, awaited=awaited) else returned(value)
 
-        return self._deliver(hooks, await call_with_hooks_async(self._run, hooks, work))
+        return self._deliver(hooks, await call_with_hooks_async(self._run, hooks, work, stack or ALONE))
 
     async def open_async_generator(self, args: Args, kwargs: Kwargs) -> Follower:
         """Wait for the verb in this task, and create the function's generator."""
@@ -177,7 +217,7 @@ def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
         elif kind is Returns.COROUTINE and calls.before and calls.predictor.predict(args, kwargs, in_loop) is not kind:
             kind = Returns.ASYNC_OBJECT  # it may be a task, which a cache in between hands to several callers
         if kind is Returns.VALUE or (kind is Returns.FUTURE and not in_loop):
-            return calls.blocking(args, kwargs, in_loop)
+            return calls.call_plain(args, kwargs, in_loop)
         if kind is Returns.ASYNC_OBJECT:
             return Deferred(lambda: calls.waiting(args, kwargs, _invoke_for_async_object, awaited=False))
         coroutine = calls.waiting(args, kwargs, _invoke_for_coroutine, awaited=True)
@@ -189,7 +229,7 @@ def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
 
 def _async_wrapper(calls: _Calls) -> Callable[..., Any]:
     async def call(*args: Any, **kwargs: Any) -> Any:
-        return await calls.waiting(args, kwargs, _invoke, awaited=True)
+        return await calls.call_async(args, kwargs)
 
     return call
 

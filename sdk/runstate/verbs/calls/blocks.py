@@ -28,6 +28,10 @@ class PerCall(Generic[T]):
         self._name = name
         self._parse = parse
 
+    @property
+    def is_callback(self) -> bool:
+        return callable(self._given)
+
     def for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
         """Return the value for a call. Runs in the caller's thread."""
         if not callable(self._given):

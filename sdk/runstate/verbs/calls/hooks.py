@@ -7,7 +7,7 @@ code runs in its caller's task or thread.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -15,9 +15,11 @@ from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.charges import Bill, reporting_to
+from runstate._operations.endings import Ending
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
+from runstate._session.session import Space
 from runstate.errors import ConfigError, RunstateError, StoppedError
 from runstate.verbs.context import RunContext, use_context
 from runstate.verbs.runs import Run
@@ -54,6 +56,8 @@ class CallHooks:
         bills: What the call owes to budgets or to a quota, if anything. Set by `begin`.
         progress: Tracks whether the user's function ran. Set before `begin`.
         covers_streams: Whether a stream that the function returns delays `end` until the stream ends.
+        begun: Whether `progress` is set and the work of `begin` is done, so that the call skips it.
+        has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
     """
 
     context: RunContext
@@ -61,14 +65,15 @@ class CallHooks:
     bills: Sequence[Bill] = ()
     progress: call_tracking.Progress
     covers_streams = False
+    begun = False
+    has_ending = True
 
     async def begin(self) -> StoredResult | None:
         """Acquire what the call needs. Return a `StoredResult` to skip the function."""
         raise NotImplementedError
 
-    async def end(self, value: Any) -> Any:
-        """Handle the function's return value, and return the value that the caller receives."""
-        return value
+    async def end(self, value: Any) -> None:
+        """Handle the function's return value."""
 
     async def fail(self, error: BaseException) -> None:
         """Handle an exception, a cancellation or a lost lease. The caller receives `error` unless this raises."""
@@ -89,7 +94,7 @@ class CallHooks:
         return value
 
     def restore_result(self, value: Any) -> Any:
-        """Convert a stored result, or the value that `end` returned, for the caller. No hook follows an error."""
+        """Convert a stored result, or the value that was passed to `end`, for the caller. No hook follows an error."""
         return value
 
     async def arestore_result(self, value: Any) -> Any:
@@ -97,23 +102,70 @@ class CallHooks:
         return value
 
 
-class BillingHooks(CallHooks):
+class StackableHooks(CallHooks):
+    """Hooks that can also begin as a step of `POST /calls/begin`. `step`, `adopt` and `start` then replace `begin`."""
+
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        """Return the step, or None if `begin` must run. It must change nothing, because the call may not get here."""
+        raise NotImplementedError
+
+    def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease | None:
+        """Take over the granted step, so that `abandon` can follow. Return the lease to renew, if any."""
+        return None
+
+    async def start(self, outer: RunContext) -> None:
+        """Set `context`, given that of the enclosing decorator or run."""
+        self.context = outer
+
+    async def resume(self, response: Mapping[str, Any]) -> StoredResult | None:
+        """Replace `begin` after a step that was not granted but has a response. Only `once` has such steps."""
+        raise NotImplementedError
+
+
+class BillingHooks(StackableHooks):
     """Hooks that pay one bill after the call, stream or block. `begin` must set `bills`."""
 
     covers_streams = True
+    has_ending = True
+    _cost_error: ConfigError | None = None
 
-    def end(self, value: Any) -> Coroutine[Any, Any, Any]:
+    def end(self, value: Any) -> Coroutine[Any, Any, None]:
         # Not a coroutine function, so that the user's `cost` runs in the caller's thread, not on the private loop.
-        return self._end(value, *self.bills[0].price_result(value))
+        amount, self._cost_error = self.bills[0].price_result(value)
+        return self.bills[0].pay(amount)
 
-    async def _end(self, value: Any, amount: int, cost_error: ConfigError | None) -> Any:
-        await self.bills[0].pay(amount)
-        if cost_error is not None:
-            raise cost_error
+    def restore_result(self, value: Any) -> Any:
+        if self._cost_error is not None:
+            raise self._cost_error
         return value
+
+    async def arestore_result(self, value: Any) -> Any:
+        return self.restore_result(value)
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
         return self.bills[0].pay(self.bills[0].price_error(error))
+
+
+class Scheduler:
+    """Decides how the hooks of a call reach the private loop. This one runs each alone; see `stacks.Stack`."""
+
+    def begin(self, hooks: CallHooks) -> Coroutine[Any, Any, StoredResult | None]:
+        """Return the coroutine that begins the hooks. `accept` or `abandon` follows if it returns None."""
+        return hooks.begin()
+
+    def accept(self) -> None:
+        """Note that the caller has received the outcome of `begin`."""
+
+    def abandon(self, hooks: CallHooks) -> None:
+        """Undo a `begin` that completed after its caller was cancelled. Runs on the private loop."""
+        private_loop().spawn(hooks.abandon(asyncio.CancelledError()))
+
+    def defer(self, hook: Ending) -> bool:
+        """Take over an `end`, `fail` or `abandon`, or return False if the caller must wait for it now."""
+        return False
+
+
+ALONE = Scheduler()
 
 
 def stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
@@ -121,21 +173,26 @@ def stop(hooks: CallHooks, error: BaseException) -> Coroutine[Any, Any, None]:
     return hooks.abandon(error) if call_tracking.never_started(error) else hooks.fail(error)
 
 
-async def call_with_hooks_async(run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]]) -> Any:
+async def call_with_hooks_async(
+    run: Run, hooks: CallHooks, call: Callable[[], Awaitable[Any]], scheduler: Scheduler = ALONE
+) -> Any:
     """Run the hooks around an async call. The call is cancelled if it loses its lease."""
-    hooks.progress = call_tracking.Progress()
     with run.monitor():
-        with call_tracking.PREPARING:
-            stored = await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        if stored is not None:
-            return await hooks.arestore_result(stored.value)
-        async with _guard_async(hooks):
+        if not hooks.begun:
+            hooks.progress = call_tracking.Progress()
+            with call_tracking.PREPARING:
+                stored = await run_async(scheduler.begin(hooks), _undelivered(hooks, scheduler))
+            if stored is not None:
+                return await hooks.arestore_result(stored.value)
+            scheduler.accept()
+        async with _guard_async(hooks, scheduler):
             with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = await call()
             if isinstance(value, Unfinished):
                 return value
             value = await hooks.aprepare_result(value)
-        return await hooks.arestore_result(await run_async(hooks.end(value), insist=True))
+        await _finish_async(hooks, hooks.end(value), scheduler)
+        return await hooks.arestore_result(value)
 
 
 @asynccontextmanager
@@ -143,11 +200,11 @@ async def block_with_hooks_async(run: Run, hooks: CallHooks) -> AsyncIterator[Ru
     """Run the hooks around an `async with` block. Their `begin` must not return a stored result."""
     hooks.progress = call_tracking.block_progress()
     with run.monitor():
-        await run_async(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        async with _guard_async(hooks):
+        await run_async(hooks.begin(), _undelivered(hooks, ALONE))
+        async with _guard_async(hooks, ALONE):
             with _block_body(hooks):
                 yield hooks.context
-        await run_async(hooks.end(None), insist=True)
+        await _finish_async(hooks, hooks.end(None), ALONE)
 
 
 @contextmanager
@@ -157,7 +214,7 @@ def _block_body(hooks: CallHooks) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _guard_async(hooks: CallHooks) -> AsyncIterator[None]:
+async def _guard_async(hooks: CallHooks, scheduler: Scheduler) -> AsyncIterator[None]:
     """Run user code in the hooks' context, and report an exception or a lost lease to them."""
     block = None if hooks.lease is None else LeaseGuard(hooks.lease)
     try:
@@ -165,17 +222,24 @@ async def _guard_async(hooks: CallHooks) -> AsyncIterator[None]:
             yield
     except BaseException as error:
         if block is not None and block.leave(type(error)):
-            await _raise_loss(hooks)
-        await run_async(stop(hooks, error), insist=True)
+            await _raise_loss(hooks, scheduler)
+        await _finish_async(hooks, stop(hooks, error), scheduler)
         raise
     if block is not None and block.leave(None):
-        await _raise_loss(hooks)
+        await _raise_loss(hooks, scheduler)
 
 
-async def _raise_loss(hooks: CallHooks) -> None:
+async def _raise_loss(hooks: CallHooks, scheduler: Scheduler) -> None:
     loss = loss_error(hooks)
-    await run_async(hooks.fail(loss), insist=True)
+    await _finish_async(hooks, hooks.fail(loss), scheduler)
     raise loss from loss.__cause__
+
+
+async def _finish_async(hooks: CallHooks, hook: Ending, scheduler: Scheduler) -> None:
+    if not hooks.has_ending:
+        hook.close()
+    elif not scheduler.defer(hook):
+        await run_async(hook, insist=True)
 
 
 def loss_error(hooks: CallHooks) -> RunstateError:
@@ -185,21 +249,24 @@ def loss_error(hooks: CallHooks) -> RunstateError:
     return loss.__cause__ if isinstance(loss.__cause__, StoppedError) else loss
 
 
-def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any]) -> Any:
+def call_with_hooks(run: Run, hooks: CallHooks, call: Callable[[], Any], scheduler: Scheduler = ALONE) -> Any:
     """Run the hooks around a synchronous call in this thread."""
-    hooks.progress = call_tracking.Progress()
     with run.monitor():
-        with call_tracking.PREPARING:
-            stored = run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        if stored is not None:
-            return hooks.restore_result(stored.value)
-        with _guard(hooks):
+        if not hooks.begun:
+            hooks.progress = call_tracking.Progress()
+            with call_tracking.PREPARING:
+                stored = run_sync(scheduler.begin(hooks), _undelivered(hooks, scheduler))
+            if stored is not None:
+                return hooks.restore_result(stored.value)
+            scheduler.accept()
+        with _guard(hooks, scheduler):
             with hooks.progress.watching(hooks.context.signal), reporting_to(hooks.bills):
                 value = call()
             if isinstance(value, Unfinished):
                 return value
             value = hooks.prepare_result(value)
-        return hooks.restore_result(run_sync(hooks.end(value), insist=True))
+        _finish(hooks, hooks.end(value), scheduler)
+        return hooks.restore_result(value)
 
 
 @contextmanager
@@ -207,14 +274,14 @@ def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
     """Blocking version of `block_with_hooks_async`."""
     hooks.progress = call_tracking.block_progress()
     with run.monitor():
-        run_sync(hooks.begin(), lambda stored: _abandon_in_background(hooks, stored))
-        with _guard(hooks), _block_body(hooks):
+        run_sync(hooks.begin(), _undelivered(hooks, ALONE))
+        with _guard(hooks, ALONE), _block_body(hooks):
             yield hooks.context
-        run_sync(hooks.end(None), insist=True)
+        _finish(hooks, hooks.end(None), ALONE)
 
 
 @contextmanager
-def _guard(hooks: CallHooks) -> Iterator[None]:
+def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
     """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
     held = BLOCKING_LEASES.get()
     if held is not None and hooks.lease is not None:
@@ -223,18 +290,24 @@ def _guard(hooks: CallHooks) -> Iterator[None]:
         with use_context(hooks.context), deadlocks.holding(hooks.lease):
             yield
     except BaseException as error:
-        run_sync(stop(hooks, error), insist=True)
+        _finish(hooks, stop(hooks, error), scheduler)
         raise
     finally:
         if held is not None:
             held.discard(hooks.lease)
     if hooks.lease is not None and hooks.lease.is_lost:
         loss = loss_error(hooks)
-        run_sync(hooks.fail(loss), insist=True)
+        _finish(hooks, hooks.fail(loss), scheduler)
         raise loss from loss.__cause__
 
 
-def _abandon_in_background(hooks: CallHooks, stored: StoredResult | None) -> None:
-    """Undo a `begin` that completed after its caller was cancelled. Runs on the private loop."""
-    if stored is None:
-        private_loop().spawn(hooks.abandon(asyncio.CancelledError()))
+def _finish(hooks: CallHooks, hook: Ending, scheduler: Scheduler) -> None:
+    if not hooks.has_ending:
+        hook.close()
+    elif not scheduler.defer(hook):
+        run_sync(hook, insist=True)
+
+
+def _undelivered(hooks: CallHooks, scheduler: Scheduler) -> Callable[[StoredResult | None], None]:
+    """Return the callback for a `begin` that completes after its caller was cancelled."""
+    return lambda stored: scheduler.abandon(hooks) if stored is None else None

@@ -102,7 +102,10 @@ class OpenCall:
         if self.is_lost:
             self.fail(loss := loss_error(self.hooks))
             raise loss
-        return run_sync(self._finish(self.hooks.end(value)), insist=True) if self._claim() else value
+        if not self._claim():
+            return value
+        run_sync(self._finish(self.hooks.end(value)), insist=True)
+        return self.hooks.restore_result(value)
 
     async def aend(self, value: Any) -> Any:
         """Async version of `end`, which also converts the result."""
@@ -114,7 +117,8 @@ class OpenCall:
             raise
         if not self._claim():
             return value
-        return await self.hooks.arestore_result(await run_async(self._finish(self.hooks.end(value)), insist=True))
+        await run_async(self._finish(self.hooks.end(value)), insist=True)
+        return await self.hooks.arestore_result(value)
 
     def fail(self, error: BaseException) -> None:
         """Finish the call with an error."""

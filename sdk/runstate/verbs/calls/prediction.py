@@ -135,7 +135,7 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
         call = type(function).__call__
         return isinstance(call, FunctionType) and _returns_coroutine(call, (function, *args), depth - 1)
     if function.__code__ in FORWARDING:
-        return _returns_coroutine(inspect.getattr_static(function, "__wrapped__"), args, depth - 1)
+        return _returns_coroutine(vars(function)["__wrapped__"], args, depth - 1)
     if _annotated_awaitable(function):
         return True
     callees = _returned_calls(function.__code__)

@@ -11,19 +11,24 @@ from typing import Any, Literal, get_args, overload
 
 from runstate._operations.call_tracking import Progress
 from runstate._operations.charges import Bill, UnitsBill
+from runstate._operations.holds import hold_step, record_hold
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
-from runstate._operations.quotas import hold_units, quota_wait_queue, wait_and_take
+from runstate._operations.quotas import HeldUnits, estimate_requirements, hold_units, quota_wait_queue, wait_and_take
 from runstate._runtime.loop import run_async, run_sync
+from runstate._session.lease import Lease
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 from runstate.handles.quotas import Mode
 from runstate.keys import check_name
 from runstate.units import Duration, Per, check_count, parse_per
 from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import BillingHooks, CallHooks
+from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
+from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
 from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import with_declared
+from runstate.verbs.declarations import Declaration
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, wrap_function
 
@@ -90,7 +95,7 @@ class Limit(BlockVerb[LimitContext]):
         self._units = PerCall(1 if units is None else units, "units", check_count if cost is None else UnitsBill.parse)
         self._key = PerCall(key, "key", parse_key)
         self.name = check_name(name, "limit")
-        self._settings = settings
+        self.declaration = Declaration("allowances", self.name, settings)
         self._cost = cost if callable(cost) else None
         self._hooks = _TakeHooks if cost is None else _HoldHooks
 
@@ -102,20 +107,18 @@ class Limit(BlockVerb[LimitContext]):
             quota = ResourceRef("allowances", self.name, found["id"], key)
             await wait_and_take(await quota_wait_queue(space, "limit", quota, run.id), units, self._timeout_ms)
 
-        await with_declared(space, "allowances", self.name, self._settings, take)
+        await self.declaration.use(space, take)
 
     async def open_bill(self, estimate: int, key: str | None, progress: Progress) -> Bill:
         """Wait for the estimated units and hold them for one call. Runs on the private loop."""
         space, run = self._run.space, await self._run.join()
         await space.require_feature_level(2, f"cost= of limit {self.name!r}")
         quota = ResourceRef("allowances", self.name, key=key)
-        held = await with_declared(
-            space,
-            "allowances",
-            self.name,
-            self._settings,
-            lambda _: hold_units(space, run.id, quota, estimate, self._timeout_ms),
-        )
+        held = await self.declaration.use(space, lambda _: hold_units(space, run.id, quota, estimate, self._timeout_ms))
+        return self.bill(held, progress)
+
+    def bill(self, held: HeldUnits, progress: Progress) -> Bill:
+        """Return the bill for one call's units. Runs on the private loop."""
         return UnitsBill(held, held.estimate, self._cost, progress)
 
     def __call__(self, function: F) -> F:
@@ -123,10 +126,11 @@ class Limit(BlockVerb[LimitContext]):
         if not callable(function):
             raise ConfigError(f"limit: expected a function, not {function!r:.80}; to take units directly, call take()")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
+        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
             return self._hooks(self._run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
 
-        return wrap_function(self._run, function, make, before=self._hooks is _TakeHooks)
+        has_callbacks = self._units.is_callback or self._key.is_callback
+        return wrap_function(self._run, function, Layer(make, has_callbacks, only_before=self._hooks is _TakeHooks))
 
     def _block_hooks(self) -> CallHooks:
         if self._cost is not None:
@@ -136,8 +140,10 @@ class Limit(BlockVerb[LimitContext]):
         return self._hooks(self._run, self, self._units.for_block(), self._key.for_block(), block=True)
 
 
-class _TakeHooks(CallHooks):
+class _TakeHooks(StackableHooks):
     """Takes quota units before one call or block."""
+
+    has_ending = False
 
     def __init__(self, run: Run, limit: Limit, units: int, key: str | None, *, block: bool = False) -> None:
         self._run = run
@@ -156,6 +162,12 @@ class _TakeHooks(CallHooks):
         await self._limit.take(self._units, self._key)
         return None
 
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        quota = self._limit.declaration.cached(space)
+        return (
+            None if quota is None else {"quota": drop_none(allowanceId=quota["id"], units=self._units, key=self._key)}
+        )
+
 
 class _HoldHooks(BillingHooks, _TakeHooks):
     """Holds the estimated units during one call, stream or block, and then settles the units that it used."""
@@ -163,6 +175,18 @@ class _HoldHooks(BillingHooks, _TakeHooks):
     async def _acquire(self) -> Bill:
         self.bills = [await self._limit.open_bill(self._units, self._key, self.progress)]
         return self.bills[0]
+
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        if self._limit.declaration.cached(space) is None:
+            return None
+        self._run_id, self._quota = run_id, ResourceRef("allowances", self._limit.name, key=self._key)
+        self._step = hold_step(estimate_requirements(self._quota, self._units))
+        return {"hold": self._step}
+
+    def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
+        hold = record_hold(space, self._run_id, self._step, f"limit {self._quota}", granted["hold"], sent_at)
+        self.bills = [self._limit.bill(HeldUnits(self._limit.name, self._units, hold), self.progress)]
+        return hold.lease
 
 
 class LimitVerbs(Verbs):

@@ -8,15 +8,19 @@ from typing import Any, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
 from runstate._operations.lookup import OMITTED, ResourceRef, parse_key
-from runstate._operations.pools import acquire_slots
+from runstate._operations.pools import acquire_slots, record_slots
+from runstate._session.lease import Lease
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
 from runstate.keys import check_name
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count
 from runstate.verbs.calls.blocks import BlockVerb, PerCall
-from runstate.verbs.calls.hooks import CallHooks, StoredResult
+from runstate.verbs.calls.hooks import CallHooks, StackableHooks
+from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
 from runstate.verbs.context import RunContext
-from runstate.verbs.declarations import with_declared
+from runstate.verbs.declarations import Declaration
 from runstate.verbs.once import lease_seconds
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
@@ -46,11 +50,11 @@ class Slots(BlockVerb[RunContext]):
         """Validate the arguments of `Runstate.slots`. Raises ConfigError."""
         super().__init__(run)
         self.name = check_name(name, "slots")
-        self._settings = pool_settings(most)
+        self.declaration = Declaration("permits", self.name, pool_settings(most))
         self._units = PerCall(1 if units is None else units, "units", check_count)
         self._key = PerCall(key, "key", parse_key)
         self._timeout_ms = timeout_ms(timeout)
-        self._lease_seconds = lease_seconds(lease)
+        self.lease_seconds = lease_seconds(lease)
 
     async def acquire(self, units: int, key: str | None) -> Acquisition:
         """Wait for the slots and acquire them. Runs on the private loop."""
@@ -62,30 +66,31 @@ class Slots(BlockVerb[RunContext]):
                 run.id,
                 ResourceRef("permits", self.name, pool["id"], key),
                 units,
-                lease_seconds=self._lease_seconds,
+                lease_seconds=self.lease_seconds,
                 wait=True,
                 timeout_ms=self._timeout_ms,
             )
 
-        return await with_declared(space, "permits", self.name, self._settings, acquire)
+        return await self.declaration.use(space, acquire)
 
     def __call__(self, function: F) -> F:
         """Wrap a function so that each call holds the slots."""
         check_callable(function, "slots")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHooks:
+        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
             return _SlotHooks(self._run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
 
-        return wrap_function(self._run, function, make)
+        return wrap_function(self._run, function, Layer(make, self._units.is_callback or self._key.is_callback))
 
     def _block_hooks(self) -> CallHooks:
         return _SlotHooks(self._run, self, self._units.for_block(), self._key.for_block())
 
 
-class _SlotHooks(CallHooks):
+class _SlotHooks(StackableHooks):
     """Holds pool slots for the duration of one call, stream or block."""
 
     covers_streams = True
+    lease: Lease
     _acquisition: Acquisition
 
     def __init__(self, run: Run, slots: Slots, units: int, key: str | None) -> None:
@@ -94,16 +99,29 @@ class _SlotHooks(CallHooks):
         self._units = units
         self._key = key
 
-    async def begin(self) -> StoredResult | None:
+    async def begin(self) -> None:
         outer = await self._run.context()
         self._acquisition = await self._slots.acquire(self._units, self._key)
         self.lease = self._acquisition.lease
-        self.context = replace(outer, signal=AnyOf([self.lease.signal, outer.signal]))
-        return None
+        await self.start(outer)
 
-    async def end(self, value: Any) -> Any:
+    async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
+        if (pool := self._slots.declaration.cached(space)) is None:
+            return None
+        seconds = self._slots.lease_seconds
+        return {"pool": drop_none(permitId=pool["id"], units=self._units, key=self._key, leaseSeconds=seconds)}
+
+    def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
+        pool = ResourceRef("permits", self._slots.name, key=self._key)
+        self._acquisition = record_slots(space, pool, self._slots.lease_seconds, granted["pool"], sent_at)
+        self.lease = self._acquisition.lease
+        return self.lease
+
+    async def start(self, outer: RunContext) -> None:
+        self.context = replace(outer, signal=AnyOf([self.lease.signal, outer.signal]))
+
+    async def end(self, value: Any) -> None:
         await release_quietly(self._acquisition)
-        return value
 
     async def fail(self, error: BaseException) -> None:
         await release_quietly(self._acquisition)
