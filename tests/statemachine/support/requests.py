@@ -28,6 +28,7 @@ SMALL: dict[str, list[Any]] = {
     "leaseSeconds": [1, 5, 30, 3600],
     "waitMs": [0, 30_000, 30_000, 10**12],
     "maxAttempts": [1, 2, 5],
+    "maxTasks": [1, 2, 64],
     "childLimit": [0, 1, 2],
     "generation": [1, 2, 3],
     "permissions": [["work"], ["read", "work"], ["admin"], ["resource_config"]],
@@ -197,6 +198,8 @@ def as_asked_for(said: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields, with `id` repeated under the names that requests use for it."""
     if isinstance(received := said.get("message"), dict):
         said = {**said, "messageId": received.get("id")}
+    if isinstance(tasks := said.get("tasks"), list) and tasks and isinstance(tasks[0], dict):
+        said = {**tasks[0], **{name: value for name, value in said.items() if name != "tasks"}}
     prefix = str(said.get("id", ""))[:4]
     return {**said, **{name: said["id"] for name, known in PREFIXES.items() if known == prefix and name != "parentId"}}
 
@@ -284,9 +287,18 @@ class Asking:
         known = self._known(name)
         if known and random.randrange(10):
             return random.choice(known[-4:])
+        if name in ("tasks", "messages") and random.randrange(10):
+            return [self._item(type_info_of(field.type).item_type.cls) for _ in range(random.randint(1, 4))]
         if name in SMALL and random.randrange(20):
             return random.choice(SMALL[name])
         return self._of_type(type_info_of(field.type))
+
+    def _item(self, item: type[Any]) -> dict[str, Any]:
+        """Return a mostly valid item of a bulk request."""
+        delivered = [said for said in self._memory if {"messageId", "token"} <= said.keys()]
+        remembered = self._random.choice(delivered[-4:]) if delivered and "token" in item.__struct_fields__ else {}
+        fields = [field for field in fields_of(item) if field.required or not self._random.randrange(5)]
+        return {field.encode_name: self._value(field, remembered) for field in fields}
 
     def _known(self, name: str) -> list[Any]:
         if name == "cursor":

@@ -34,7 +34,7 @@ from runstate_statemachine.primitives.groups.state import (
 from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import GROUP_FINALIZED_EVENTS
-from runstate_statemachine.primitives.queues.records import SUCCEEDED
+from runstate_statemachine.primitives.queues.records import SUCCEEDED, Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.tasks import bulk
 from runstate_statemachine.primitives.tasks import submission as task_submission
@@ -279,17 +279,16 @@ def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
     group = groups.find(context, group_id)
     gate, queue = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
     task = None if gate is None else task_submission.find_existing(context, gate, queue, new.task_key)
-    if task is not None and group_members.find(context, group.id, task.task_id) is not None:
+    if task is not None:
+        if group_members.find(context, group.id, task.task_id) is None:
+            _add_existing(context, group.id, task)
         return GroupSubmitted(task.task_id, created=False)
-    created = task is None
-    if task is None:
-        _require_open(context, group.id)
-        assert gate is not None, group
-        recursion.require_no_cycle(context, group, new.task_key)
-        task = task_submission.submit(context, gate, queue, new)
-    task = lifecycle.catch_up(context, task)
-    groups.add(context, _require_open(context, group.id), task)
-    return GroupSubmitted(task.task_id, created)
+    _require_open(context, group)
+    assert gate is not None, group
+    recursion.require_no_cycle(context, group, new.task_key)
+    task = task_submission.submit(context, gate, queue, new)  # the group stays open, because its gate stays active
+    groups.add(context, group, task if task.deadline_ms is None else lifecycle.catch_up(context, task))
+    return GroupSubmitted(task.task_id, created=True)
 
 
 @operation(
@@ -307,24 +306,29 @@ def join(context: Context, request: JoinGroup) -> GroupView:
     """
     group = groups.find(context, request.group_id)
     if group_members.find(context, group.id, request.task_id) is None:
-        task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
-        group = groups.add(context, _require_open(context, group.id), task)
+        group = _add_existing(context, group.id, lifecycle.find_task(context, request.task_id))
     return group_view(context, group)
 
 
-def _require_open(context: Context, group_id: str) -> Group:
-    """Reload the group and check that it accepts members. A task that ended in this operation may have finalized it."""
-    group = groups.find(context, group_id)
+def _add_existing(context: Context, group_id: str, task: Message) -> Group:
+    task = lifecycle.catch_up(context, task)
+    group = groups.find(context, group_id)  # if the task has just ended, that may have finalized the group
+    _require_open(context, group)
+    return groups.add(context, group, task)
+
+
+def _require_open(view: View, group: Group) -> None:
+    """Check that the group accepts members. If its parent run has ended, raise that run's error."""
+    status = effective_status(view, group)
+    if status.state == OPEN:
+        return
     if group.parent_id is not None:
-        runs.require_active(context, group.parent_id)
-    status = effective_status(context, group)
-    if status.state != OPEN:
-        facts: dict[str, Any] = {}
-        if status.outcome:
-            facts = {"outcome": status.outcome, "outcomeReason": status.reason}
-        text = f"failed to add the task: group {group.id} is {status.state} and accepts no new members"
-        raise ApiError(CONFLICT, text, state=status.state, **facts)
-    return group
+        runs.require_active(view, group.parent_id)
+    facts: dict[str, Any] = {}
+    if status.outcome:
+        facts = {"outcome": status.outcome, "outcomeReason": status.reason}
+    text = f"failed to add the task: group {group.id} is {status.state} and accepts no new members"
+    raise ApiError(CONFLICT, text, state=status.state, **facts)
 
 
 # ---------------------------------------------------------------------- closing

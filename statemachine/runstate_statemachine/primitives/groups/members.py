@@ -7,8 +7,9 @@ counts remain those that decided it. A task can belong to several groups.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
 from itertools import islice
+
+import msgspec
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
@@ -35,8 +36,7 @@ class Member(Record, frozen=True):
     unheard: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Counts:
+class Counts(msgspec.Struct, frozen=True):
     """Member counts of a group. `ended` counts the members whose task has ended, regardless of the verdict."""
 
     members: int

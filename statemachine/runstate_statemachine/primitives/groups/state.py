@@ -172,25 +172,25 @@ def add(context: Context, group: Group, task: Message) -> Group:
 
     Raises CONFLICT if the group has too many members or the task is in too many groups.
     """
-    assert effective_status(context, group).state == OPEN, group
-    assert group_members.find(context, group.id, task.task_id) is None, (group, task)
-    counts = group_members.counts(context, group.id).members
-    if counts >= MEMBERS_MAX:
+    rows, task_id = context.rows(MEMBERS), task.task_id
+    assert group.state == OPEN, group
+    assert (group.id, task_id) not in rows, (group, task)
+    members = rows.count(group_members.IN_GROUP, group.id)
+    if members >= MEMBERS_MAX:
         raise ApiError(
             CONFLICT, f"failed to add the task: group {group.id} has reached the limit of {MEMBERS_MAX} members"
         )
-    if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
-        _detach_finalized_groups(context, task.task_id)
-        if context.rows(MEMBERS).count(group_members.AWAITING, task.task_id) >= GROUPS_MAX:
+    if rows.count(group_members.AWAITING, task_id) >= GROUPS_MAX:
+        _detach_finalized_groups(context, task_id)
+        if rows.count(group_members.AWAITING, task_id) >= GROUPS_MAX:
             raise ApiError(
-                CONFLICT,
-                f"failed to add task {task.task_id}: it has reached the limit of {GROUPS_MAX} unfinalized groups",
+                CONFLICT, f"failed to add task {task_id}: it has reached the limit of {GROUPS_MAX} unfinalized groups"
             )
-    member = context.rows(MEMBERS).put(Member(group.id, task.task_id, group.space))
-    _emit(context, "group.joined", group, taskId=task.task_id, taskKey=task.key)
+    member = rows.put(Member(group.id, task_id, group.space))
+    _emit(context, "group.joined", group, taskId=task_id, taskKey=task.key)
     if task.state in TASK_FINAL_STATES:
         group = record_task_end(context, member, task.state)
-    if group.state == OPEN and counts + 1 == group.expected:
+    if group.state == OPEN and members + 1 == group.expected:
         group = seal(context, group)
     return group
 
@@ -271,7 +271,7 @@ def _retained_until_ms(context: Context, group: Group) -> int | None:
 
 
 def _emit(context: Context, type_: str, group: Group, **facts: Any) -> None:
-    context.emit(type_, ("group", group.id), group.scope_id, **facts)
+    context.emit_payload(type_, ("group", group.id), group.scope_id, facts)
 
 
 def record_task_end(context: Context, member: Member, state: str) -> Group:

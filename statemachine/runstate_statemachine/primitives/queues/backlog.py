@@ -29,13 +29,14 @@ SWEPT_EVENTS = (
 
 
 def require_capacity_in_run(context: Context, queue: Queue, run: Run, priority: int) -> None:
-    """Call `require_capacity`, then check that the run is still active.
+    """Call `require_capacity`, then check that the run, which was active, still is.
 
     Cancelling tasks to free capacity can finalize a group and so end the run. This raises SCOPE_CANCELLED or
     DEADLINE_EXCEEDED.
     """
     require_capacity(context, queue, priority)
-    runs.require_active(context, run.id)
+    if queue.settings.backlog_limit is not None:
+        runs.require_active(context, run.id)
 
 
 def require_capacity(context: Context, queue: Queue, priority: int) -> None:

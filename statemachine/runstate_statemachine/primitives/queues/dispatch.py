@@ -66,7 +66,8 @@ def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, 
     """Return the next message to deliver, or None. With `admission`, consider only tasks that can start now."""
     if queue.paused:
         return None
-    index, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
+    rows = view.rows(MESSAGES)
+    index, at = rows.dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
     best: tuple[Any, Message] | None = None
     skipped = 0
     known: ShortageCache = {}
@@ -78,7 +79,7 @@ def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, 
         for first_order, key in index.heads(at, wants):
             if best is not None and first_order >= best[0]:
                 break
-            message = view.rows(MESSAGES)[key]
+            message = rows[key]
             if effective_status(view, message).state == READY:
                 best = first_order, message
                 break

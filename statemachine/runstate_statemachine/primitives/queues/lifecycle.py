@@ -229,9 +229,9 @@ def _retained_until_ms(context: Context, message: Message, dead: bool = False) -
     """
     if not message.key and not dead:
         return context.wall_now_ms + RETENTION_MS
-    rows = context.rows(RUNS)
-    if any(run is not None and run.deadline_ms is not None for run in map(rows.get, message.path)):
-        return None
+    for run in map(context.rows(RUNS).get, message.path):
+        if run is not None and run.deadline_ms is not None:
+            return None
     return -(-(context.wall_now_ms + key_retention_ms(context)) // PURGE_GRANULARITY_MS) * PURGE_GRANULARITY_MS
 
 
@@ -369,7 +369,7 @@ def build(
         id=id_of(number),
         space=context.space,
         mailbox_id=queue.id,
-        path=tuple(run.id for run in reversed(list(runs.lineage(context, scope)))),
+        path=tuple([run.id for run in runs.lineage(context, scope)])[::-1],
         number=number,
         task=task,
         key=key,

@@ -41,7 +41,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     emit,
 )
-from runstate_statemachine.primitives.queues.resources import AcquiredResources
+from runstate_statemachine.primitives.queues.resources import NOTHING_ACQUIRED
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
@@ -257,7 +257,7 @@ def receive(context: Context, request: Receive) -> Received | None:
         holder=request.holder,
         session=request.holder_session,
         seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
-        taken=AcquiredResources(),
+        taken=NOTHING_ACQUIRED,
     )
     return _receive_response(context, leased)
 

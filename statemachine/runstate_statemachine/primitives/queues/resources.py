@@ -84,6 +84,9 @@ class AcquiredResources:
     reservations: tuple[str, ...] = ()
 
 
+NOTHING_ACQUIRED = AcquiredResources()
+
+
 @dataclass(frozen=True, slots=True)
 class Shortage:
     """An unavailable resource that blocks a task.
@@ -112,6 +115,8 @@ def shortage(
     view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
 ) -> Shortage | None:
     """Return the first shortage, or None. `limit_id` is the work limit in which a slot is needed, or ""."""
+    if needs is NO_REQUIREMENTS and not limit_id:
+        return None
     return next(shortages(view, needs, limit_id, known), None)
 
 
@@ -225,6 +230,8 @@ def take(
         scope_id: The run that will own the grants and reservations.
         seconds: Lease duration of the pool grants.
     """
+    if needs is NO_REQUIREMENTS:
+        return NOTHING_ACQUIRED
     grants, consumptions, reserved = [], [], []
     for pool_id, units in needs.pools:
         pool = context.rows(pools.POOLS)[pool_id]

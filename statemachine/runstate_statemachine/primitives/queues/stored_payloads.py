@@ -7,7 +7,7 @@ A retry of a bulk admission omits such tasks, and gets 204 if none remains.
 from __future__ import annotations
 
 import msgspec
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency import state as idempotency
@@ -25,6 +25,7 @@ class _Admitted(msgspec.Struct):
     """The response of a bulk admission, with each task as JSON. Any other response has no tasks."""
 
     tasks: list[Raw] = []
+    more: bool | UnsetType = UNSET
 
 
 class _Task(msgspec.Struct, rename="camel"):
@@ -39,8 +40,8 @@ _decode_task = msgspec.json.Decoder(_Task).decode
 def keep(context: Context, key: str, fingerprint: bytes, status: int, body: bytes) -> None:
     """Store a response as `idempotency.keep` does, without the large payloads that it delivers."""
     if context.delivered_id and len(body) > INLINE_BYTES_MAX and context.feature_level >= 2:
-        if tasks := _decode_admitted(body).tasks:
-            body, message_ids = _strip_tasks(tasks)
+        if (admitted := _decode_admitted(body)).tasks:
+            body, message_ids = _strip_tasks(admitted)
             idempotency.keep(context, key, fingerprint, status, body, message_ids=message_ids or UNSET)
             return
         size = len(context.rows(MESSAGES)[context.delivered_id].payload)
@@ -77,24 +78,24 @@ def _restore(view: View, delivery: bytes, message_id: str) -> bytes:
     return delivery.replace(_PLACEHOLDER, _FIELD + message.payload, 1)
 
 
-def _strip_tasks(tasks: list[Raw]) -> tuple[bytes, tuple[str, ...]]:
+def _strip_tasks(admitted: _Admitted) -> tuple[bytes, tuple[str, ...]]:
     """Return the response of a bulk admission without its large payloads, and the IDs of their messages."""
     kept, message_ids = [], []
-    for text in tasks:
+    for text in admitted.tasks:
         if len(text) > INLINE_BYTES_MAX and len((task := _decode_task(text)).payload) > INLINE_BYTES_MAX:
             message_ids.append(task.message_id)
             text = Raw(_strip(bytes(text), len(task.payload)))
         kept.append(text)
-    return msgspec.json.encode(_Admitted(kept)), tuple(message_ids)
+    return msgspec.json.encode(_Admitted(kept, admitted.more)), tuple(message_ids)
 
 
 def _restore_tasks(view: View, body: bytes, message_ids: tuple[str, ...]) -> bytes:
     """Reverse `_strip_tasks`, omitting the tasks whose payloads are gone. Return b"" if no task remains."""
-    tasks = []
-    for text in _decode_admitted(body).tasks:
+    admitted, tasks = _decode_admitted(body), []
+    for text in admitted.tasks:
         message_id = _decode_task(text).message_id
         if message_id not in message_ids:
             tasks.append(text)
         elif restored := _restore(view, bytes(text), message_id):
             tasks.append(Raw(restored))
-    return msgspec.json.encode(_Admitted(tasks)) if tasks else b""
+    return msgspec.json.encode(_Admitted(tasks, admitted.more)) if tasks else b""

@@ -16,11 +16,12 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer, Park, operation
-from runstate_statemachine.primitives.queues import deliveries, dispatch
+from runstate_statemachine.primitives.queues import deliveries, dispatch, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
-from runstate_statemachine.primitives.queues.records import task_id_of
+from runstate_statemachine.primitives.queues.records import Message, task_id_of
+from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
@@ -71,7 +72,8 @@ class TaskAdmitted(Response, frozen=True):
 
     `scopeId` and `deadline` are those of the task. `grants`, `consumptions` and `reservations` are the IDs of the pool
     grants, quota consumptions and budget reservations acquired with it. `label` names the task for people, and
-    `retryOf` is the failed task that it replaces.
+    `retryOf` is the failed task that it replaces. In a bulk admission, a task with `reservations` also has the
+    `requirements` that were applied.
     """
 
     task_id: str
@@ -88,12 +90,17 @@ class TaskAdmitted(Response, frozen=True):
     reservations: list[str]
     label: str | UnsetType = UNSET
     retry_of: str | UnsetType = UNSET
+    requirements: RequirementsView | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
-    """At least one admitted task, in delivery order. Each has its own lease."""
+    """At least one admitted task, in delivery order. Each has its own lease.
+
+    `more` is true if another task could have started after the last one.
+    """
 
     tasks: list[TaskAdmitted]
+    more: bool | UnsetType = UNSET
 
 
 def _offer(view: View, request: AdmitTask) -> Offer:
@@ -149,30 +156,36 @@ def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
     """Lease up to `maxTasks` tasks that can start now, each as `POST /tasks/admit` does.
 
     Waits up to `waitMs` for the first task, and returns 204 if none can start. It never waits for more. Waiting workers
-    share the tasks, and large inputs end a response early, so fewer than `maxTasks` does not mean that none is left.
+    share the tasks, and large inputs end a response early, so `more` can be true with fewer than `maxTasks`.
     """
     dispatch.require_run(context, request.scope_id)
-    admit_one = partial(_admit, queues.find(context, request.mailbox_id))
+    queue = queues.find(context, request.mailbox_id)
+    admit_one = partial(_admit, queue, with_requirements=True)
     tasks: list[TaskAdmitted] = []
     size = 0
     for task in bulk.run_until_rejected(context, admit_one, repeat(request, request.max_tasks)):
         if task is None:
-            break
+            return TasksAdmitted(tasks) if tasks else None
         tasks.append(task)
         size += len(task.payload)
         if size >= INPUT_BYTES_MAX:
             break
-    return TasksAdmitted(tasks) if tasks else None
+    return TasksAdmitted(tasks, more=_next_task(context, queue, request) is not None or UNSET)
 
 
-def _admit(queue: Queue, context: Context, request: AdmitTask) -> TaskAdmitted | None:
-    run_id = request.scope_id
-    task = dispatch.next_message(context, queue, run_id, descendants=request.include_descendants, admission=True)
+def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:
+    return dispatch.next_message(view, queue, request.scope_id, descendants=request.include_descendants, admission=True)
+
+
+def _admit(
+    queue: Queue, context: Context, request: AdmitTask, *, with_requirements: bool = False
+) -> TaskAdmitted | None:
+    task = _next_task(context, queue, request)
     if task is None:
         return None
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     wanted, _ = dispatch.bucket_requirements(queue, (task.needs, task.limit_id))
-    holder, session = request.holder, request.holder_session
+    run_id, holder, session = request.scope_id, request.holder, request.holder_session
     taken = queue_resources.take(context, wanted, scope_id=run_id, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
@@ -195,4 +208,7 @@ def _admit(queue: Queue, context: Context, request: AdmitTask) -> TaskAdmitted |
         reservations=list(taken.reservations),
         label=task.label,
         retry_of=UNSET if task.retry_of is UNSET else task_id_of(task.retry_of),
+        requirements=requirements.requirements_view(context, wanted)
+        if with_requirements and taken.reservations
+        else UNSET,
     )

@@ -188,7 +188,8 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
         task = task_submission.submit(context, run, queue, new)
     if new.subscriber_id is not None:
         subscriptions.subscribe(context, task, new.subscriber_id, run, submitted=created)
-    return TaskSubmitted(task.task_id, state_of(context, task), created)
+    state: State = "PENDING" if created and task.deadline_ms is None else state_of(context, task)
+    return TaskSubmitted(task.task_id, state, created)
 
 
 # ---------------------------------------------------------------------- cancellation and subscriptions

@@ -70,7 +70,8 @@ def retry(context: Context, task: Message) -> tuple[Message, bool]:
 def _create(context: Context, run: Run, task: Message, replaced: list[Message]) -> Message:
     """Add the next generation of a task to an active run, in place of the `replaced` tasks."""
     queue = context.rows(QUEUES)[task.mailbox_id]
-    backlog.require_capacity_in_run(context, queue, run, task.priority)
+    backlog.require_capacity(context, queue, task.priority)
+    runs.require_active(context, run.id)  # a task that ended in this operation may have finalized a group above it
     generation = max(old.generation or 1 for old in replaced) + 1
     successor = msgspec.structs.replace(
         lifecycle.build(
