@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.background_retry import send_with_retries
+from runstate._operations.consuming.completions import Completions
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import user_frames
 from runstate._session.lease import Lease
+from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
-from runstate._transport.retrying import drop_none, quote_segment
+from runstate._transport.retrying import Reply, drop_none, quote_segment
 from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, passes
 
 RETRY_SECONDS = 1.0
@@ -57,18 +60,23 @@ class LeasedMessage:
         queue_id: The ID of its queue.
         state: A task's state after the reported outcome, or None before that.
         pending_in: The IDs of the queues with tasks that the handler waits for, and that no worker has started.
-        on_slot_change: Called from any thread when `occupies_slot` may have changed.
+        on_slot_change: Called with this object when `occupies_slot` may have changed.
+        completions: Sends its completion together with others, if it has a consumer that can.
+        renewed_by_consumer: Its consumer has arranged for `keep_renewing`, so the handler need not start the renewals.
+        work_done: Only the completion remains, so the consumer can give the slot away as soon as that is sent.
     """
 
-    def __init__(self, space: Space, key: str, lease: Lease, message: Mapping[str, Any], queue_id: str) -> None:
-        """`key` is the idempotency key of the receive request, by which the delivery can be withdrawn."""
+    def __init__(self, space: Space, key: str | None, lease: Lease, message: Mapping[str, Any], queue_id: str) -> None:
+        """`key` is the idempotency key by which the delivery can be withdrawn, or None if its request had several."""
         self.space = space
         self.message = message
         self.lease = lease  # ends when an outcome is reported, and in a forked child
         self.queue_id = queue_id
         self.state: str | None = None
         self.pending_in: frozenset[str] = frozenset()
-        self.on_slot_change: Callable[[], object] = lambda: None
+        self.on_slot_change: Callable[[LeasedMessage], object] = lambda _: None
+        self.completions: Completions | None = None
+        self.renewed_by_consumer = self.work_done = False
         self._slot_vacated_for: set[object] = set()
         self._key = key
         self._renewing = False
@@ -84,9 +92,18 @@ class LeasedMessage:
         return not self._slot_vacated_for
 
     def vacate_slot(self, reason: object, vacated: bool = True) -> None:
-        """Let the consumer start another handler while any reason applies. Thread-safe."""
+        """Let the consumer start another handler while any reason applies."""
         (self._slot_vacated_for.add if vacated else self._slot_vacated_for.discard)(reason)
-        self.on_slot_change()
+        self.on_slot_change(self)
+
+    @property
+    def slot_released(self) -> bool:
+        """Whether the slot is vacated for good."""
+        return self in self._slot_vacated_for
+
+    def release_slot(self) -> None:
+        """Vacate the slot for good."""
+        self.vacate_slot(self)
 
     def on_blocked(self, queue_ids: frozenset[str]) -> None:
         """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
@@ -96,7 +113,11 @@ class LeasedMessage:
     async def start_renewing(self) -> None:
         """Start automatic renewal as the work begins. Raises LeaseLostError if the lease is already lost."""
         self.lease.raise_if_lost()
-        if not self.lease.ended:
+        self.keep_renewing()
+
+    def keep_renewing(self) -> None:
+        """Like `start_renewing`, but do nothing if the lease is lost."""
+        if not (self.lease.ended or self.lease.is_lost):
             self._renewing = True
             self.space.leases.begin(self.lease)
 
@@ -116,8 +137,7 @@ class LeasedMessage:
                 return
             self.space.leases.untrack(self.lease)  # ignore the response to a renewal in flight
             try:
-                body = {"token": self._token, **drop_none(**fields)}
-                self.state = (await self.space.request("POST", f"{self._path}/{how}", body)).body.get("state")
+                self.state = (await self._send(how, {"token": self._token, **drop_none(**fields)})).get("state")
             except LeaseLostError as error:
                 self._end(error)
                 raise self.lease.lost_error() from error
@@ -128,7 +148,17 @@ class LeasedMessage:
                     self.space.leases.let_expire(self.lease)
                 raise
             self._end()
-            self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
+            if self._key is not None:
+                self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
+
+    async def _send(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
+        if how == "complete" and self.completions is not None:
+            return await self.completions.send(self.message["id"], body, self._on_completion_sent)
+        return (await self.space.request("POST", f"{self._path}/{how}", body)).body
+
+    def _on_completion_sent(self) -> None:
+        if self.work_done:
+            self.release_slot()
 
     async def complete(self, result: Mapping[str, Any] | None = None) -> None:
         """Report success, retrying through an outage for as long as the lease is valid."""
@@ -187,9 +217,20 @@ class LeasedMessage:
 
     async def withdraw(self) -> None:
         """Undo the delivery, because its work never started."""
-        if not self.lease.ended:
-            self._end(LeaseLostError("it was withdrawn before its work began"))
+        if self.lease.ended:
+            return
+        self._end(LeaseLostError("it was withdrawn before its work began"))
+        if self._key is not None:
             await withdraw(self.space, self._key)
+            return
+
+        async def take_back() -> None:
+            with suppress(LeaseLostError):
+                await self._send("take-back", {"token": self._token})
+
+        await send_with_retries(
+            take_back, f"failed to return {self.lease.label} to its queue, so its lease will expire"
+        )
 
     def _end(self, lost: LeaseLostError | None = None) -> None:
         if lost is not None:
@@ -224,7 +265,7 @@ def _escape_surrogates(text: str) -> str:
 
 @contextmanager
 def waiting_for_queue(queue_id: str) -> Iterator[None]:
-    """Surround a wait for tasks of a queue. Thread-safe.
+    """Surround a wait for tasks of a queue.
 
     A handler that waits for its own queue vacates its concurrency slot, because otherwise the awaited tasks might never
     start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
@@ -238,6 +279,19 @@ def waiting_for_queue(queue_id: str) -> Iterator[None]:
         yield
     finally:
         handling.vacate_slot(reason, False)
+
+
+@dataclass(frozen=True)
+class Source:
+    """What to receive, and how. The attributes are the arguments of `receive`."""
+
+    space: Space
+    scope_id: str
+    queue_id: str
+    admission: bool
+    lease_seconds: int
+    wait_ms: float
+    descendants: bool
 
 
 async def receive(
@@ -264,47 +318,91 @@ async def receive(
     Returns:
         The message, or None if there was none in time.
     """
-    space, session = space.pin(), space.session
-    body: dict[str, Any] = {
-        "scopeId": scope_id,
-        "holder": session.holder,
-        "holderSession": session.id,
-        "leaseSeconds": lease_seconds,
-        "waitMs": min(round(wait_ms), WAIT_MS_MAX),
-        "includeDescendants": descendants,
+    return await receive_from(Source(space.pin(), scope_id, mailbox, admission, lease_seconds, wait_ms, descendants))
+
+
+async def receive_from(source: Source) -> LeasedMessage | None:
+    """Like `receive`. The space must be pinned."""
+    path = "/tasks/admit" if source.admission else f"/mailboxes/{quote_segment(source.queue_id)}/recv"
+    key = source.space.new_key()
+    reply = await _poll(source, path, key)
+    batch = await _track(source.space, [] if reply.status == 204 else [_leased(source, key, reply, reply.body)])
+    return batch[0] if batch else None
+
+
+async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], bool]:
+    """Admit up to `count` tasks from a pinned space at feature level 2. Also return whether more could start."""
+    key = source.space.new_key()
+    reply = await _poll(source, "/tasks/admit-many", key, maxTasks=count)
+    if reply.status == 204:
+        return [], False
+    source.space.acknowledge(key)  # from now on, each delivery is returned by its token
+    batch = [_leased(source, None, reply, task) for task in reply.body["tasks"]]
+    return await _track(source.space, batch), reply.body.get("more", False)
+
+
+async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
+    """Send a request for deliveries, and withdraw it if its response is missed."""
+    space, wait_ms = source.space, min(round(source.wait_ms), WAIT_MS_MAX)
+    body = {
+        "scopeId": source.scope_id,
+        "holder": space.session.holder,
+        "holderSession": space.session.id,
+        "leaseSeconds": source.lease_seconds,
+        "waitMs": wait_ms,
+        "includeDescendants": source.descendants,
+        **fields,
     }
-    path = f"/mailboxes/{quote_segment(mailbox)}/recv"
-    if admission:
-        path, body["mailboxId"] = "/tasks/admit", mailbox
-    key = space.new_key()
-    delivered = False
+    if source.admission:
+        body["mailboxId"] = source.queue_id
     try:
-        reply = await space.request("POST", path, body, idempotency_key=key, hold_seconds=body["waitMs"] / 1000)
-        delivered = reply.status != 204
-        if not delivered:
-            return None
-        response = reply.body
-        message = {**response, "id": response["messageId"]} if admission else response["message"]
-        lease = Lease(
-            f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
-            space.id,
-            f"/messages/{message['id']}/renew",
-            {"token": response["token"]},
-            lease_seconds,
-            reply.sent_at,
-            response["leaseExpiresAt"],
-            (response["token"], 0),
-        )
-        lease.grant_ids = response.get("grants", ())
-        await space.leases.begin_after_wait(lease)
-        space.leases.let_expire(lease)
-    except LeaseLostError:
-        return None  # the delivery ended before the response arrived
+        return await space.request("POST", path, body, idempotency_key=key, hold_seconds=wait_ms / 1000)
     except (asyncio.CancelledError, RunstateError) as error:
-        if delivered or not isinstance(error, RunstateError) or _in_doubt(error):
+        if not isinstance(error, RunstateError) or _in_doubt(error):
             private_loop().spawn(withdraw(space, key))
         raise
-    return LeasedMessage(space, key, lease, message, mailbox)
+
+
+def _leased(source: Source, key: str | None, reply: Reply, delivery: Mapping[str, Any]) -> LeasedMessage:
+    message = {**delivery, "id": delivery["messageId"]} if source.admission else delivery["message"]
+    lease = Lease(
+        f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
+        source.space.id,
+        f"/messages/{message['id']}/renew",
+        {"token": delivery["token"]},
+        source.lease_seconds,
+        reply.sent_at,
+        delivery["leaseExpiresAt"],
+        (delivery["token"], 0),
+    )
+    lease.grant_ids = delivery.get("grants", ())
+    return LeasedMessage(source.space, key, lease, message, source.queue_id)
+
+
+async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage]:
+    """Track the leases of one response, and return the deliveries that are still valid. An error withdraws them all."""
+    if batch and is_due(batch[0].lease):
+        try:
+            renewals = [space.leases.begin_after_wait(received.lease) for received in batch]
+            outcomes = await asyncio.gather(*renewals, return_exceptions=True)
+            batch = [
+                each for each, outcome in zip(batch, outcomes, strict=True) if not isinstance(outcome, LeaseLostError)
+            ]
+            for outcome in outcomes:
+                if isinstance(outcome, BaseException) and not isinstance(outcome, LeaseLostError):
+                    raise outcome
+        except (asyncio.CancelledError, RunstateError):
+            withdraw_all(batch)
+            raise
+    for received in batch:
+        space.leases.let_expire(received.lease)
+    return batch
+
+
+def withdraw_all(batch: Iterable[LeasedMessage]) -> None:
+    """Return deliveries whose work never started to their queue, in the background."""
+    for received in batch:
+        private_loop().spawn(received.withdraw())
 
 
 def _in_doubt(error: RunstateError) -> bool:

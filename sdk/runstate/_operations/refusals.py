@@ -45,6 +45,16 @@ class Backoff:
         self._refusal: str | None = None
         self._finished = asyncio.Event()
 
+    @property
+    def due(self) -> bool:
+        """Whether a pause must come before the next delivery."""
+        return self._refusal is not None
+
+    @property
+    def probing(self) -> bool:
+        """Whether no handler has finished since the last pause, so that the next delivery may be refused too."""
+        return self._seconds > FIRST_PAUSE_SECONDS
+
     def note_refusal(self, what: str, error: errors.RunstateError) -> None:
         """Pause before the next delivery."""
         self._refusal = f"{what} did not start and keeps its attempts: {type(error).__name__}: {error}"

@@ -87,11 +87,12 @@ class PrivateLoop:
         with suppress(RuntimeError):
             self.inbox.put(callback)
 
-    def spawn(self, call: Call[Any]) -> None:
+    def spawn(self, call: Call[Any]) -> asyncio.Task[Any]:
         """Run `call` in the background and log a failure. Shutdown waits for it. Call this on the private loop."""
         task = self.loop.create_task(call)
         self.track(task)
         task.add_done_callback(_log_failure)
+        return task
 
     def track(self, task: asyncio.Task[Any]) -> None:
         """Make shutdown wait for the task."""

@@ -79,6 +79,14 @@ async def run_in_thread(call: Callable[[], T]) -> T:
 
     If the caller is cancelled, the thread continues and its outcome is discarded.
     """
+    value, error = await start_in_thread(call)
+    if error is not None:
+        raise error
+    return value  # type: ignore[no-any-return]
+
+
+def start_in_thread(call: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
+    """Run `call` in another thread, and return a future of its result and its exception."""
     loop, context = asyncio.get_running_loop(), copy_context()
     outcome: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
 
@@ -98,10 +106,7 @@ async def run_in_thread(call: Callable[[], T]) -> T:
         loop.start_greenlet(run)
     else:
         _start(run)
-    value, error = await outcome
-    if error is not None:
-        raise error
-    return value  # type: ignore[no-any-return]
+    return outcome
 
 
 def wait_until_done(future: Future[Any]) -> None:

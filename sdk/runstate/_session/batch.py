@@ -1,15 +1,17 @@
-"""Send many operations in a few batch requests. Each operation succeeds or fails independently."""
+"""Send many operations in a few requests: as a batch, where each has its own outcome, or as a bulk operation."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Any
 
 from runstate._session.session import Space
 from runstate._transport.retrying import BUSY_CODES, encode_json
 from runstate.codes import refusal
+from runstate.errors import RunstateError
 
 BATCH_OPERATIONS = 256
 BATCH_BYTES = 1_000_000  # the server accepts 1 MiB; the remainder is for the enclosing JSON
@@ -23,40 +25,83 @@ async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]
     busy are retried until none has been accepted for the client's `timeout`. The first error is raised after all calls
     have an outcome.
     """
-    time = asyncio.get_running_loop().time
-    until, pause = time() + space.session.config.timeout, BACKOFF_SECONDS[0]
+    backoff = _Backoff(space)
     results: dict[int, dict[str, Any]] = {}
-    requests = [{"method": "POST", "path": path, "body": body} for path, body in calls]
+    requests = [encode_json({"method": "POST", "path": path, "body": body}) for path, body in calls]
     pending = list(range(len(requests)))
     while pending:
-        for part in _split([encode_json(requests[position]) for position in pending]):
-            operations = [requests[pending[index]] for index in part]
-            reply = await space.request("POST", "/batch", {"operations": operations})
-            results.update(zip([pending[index] for index in part], reply.body["results"], strict=True))
-        sent, pending = len(pending), [position for position in pending if _is_busy(results[position])]
+        sent = 0
+        while sent < len(pending):
+            part = pending[sent : sent + BATCH_OPERATIONS]
+            operations = [requests[position] for position in part]
+            count = prefix_length(operations)
+            reply = await space.request("POST", "/batch", array_body("operations", operations[:count]))
+            results.update(zip(part[:count], reply.body["results"], strict=True))
+            sent += count
+        pending = [position for position in pending if _is_busy(results[position])]
         if len(pending) < sent:
-            until, pause = time() + space.session.config.timeout, BACKOFF_SECONDS[0]
-        if pending and time() > until:
+            backoff.reset()
+        if pending and not await backoff.pause():
             break
-        if pending:
-            await asyncio.sleep(pause * random.uniform(1.0, 1.25))
-            pause = min(2 * pause, BACKOFF_SECONDS[1])
     for _, result in sorted(results.items()):
         if result["status"] >= 400:
             raise refusal(result)
     return [results[position]["body"] for position in range(len(requests))]
 
 
+async def submit_many(space: Space, path: str, tasks: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Send tasks to a `submit-many` operation, and return their responses in order. Run this on the private loop.
+
+    A busy cluster or a full backlog is retried until no task has been accepted for the client's `timeout`.
+    """
+    backoff, count = _Backoff(space), BATCH_OPERATIONS
+    encoded = [encode_json(task) for task in tasks]
+    responses: list[dict[str, Any]] = []
+    while len(responses) < len(encoded):
+        part = encoded[len(responses) : len(responses) + count]
+        try:
+            reply = await space.request("POST", path, array_body("tasks", part[: prefix_length(part)]))
+        except RunstateError as error:
+            if error.code not in BUSY_CODES or not await backoff.pause():
+                raise
+        else:
+            responses += reply.body["tasks"]
+            count = min(2 * len(reply.body["tasks"]), BATCH_OPERATIONS)  # what the server leaves must be sent again
+            backoff.reset()
+    return responses
+
+
+def prefix_length(items: Sequence[bytes], max_bytes: int = BATCH_BYTES) -> int:
+    """Return how many of the first items fit the count and size limits of one request. It is at least 1."""
+    sizes = accumulate(len(item) + 1 for item in items[:BATCH_OPERATIONS])
+    return max(sum(size <= max_bytes for size in sizes), 1)
+
+
+def array_body(field: str, items: Sequence[bytes]) -> bytes:
+    """Return a request body whose only field is an array of encoded items."""
+    return b'{"%b":[%b]}' % (field.encode(), b",".join(items))
+
+
+class _Backoff:
+    """The pauses between retries on a busy cluster."""
+
+    def __init__(self, space: Space) -> None:
+        self._timeout = space.session.config.timeout
+        self._time = asyncio.get_running_loop().time
+        self.reset()
+
+    def reset(self) -> None:
+        """Record that the cluster has accepted something."""
+        self._until, self._seconds = self._time() + self._timeout, BACKOFF_SECONDS[0]
+
+    async def pause(self) -> bool:
+        """Wait before the next retry. Return False instead if nothing was accepted for the client's `timeout`."""
+        if self._time() > self._until:
+            return False
+        await asyncio.sleep(self._seconds * random.uniform(1.0, 1.25))
+        self._seconds = min(2 * self._seconds, BACKOFF_SECONDS[1])
+        return True
+
+
 def _is_busy(result: Mapping[str, Any]) -> bool:
     return result["status"] >= 400 and result["body"]["error"]["code"] in BUSY_CODES
-
-
-def _split(operations: Sequence[bytes]) -> Iterator[range]:
-    """Yield index ranges that fit the count and size limits of one request."""
-    start = size = 0
-    for index, operation in enumerate(operations):
-        if index - start == BATCH_OPERATIONS or (size and size + len(operation) > BATCH_BYTES):
-            yield range(start, index)
-            start, size = index, 0
-        size += len(operation) + 1
-    yield range(start, len(operations))

@@ -66,7 +66,7 @@ class LeaseRenewer:
         After a long wait, the lease is renewed first to establish its deadline. Raises that renewal's error if it
         fails.
         """
-        if clock.now() > lease.sent_at + lease.seconds * RENEW_SHARE:
+        if is_due(lease):
             lease.deadline = clock.now() + lease.seconds * VALID_SHARE  # sets the timeout of this renewal
             outcome = await self._send_renewal(lease, lease.seconds)
             if not isinstance(outcome, Renewal):
@@ -247,6 +247,11 @@ class LeaseRenewer:
             )
             self.untrack(lease)
             lease.lose(reason)
+
+
+def is_due(lease: Lease) -> bool:
+    """Return whether a lease may be old enough to need a renewal."""
+    return clock.now() > lease.sent_at + lease.seconds * RENEW_SHARE
 
 
 def _body(lease: Lease, seconds: int) -> dict[str, Any]:

@@ -81,6 +81,8 @@ class Session:
     @property
     def config(self) -> Config:
         """The resolved settings. Raises ConfigError if one is missing or invalid."""
+        if (config := self._config) is not None:
+            return config
         with self._lock:
             if self._config is None:
                 config = resolve(self._options)

@@ -1,4 +1,4 @@
-"""The consumer loop: poll a queue while there is spare concurrency, and hold each delivery until its handler ends.
+"""The consumer loop: receive a delivery for each free slot, and hold it until its handler ends.
 
 A consumer has at most one long poll open, whatever its concurrency. When asked to stop, it takes no new deliveries and
 waits for running handlers. Deliveries that outlast the shutdown timeout go back to the queue without using an attempt.
@@ -12,16 +12,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import random
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any
 
 from runstate._operations import call_tracking, charges, deadlocks
-from runstate._operations.deliveries import HANDLING, LeasedMessage
+from runstate._operations.consuming.intake import Intake
+from runstate._operations.deliveries import HANDLING, LeasedMessage, Source, withdraw_all
 from runstate._operations.lease_guard import invoke
-from runstate._operations.long_poll import retry_transient
 from runstate._operations.refusals import Backoff, is_refusal, is_temporary
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
@@ -33,31 +33,11 @@ from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 from runstate.signals import Flag, call_in
 from runstate.units import Duration, check_count, parse_duration
 
-T = TypeVar("T")
-
-MIN_POLL_INTERVAL_SECONDS = 0.25  # between polls that return nothing
 CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
 STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
 
 OnError = Callable[[BaseException, Any], object]
-
-
-async def next_delivery(receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]]) -> LeasedMessage | None:
-    """Poll until there is a delivery, or return None if the run has ended. Runs on the private loop.
-
-    Transient errors are retried. Others, such as AuthError, are raised.
-    """
-    time = asyncio.get_running_loop().time
-    while True:
-        again_at = time() + MIN_POLL_INTERVAL_SECONDS
-        try:
-            received = await retry_transient(receive, warn=report)
-        except StoppedError:
-            return None
-        if received is not None:
-            return received
-        await asyncio.sleep(max(again_at - time(), 0.0) * random.uniform(1.0, 1.25))
 
 
 def return_abandoned(received: LeasedMessage | None) -> None:
@@ -67,23 +47,25 @@ def return_abandoned(received: LeasedMessage | None) -> None:
 
 
 async def consume(
-    receive: Callable[[], Coroutine[Any, Any, LeasedMessage | None]],
+    locate: Callable[[], Coroutine[Any, Any, Source]],
     work: Callable[[LeasedMessage], Coroutine[Any, Any, None]],
     *,
     concurrency: int,
     shutdown_timeout: Duration,
     stop_event: Event | None,
     served: Set[str] = frozenset(),
+    on_stopped: Callable[[StoppedError], object] = lambda _: None,
 ) -> None:
     """Process deliveries until `stop_event` is set or the run ends.
 
     Args:
-        receive: Polls once for a delivery, on the private loop.
+        locate: Returns what to poll, on the private loop.
         work: Processes one delivery. It may raise only cancellations and refusals.
         concurrency: The maximum number of concurrent `work` calls that occupy a slot.
         shutdown_timeout: Seconds to wait for running calls after polling has stopped.
         stop_event: Requests a graceful shutdown.
         served: The IDs of the other queues that stop with this one.
+        on_stopped: Called on the private loop when a poll finds that the run has ended.
     """
     check_count(concurrency, "concurrency")
     if isinstance(shutdown_timeout, (str, timedelta)):  # numbers include infinity, which is not a duration
@@ -93,12 +75,10 @@ async def consume(
     backoff = Backoff()
     fatal: list[RunstateError] = []
     unpaid: set[charges.Bill] = set()
-    slot_freed = asyncio.Event()
 
     async def do(received: LeasedMessage) -> None:
         charges.UNPAID.set(unpaid)
         HANDLING.set(received)
-        received.on_slot_change = lambda: call_in(loop, slot_freed.set)
         try:
             with deadlocks.observing(received.lease, received.on_blocked):
                 await work(received)
@@ -112,21 +92,41 @@ async def consume(
             backoff.reset()
 
     def finished(task: asyncio.Task[None]) -> None:
-        del working[task]
-        slot_freed.set()
+        received = working.pop(task)
+        if not received.slot_released:
+            private_loop().post(received.release_slot)
+
+    def stopping() -> bool:
+        return stop.is_set() or (stop_event is not None and stop_event.is_set())
+
+    def allowed() -> int:
+        if stopping() or backoff.due:
+            return 0
+        return 1 if backoff.probing else concurrency
+
+    intake = Intake(locate, concurrency, allowed)
+
+    async def next_batch() -> list[LeasedMessage]:
+        try:
+            return await intake.next()
+        except StoppedError as error:
+            on_stopped(error)
+            raise
 
     async def take() -> None:
-        while True:
-            while len(working) >= concurrency and sum(each.occupies_slot for each in working.values()) >= concurrency:
-                slot_freed.clear()
-                await slot_freed.wait()
+        while not stopping():
             await backoff.wait()
-            received = await run_async(next_delivery(receive), return_abandoned)
-            if received is None:
+            try:
+                batch = await run_async(next_batch(), withdraw_all)
+            except StoppedError:
                 return
-            task = loop.create_task(do(received))
-            working[task] = received
-            task.add_done_callback(finished)
+            # Only now, so that the leases expire if this loop is blocked and cannot start the handlers.
+            private_loop().post(partial(_keep_renewing, batch))
+            for received in batch:
+                received.renewed_by_consumer = True
+                task = loop.create_task(do(received))
+                working[task] = received
+                task.add_done_callback(finished)
 
     taking = loop.create_task(take())
     remove = stop.add_callback(lambda: call_in(loop, taking.cancel))
@@ -158,6 +158,11 @@ async def consume(
         raise fatal[0]
     if not taking.cancelled():
         taking.result()
+
+
+def _keep_renewing(batch: Iterable[LeasedMessage]) -> None:
+    for received in batch:
+        received.keep_renewing()
 
 
 async def _return_starved(working: Mapping[asyncio.Task[None], LeasedMessage], served: Set[str]) -> None:
@@ -195,6 +200,7 @@ async def handle(received: LeasedMessage, handler: Callable[..., Any], on_error:
                     if on_error is not None and inspect.isawaitable(said := on_error(error, delivery)):
                         await said
                 raise
+            received.work_done = True
     except Exception as error:
         _log_or_raise(delivery, error)
 
@@ -215,6 +221,7 @@ async def handle_in_thread(received: LeasedMessage, handler: Callable[..., Any],
                         with _guard_on_error(error):
                             resolve_awaitable(on_error(error, delivery), loop)
                     raise
+                received.work_done = True
         except Exception as error:
             _log_or_raise(delivery, error)
 

@@ -74,6 +74,10 @@ class DeliveryView(HoldView):
             "reservations": message.get("reservations", []),
         }
 
+    @property
+    def _must_start_renewing(self) -> bool:
+        return not self._received.renewed_by_consumer or self._lease.is_lost  # starting raises the loss
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._lease.label} attempt {self.attempt}>"
 
@@ -130,7 +134,8 @@ class Delivery(DeliveryView):
 
     async def __aenter__(self: D) -> D:
         try:
-            await run_async(self._received.start_renewing())
+            if self._must_start_renewing:
+                await run_async(self._received.start_renewing())
         except asyncio.CancelledError as error:  # __aexit__ will not run
             await run_async(self._received.give_up(error), insist=True)
             raise
@@ -178,7 +183,8 @@ class BlockingDelivery(DeliveryView):
 
     def __enter__(self: B) -> B:
         try:
-            run_sync(self._received.start_renewing())
+            if self._must_start_renewing:
+                run_sync(self._received.start_renewing())
         except Exception:
             raise
         except BaseException as error:  # Ctrl-C; __exit__ will not run

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.deliveries import LeasedMessage, mailbox_id, receive
+from runstate._operations.deliveries import LeasedMessage, Source, mailbox_id, receive_from
 from runstate._operations.lease_guard import is_async
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync
@@ -85,15 +85,11 @@ class _Mailbox:
     async def _receive(
         self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool
     ) -> LeasedMessage | None:
-        return await receive(
-            self._space,
-            self.scope_id,
-            await self._resolve_id(),
-            admission=admission,
-            lease_seconds=lease_seconds,
-            wait_ms=wait_ms,
-            descendants=descendants,
-        )
+        return await receive_from(await self._locate(admission, lease_seconds, wait_ms, descendants))
+
+    async def _locate(self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool) -> Source:
+        queue_id = await self._resolve_id()
+        return Source(self._space.pin(), self.scope_id, queue_id, admission, lease_seconds, wait_ms, descendants)
 
     async def _fetch_status(self) -> MailboxStatus:
         path = f"/mailboxes/{quote_segment(await self._resolve_id())}"
@@ -257,7 +253,7 @@ class MailboxRef(_Mailbox):
                 decorator on the handler is misconfigured.
         """
         await consume(
-            lambda: self._receive(admit, lease_seconds, wait_ms, include_descendants),
+            lambda: self._locate(admit, lease_seconds, wait_ms, include_descendants),
             lambda received: handle(received, handler, on_error),
             concurrency=concurrency,
             shutdown_timeout=shutdown_timeout,
@@ -355,7 +351,7 @@ class BlockingMailboxRef(_Mailbox):
             work = partial(handle_in_thread, handler=handler, on_error=on_error)
         run_coroutine(
             consume(
-                lambda: self._receive(admit, lease_seconds, wait_ms, include_descendants),
+                lambda: self._locate(admit, lease_seconds, wait_ms, include_descendants),
                 work,
                 concurrency=concurrency,
                 shutdown_timeout=shutdown_timeout,

@@ -22,6 +22,7 @@ from runstate._values import payloads
 from runstate._values.codec import PLAIN, Codec
 from runstate.errors import RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
 from runstate.units import Duration, parse_duration
+from runstate.verbs.context import RunInfo
 
 R = TypeVar("R")
 
@@ -36,14 +37,14 @@ class Address:
     """The destination of a queue's jobs.
 
     Attributes:
-        scope_id: The run's ID.
+        run: The run.
         mailbox_id: The queue's ID.
         requirements: The request fields that give each job its resource requirements. Empty if it has none.
         has_retry_delay: Whether the queue has its own `retry_delay_seconds`.
         requirements_replaced: Whether an update of the queue has replaced the requirements that this program declares.
     """
 
-    scope_id: str
+    run: RunInfo
     mailbox_id: str
     requirements: Mapping[str, Any]
     has_retry_delay: bool

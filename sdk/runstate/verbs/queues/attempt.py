@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.call_tracking import Progress
 from runstate._operations.charges import Bill
 from runstate._operations.deliveries import LeasedMessage, format_error
 from runstate._operations.lookup import get_by_name, with_named
@@ -47,12 +48,16 @@ class Attempt(CallHooks):
         self._timer: asyncio.TimerHandle | None = None
         self._timing_out: asyncio.Task[None] | None = None
         self.blocking_leases: set[Lease] | None = None if self._policy.timeout_seconds is None else set()
+        job, signal = received.message, AnyOf([received.lease.signal, queue.run.signal])
+        self.context = RunContext(address.run, signal, job["attempt"], job["taskKey"])
+        self.progress = Progress()
+        # The consumer renews the lease. Only budgets, a timer and reporting a lost lease need the private loop.
+        has_budget = job["reservations"] or queue.settings.requirements.budget is not None
+        self.begun = not (has_budget or self._policy.timeout_seconds is not None or received.lease.is_lost)
 
     async def begin(self) -> None:
-        run, needs, job = self._queue.run, self._queue.settings.requirements, self._received.message
-        await self._received.start_renewing()
-        signal = AnyOf([self._received.lease.signal, run.signal])
-        self.context = RunContext(await run.info(), signal, job["attempt"], job["taskKey"])
+        needs, job = self._queue.settings.requirements, self._received.message
+        self._received.lease.raise_if_lost()
         required = await self._budget_requirements() if job["reservations"] else []
         budget = None if self._address.requirements_replaced else needs.budget
         others = [await self._charge_other(each) for each in required if each["name"] != budget]
@@ -85,8 +90,9 @@ class Attempt(CallHooks):
 
     async def _budget_requirements(self) -> list[Mapping[str, Any]]:
         """Return the job's budget requirements, as its producer or its queue declared them."""
-        space = self._received.space
-        task = (await space.request("GET", f"/tasks/{self._received.message['taskId']}")).body
+        space, task = self._received.space, self._received.message
+        if "requirements" not in task:  # feature level 1
+            task = (await space.request("GET", f"/tasks/{task['taskId']}")).body
         if "requirements" not in task:
             task = (await space.request("GET", f"/mailboxes/{task['mailboxId']}")).body
         return list((task["requirements"] or {}).get("budgets", []))
@@ -122,7 +128,8 @@ class Attempt(CallHooks):
             raise
 
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
-        if not self.bills:
+        if not self.bills:  # otherwise the next job must not be admitted before this one is charged
+            self._received.work_done = True
             return self._record(value)
         return self._end(value, {bill: bill.price_logged(self._result) for bill in self.bills})
 

@@ -42,4 +42,4 @@ async def retry_failed(space: Space, locate: Locate) -> int:
 async def _filter(space: Space, locate: Locate, action: str) -> dict[str, Any]:
     await space.require_feature_level(2, action)
     address = await locate()
-    return {"scopeId": address.scope_id, "mailboxId": address.mailbox_id}
+    return {"scopeId": address.run.id, "mailboxId": address.mailbox_id}

@@ -16,6 +16,7 @@ from typing import Any, Literal, Union
 
 from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report
+from runstate._values import payloads
 from runstate.errors import ConfigError, TaskFailedError, TimeoutError
 from runstate.units import Duration
 from runstate.verbs.jobs import Job, JobCodecs, ajob_error, job_result, parse_timeout
@@ -99,18 +100,34 @@ class GatherCall:
         """Send the jobs and evaluate their outcomes until there are enough. Always closes the group."""
         polling: set[asyncio.Task[list[dict[str, Any]]]] = set()
         evaluating: set[asyncio.Task[None]] = set()
+        evaluated: list[asyncio.Task[None]] = []
+        loop = asyncio.get_running_loop()
+        any_evaluated: asyncio.Future[None] = loop.create_future()
+
+        def on_evaluated(task: asyncio.Task[None]) -> None:
+            evaluated.append(task)
+            if not any_evaluated.done():
+                any_evaluated.set_result(None)
+
         try:
             await self._send()
             while self._needs_more():
                 if not polling and self._group.pending:
                     polling = {asyncio.ensure_future(self._wait_finished(until))}
-                await asyncio.wait(polling | evaluating, return_when=asyncio.FIRST_COMPLETED)
-                for ended in [task for task in polling if task.done()]:
-                    polling.clear()
-                    evaluating |= {asyncio.ensure_future(self._evaluate(row)) for row in ended.result()}
-                for evaluated in [task for task in evaluating if task.done()]:
-                    evaluating.discard(evaluated)
-                    evaluated.result()
+                # Waiting for every evaluation would take quadratic time. A lone one is visible to deadlock detection.
+                waits: list[asyncio.Future[Any]] = [*polling, *([any_evaluated] if len(evaluating) > 1 else evaluating)]
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+                for row in polling.pop().result() if polling and waits[0].done() else ():
+                    if self._evaluates_at_once(row):
+                        await self._evaluate(row)
+                    else:
+                        evaluation = asyncio.ensure_future(self._evaluate(row))
+                        evaluation.add_done_callback(on_evaluated)
+                        evaluating.add(evaluation)
+                any_evaluated = loop.create_future()
+                while evaluated:
+                    evaluating.discard(evaluated[-1])
+                    evaluated.pop().result()
         finally:
             for task in (*polling, *evaluating):
                 task.cancel()
@@ -141,6 +158,10 @@ class GatherCall:
             raise TaskFailedError(text, reason=why.reason) from self._first_error
         return count < self._need
 
+    def _evaluates_at_once(self, job: Mapping[str, Any]) -> bool:
+        """Return whether `_evaluate` will not wait, so that it needs no task."""
+        return self._accept is None and job["state"] == "SUCCEEDED" and not payloads.is_reference(job["outcome"])
+
     async def _evaluate(self, job: Mapping[str, Any]) -> None:
         """Record the result or failure of a job that has ended, and report progress."""
         space, indexes = self._group.space, self._input_indexes[job["id"]]
@@ -155,7 +176,7 @@ class GatherCall:
                 rejected = TaskFailedError("accept= rejected the result", job_id=job["id"], reason="not_accepted")
                 rejected.job, rejected.input = Job(space, job["id"], job["mailboxId"], self._codecs), input
                 self._rejections.update(dict.fromkeys(indexes, rejected))
-            if self._accept is not None or self._need is not None:
+            if self._need is not None:  # otherwise the group is finalized without verdicts
                 self._verdicts[job["id"]] = good
         else:
             if self._aligned:

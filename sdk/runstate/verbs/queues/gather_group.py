@@ -1,8 +1,9 @@
 """The task group behind one `gather` call.
 
-Jobs are submitted in batches. A call that only needs all jobs to end long-polls the group, so 100 results cost 4
-requests. A call with `need`, `accept` or `progress` watches the group's events in one long poll, which costs up to two
-more requests per job. The verdicts go in one final batch, which also cancels the remaining jobs.
+Jobs are submitted in bulk. A call that only needs all jobs to end long-polls the group, and then lists the results. A
+call with `need`, `accept` or `progress` watches the group's events, which carry the results. At feature level 1, or if
+the API key cannot read events, it reads the results separately. The verdicts go in one final batch, which also cancels
+the remaining jobs.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.deliveries import HANDLING, waiting_for_queue
 from runstate._operations.long_poll import retry_transient
-from runstate._session.batch import send_batch
+from runstate._session.batch import send_batch, submit_many
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import AuthError, CursorExpiredError, StoppedError
@@ -67,7 +68,7 @@ class Group:
             need: The number of accepted results that finalizes the group, or None to wait for all jobs.
         """
         address = await self._address()
-        body = {"parentScopeId": address.scope_id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
+        body = {"parentScopeId": address.run.id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
         body |= {"condition": "ALL_TERMINAL"} if need is None else {"condition": "N_ACCEPTED", "threshold": need}
         caller = HANDLING.get()
         if need is None and caller is not None and await self.space.feature_level() >= 2:
@@ -80,10 +81,13 @@ class Group:
         self._path, self._scope_id = f"/task-groups/{created['groupId']}", created["scopeId"]
         if self._use_events:
             await self._watch(0)  # get a cursor before any job can end
-        calls = [(f"{self._path}/tasks", await address.fields_of(self.space, task)) for task in tasks]
+        fields = [await address.fields_of(self.space, task) for task in tasks]
         self._queue_id = address.mailbox_id
         with waiting_for_queue(self._queue_id):  # a full backlog makes this wait for jobs too
-            sent = await send_batch(self.space, calls)
+            if await self.space.feature_level() >= 2:
+                sent = await submit_many(self.space, f"{self._path}/tasks/submit-many", fields)
+            else:
+                sent = await send_batch(self.space, [(f"{self._path}/tasks", each) for each in fields])
         ids = [response["taskId"] for response in sent]
         self.pending.update(ids)
         self._max_single_reads = max(MAX_SINGLE_READS, len(ids) // PAGE_SIZE)
@@ -101,8 +105,7 @@ class Group:
 
     async def _next_finished(self) -> list[dict[str, Any]]:
         while True:
-            found = await self._wait()
-            rows = [row for row in await self._fetch_tasks(found) if row["state"] in TERMINAL_STATES] if found else []
+            rows = [row for row in await self._wait() if row["state"] in TERMINAL_STATES]
             if rows:
                 self.pending.difference_update(row["id"] for row in rows)
                 return rows
@@ -127,8 +130,8 @@ class Group:
             lambda: send_batch(self.space, calls), "failed to cancel the remaining jobs of a gather"
         )
 
-    async def _wait(self) -> Collection[str]:
-        """Wait once, and return the IDs of jobs that may have ended. Raises StoppedError if the run has ended."""
+    async def _wait(self) -> list[dict[str, Any]]:
+        """Wait once, and return pending jobs that may have ended. Raises StoppedError if the run has ended."""
         if self._use_events:
             return await self._watch(LONG_POLL_SECONDS)
         seconds = POLL_INTERVAL_SECONDS if self._incremental else LONG_POLL_SECONDS
@@ -136,26 +139,29 @@ class Group:
         group = await self._read(self._path, query, seconds)
         self._finalized = group["state"] == "FINALIZED"
         _raise_if_run_ended(group.get("outcomeReason"))
-        return self.pending if self._incremental or self._finalized else ()
+        return await self._fetch_tasks(self.pending) if self._incremental or self._finalized else []
 
-    async def _watch(self, seconds: float) -> Collection[str]:
+    async def _watch(self, seconds: float) -> list[dict[str, Any]]:
         query = {"scopeId": self._scope_id, "types": _EVENT_TYPES, "limit": 1000, "waitSeconds": round(seconds)}
-        query |= drop_none(cursor=self._cursor)
+        query |= drop_none(cursor=self._cursor, includeTasks="true" if await self.space.feature_level() >= 2 else None)
         try:
             page = await self._read("/watch", query, seconds)
         except CursorExpiredError:
             self._cursor = None
             await self._watch(0)
-            return self.pending
+            return await self._fetch_tasks(self.pending)
         except AuthError as error:
             logger.debug("gather: failed to watch events, polling the jobs instead: %s", error)
             self._use_events = False
-            return ()
+            return []
         self._cursor = page["nextCursor"]
         for event in page["events"]:
             if event["type"] == "group.finalized":
                 _raise_if_run_ended(event["payload"]["reason"])
-        return {event["aggregate"]["id"] for event in page["events"]} & self.pending
+        ended = {event["aggregate"]["id"]: event.get("task") for event in page["events"]}
+        rows = [row for job_id, row in ended.items() if job_id in self.pending and row is not None]
+        missing = {job_id for job_id, row in ended.items() if job_id in self.pending and row is None}
+        return rows + await self._fetch_tasks(missing) if missing else rows
 
     async def _fetch_tasks(self, ids: Collection[str]) -> list[dict[str, Any]]:
         if len(ids) <= self._max_single_reads:

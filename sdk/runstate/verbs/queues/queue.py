@@ -313,11 +313,11 @@ class Queue(Generic[I, R]):
         declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
         queue = await declare(space, "mailboxes", self.name, declared)
         replaced = "requirements" in queue.get("replaced", ())
-        return Address(run.id, queue["id"], {} if replaced else needs, bool(queue.get("retryDelaySeconds")), replaced)
+        return Address(run, queue["id"], {} if replaced else needs, bool(queue.get("retryDelaySeconds")), replaced)
 
     async def _submit(self, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
         space, address = self.run.space, await self.address()
-        body = {"scopeId": address.scope_id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
+        body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
         if priority:
             body["priority"] = priority
         if delay_seconds:

@@ -9,20 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from runstate._operations import call_tracking
-from runstate._operations.deliveries import LeasedMessage, receive
+from runstate._operations.deliveries import LeasedMessage, Source
 from runstate._operations.lease_guard import is_async
 from runstate._operations.refusals import is_refusal
 from runstate._runtime.loop import run_async
 from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import run_in_thread
+from runstate._runtime.threads import start_in_thread
 from runstate._values import payloads
-from runstate.errors import StoppedError
 from runstate.handles.consumer import consume
-from runstate.signals import AnyOf, Flag, Signal
+from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.verbs.calls.hooks import BLOCKING_LEASES, call_with_hooks, call_with_hooks_async
 from runstate.verbs.jobs import Address
 from runstate.verbs.once import REOPENED
@@ -66,23 +65,19 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal, served:
     run = queue.run
     address: Address  # as of the last poll
 
-    async def next_job() -> LeasedMessage | None:
+    async def locate() -> Source:
         nonlocal address
-        try:
-            address = await queue.address()
-            served.add(address.mailbox_id)
-            return await receive(
-                run.space,
-                address.scope_id,
-                address.mailbox_id,
-                admission=True,
-                lease_seconds=queue.settings.lease_seconds,
-                wait_ms=WAIT_MS,
-                descendants=True,
-            )
-        except StoppedError as error:
-            run.mark_stopped(error)
-            raise
+        address = await queue.address()
+        served.add(address.mailbox_id)
+        return Source(
+            run.space.pin(),
+            address.run.id,
+            address.mailbox_id,
+            admission=True,
+            lease_seconds=queue.settings.lease_seconds,
+            wait_ms=WAIT_MS,
+            descendants=True,
+        )
 
     async def do(received: LeasedMessage) -> None:
         if "retryOf" in received.message and received.message["attempt"] == 1:
@@ -91,7 +86,15 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal, served:
         BLOCKING_LEASES.set(attempt.blocking_leases)
         await _run_job(queue, received, attempt, AnyOf([stop, run.signal]))
 
-    await consume(next_job, do, concurrency=concurrency, shutdown_timeout=math.inf, stop_event=stop, served=served)
+    await consume(
+        locate,
+        do,
+        concurrency=concurrency,
+        shutdown_timeout=math.inf,
+        stop_event=stop,
+        served=served,
+        on_stopped=run.mark_stopped,
+    )
 
 
 async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Attempt, ending: Signal) -> None:
@@ -114,7 +117,7 @@ async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Att
         if is_async(handler):
             await call_with_hooks_async(run, attempt, coroutine)
         else:
-            await _wait_unless_lost(run_in_thread(lambda: call_with_hooks(run, attempt, plain)), received, ending)
+            await _run_unless_lost(lambda: call_with_hooks(run, attempt, plain), received, ending)
     except BaseException as error:
         await run_async(attempt.give_up(error), insist=True)
         if not isinstance(error, Exception) or is_refusal(error):
@@ -135,21 +138,26 @@ def _drop_tracebacks(error: BaseException | None) -> None:
         _drop_tracebacks(error.__context__)
 
 
-async def _wait_unless_lost(thread: Awaitable[None], received: LeasedMessage, ending: Signal) -> None:
-    """Wait for a handler's thread, unless the worker is stopping and the job's lease is lost.
+async def _run_unless_lost(call: Callable[[], None], received: LeasedMessage, ending: Signal) -> None:
+    """Run a handler in a thread and wait for it, unless the worker is stopping and the job's lease is lost.
 
     A thread cannot be cancelled, so a handler that has lost its job must not block the shutdown.
     """
+    loop, outcome = asyncio.get_running_loop(), start_in_thread(call)
 
-    async def stopping_and_lost() -> None:
-        await ending.wait()
-        await received.lease.signal.wait()
+    def stop_waiting() -> None:
+        if not outcome.done():
+            outcome.set_result((None, None))
 
-    working, lost = asyncio.ensure_future(thread), asyncio.ensure_future(stopping_and_lost())
+    def on_lost() -> None:
+        if not outcome.done():
+            remove = ending.add_callback(lambda: call_in(loop, stop_waiting))
+            outcome.add_done_callback(lambda _: remove())
+
+    remove_on_lost = received.lease.signal.add_callback(lambda: call_in(loop, on_lost))
     try:
-        await asyncio.wait([working, lost], return_when=asyncio.FIRST_COMPLETED)
-        if working.done():
-            working.result()
+        _, error = await outcome
     finally:
-        working.cancel()
-        lost.cancel()
+        remove_on_lost()
+    if error is not None:
+        raise error
