@@ -3,7 +3,7 @@
 import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
 import { holding } from '../operations/deadlocks/tracking.js';
-import type { LeasedMessage } from '../operations/deliveries.js';
+import type { LeasedMessage } from '../operations/queues/deliveries.js';
 import { copyPayload } from '../operations/payloads.js';
 import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';

@@ -18,8 +18,8 @@ import {
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
 import type { Call } from '../operations/call.js';
-import { Consumer } from '../operations/consumer.js';
-import { type LeasedMessage, receive } from '../operations/deliveries.js';
+import { Consumer } from '../operations/queues/consumer.js';
+import { type LeasedMessage, receive } from '../operations/queues/deliveries.js';
 import { HOLD_MS } from '../operations/long-poll.js';
 import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
 import { copyPayload } from '../operations/payloads.js';
@@ -79,7 +79,7 @@ export interface ConsumeOptions<T = unknown> extends ReceiveOptions {
   waitMs?: number | undefined;
   /** The maximum number of handlers that run at once. Defaults to 1. */
   concurrency?: number | undefined;
-  /** Whether to use `admit` instead of `receive`. */
+  /** Whether to use `admit` instead of `receive`. One request then takes a task for every free slot. */
   admit?: boolean | undefined;
   /** How long to wait for handlers when stopping, before their deliveries return to the queue. Defaults to 30 seconds. */
   shutdownTimeout?: Duration | undefined;
@@ -194,14 +194,14 @@ export class MailboxRef {
 
   /** Leases the next message or task of this run. Returns `null` if nothing was ready within `waitMs`. */
   async receive<T = unknown>(options: ReceiveOptions = {}): Promise<Delivery<T> | null> {
-    const received = await this.#receive(false, checkOptions(options, RECEIVE_OPTIONS, 'receive'));
-    return received && new Delivery<T>(received);
+    const [received] = await this.#receive(false, 1, checkOptions(options, RECEIVE_OPTIONS, 'receive'));
+    return received === undefined ? null : new Delivery<T>(received);
   }
 
   /** Leases the next task whose resources are available, and acquires them. Returns `null` if no task could start. */
   async admit<T = unknown>(options: ReceiveOptions = {}): Promise<AdmittedWork<T> | null> {
-    const received = await this.#receive(true, checkOptions(options, RECEIVE_OPTIONS, 'admit'));
-    if (received === null) return null;
+    const [received] = await this.#receive(true, 1, checkOptions(options, RECEIVE_OPTIONS, 'admit'));
+    if (received === undefined) return null;
     const delivery = new Delivery<T>(received);
     const task = new TaskTicket(this.#space, delivery.taskId!);
     return { task, delivery, attempt: delivery.attempt, resources: delivery.resources };
@@ -241,12 +241,12 @@ export class MailboxRef {
       concurrency: checkCount(options.concurrency ?? 1, 'concurrency'),
       shutdownMs: timeoutMs(options.shutdownTimeout, 30_000, 'shutdownTimeout'),
       stop: [options.signal],
-      receive: (signal) => this.#receive(admit, { ...options, waitMs, signal }),
-      work: (received, call) => runAndComplete(received, () => handle(received, call)),
+      receive: (max, signal) => this.#receive(admit, max, { ...options, waitMs, signal }),
+      work: (received, call) => runAndComplete(received, () => received.start(() => handle(received, call))),
     }).run();
   }
 
-  async #receive(admission: boolean, options: ReceiveOptions): Promise<LeasedMessage | null> {
+  async #receive(admission: boolean, max: number, options: ReceiveOptions): Promise<LeasedMessage[]> {
     const { includeDescendants = false, signal } = options;
     const [leaseSeconds, waitMs] = [checkLeaseSeconds(options.leaseSeconds), checkMs(options.waitMs ?? 0, 'waitMs')];
     const { mailboxId } = await this.#params(signal);
@@ -254,6 +254,7 @@ export class MailboxRef {
       scopeId: this.scopeId,
       mailboxId,
       admission,
+      max,
       leaseSeconds,
       waitMs,
       includeDescendants,

@@ -4,7 +4,7 @@ import { type Abortable, checkMs, checkOptions, type Moment, show, timestamp } f
 import { ConfigError, TimeoutError } from '../errors.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
 import { copyPayload } from '../operations/payloads.js';
-import { isUnfinished, type Task, waitForTask } from '../operations/tasks.js';
+import { isUnfinished, type Task, waitForTask } from '../operations/queues/tasks.js';
 import { now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';

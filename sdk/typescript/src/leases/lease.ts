@@ -104,6 +104,7 @@ export class Lease {
 
   /** Starts or stops automatic renewal. */
   setAutomatic(automatic: boolean): void {
+    if (automatic === this.#automatic) return;
     this.#automatic = automatic;
     this.#owner.thread.setAutomatic(this.#id, automatic);
   }

@@ -1,14 +1,14 @@
 /** Sends many writes at once, and retries writes while the cluster is busy. */
 
 import { hasCode } from '../codes.js';
-import { type RunstateError, TimeoutError } from '../errors.js';
+import { type RunstateError, TimeoutError, UnsupportedError } from '../errors.js';
 import { now, sleep, uniform } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { memberResponse, responseError } from '../transport/responses.js';
 import type { Operation } from '../transport/routes.js';
 import { encodeBody } from '../transport/transport.js';
 
-const BATCH_OPERATIONS = 256;
+const BATCH_ITEMS = 256;
 const BATCH_BYTES = 1_000_000; // the server accepts 1 MiB; the remainder is for the enclosing JSON
 const BACKOFF_MS = { first: 250, max: 5000 };
 
@@ -50,13 +50,14 @@ export async function sendBatch<Body>(
   const outcomes = new Map<Operation, { body: Body; error?: RunstateError }>();
   let pending = writes;
   const sendPending = async (): Promise<void> => {
-    for (const operations of split(pending)) {
+    await sendInBulk(pending, async (operations) => {
       const { results } = await space.call('POST /batch', { body: { operations }, signal });
       results.forEach((result, index) => {
         const error = result.status < 400 ? undefined : responseError(memberResponse(result));
         outcomes.set(operations[index]!, { body: result.body as Body, error });
       });
-    }
+      return results;
+    });
     const sent = pending.length;
     pending = pending.filter((write) => isBusy(outcomes.get(write)?.error));
     const error = pending[0] && outcomes.get(pending[0])?.error;
@@ -73,17 +74,27 @@ export async function sendBatch<Body>(
   });
 }
 
-/** Yields groups that fit the count and size limits of one request. */
-function* split(writes: readonly Operation[]): Generator<Operation[]> {
-  let [group, bytes] = [[] as Operation[], 0];
-  for (const write of writes) {
-    const size = Buffer.byteLength(encodeBody(write)) + 1;
-    if (group.length === BATCH_OPERATIONS || (group.length > 0 && bytes + size > BATCH_BYTES)) {
-      yield group;
-      [group, bytes] = [[], 0];
+/**
+ * Sends items in order, in requests that fit the count and size limits, and returns the result of each.
+ *
+ * `send` returns the results of a non-empty prefix of its items. The rest go into the next request.
+ */
+export async function sendInBulk<Item, Result>(
+  items: readonly Item[],
+  send: (items: Item[]) => Promise<Result[]>,
+  maxBytes = BATCH_BYTES,
+): Promise<Result[]> {
+  const sizes = items.map((item) => Buffer.byteLength(encodeBody(item)) + 1);
+  const results: Result[] = [];
+  while (results.length < items.length) {
+    const start = results.length;
+    const limit = Math.min(start + BATCH_ITEMS, items.length);
+    let [end, bytes] = [start + 1, sizes[start]!];
+    while (end < limit && (bytes += sizes[end]!) <= maxBytes) end++;
+    results.push(...(await send(items.slice(start, end))));
+    if (results.length === start) {
+      throw new UnsupportedError('the response has no results; check that the endpoint is a runstate node');
     }
-    group.push(write);
-    bytes += size;
   }
-  if (group.length > 0) yield group;
+  return results;
 }

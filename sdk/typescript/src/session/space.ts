@@ -73,9 +73,9 @@ export class Space {
   }
 
   /** Lets the cluster delete the stored response of a request that will be neither retried nor withdrawn. */
-  acknowledge(key: string): void {
+  acknowledge(key: string, weight = 1): void {
     const { transport } = this.connection;
-    const keys = transport.keys.finish(key);
+    const keys = transport.keys.finish(key, weight);
     if (keys === undefined) return;
     const request = inSpace(this.id, operation('POST /idempotency/acknowledge', { body: { keys } }));
     detach(async () => (await transport.featureLevel()) >= 2 && transport.request(request)).catch((error: unknown) => {

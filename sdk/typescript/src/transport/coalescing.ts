@@ -9,6 +9,7 @@
 import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { abortable, onAbort } from '../runtime/signals.js';
+import { drained } from '../runtime/turns.js';
 import { type Attempt, type HttpClient, NoResponse, type Response } from './http.js';
 import { batchResults, memberResponse } from './responses.js';
 
@@ -27,7 +28,6 @@ interface Group {
 export class Coalescer {
   readonly #http: HttpClient;
   readonly #open = new Map<string, Group>();
-  #turn: Promise<unknown> | undefined;
 
   constructor(http: HttpClient) {
     this.#http = http;
@@ -46,16 +46,9 @@ export class Coalescer {
     return response ?? this.#http.send({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
   }
 
-  /** Resolves for all callers in one turn of the event loop together, so that writes after separate timers combine. */
-  nextTurn(): Promise<unknown> {
-    return (this.#turn ??= new Promise((resolve) => setImmediate(resolve)).finally(() => (this.#turn = undefined)));
-  }
-
   #startGroup(name: string, space: string): Group {
     const members: Attempt[] = [];
-    // A tick that is queued from a microtask runs after all microtasks.
-    const drained = new Promise((resolve) => queueMicrotask(() => process.nextTick(resolve)));
-    const responses = drained.then(() => {
+    const responses = drained().then(() => {
       if (this.#open.get(name)?.members === members) this.#open.delete(name);
       if (members.length === 1) return [];
       const began = now();

@@ -6,7 +6,7 @@
 
 import { randomBytes } from 'node:crypto';
 
-const BATCH_KEYS = 256;
+const BATCH_WEIGHT = 256;
 // Copies of a process restored from one VM snapshot share the session and the counter. The random suffix keeps them
 // from getting each other's responses, and they have separate sessions again after this much wall time.
 const SESSION_MS = 60_000;
@@ -16,6 +16,7 @@ export class IdempotencyKeys {
   #sessionBegan = -Infinity;
   #number = 0;
   readonly #finished: string[] = [];
+  #finishedWeight = 0;
 
   /** Returns a key that no other request has. */
   next(): string {
@@ -25,8 +26,15 @@ export class IdempotencyKeys {
     return `${this.#session}:${++this.#number}:${randomBytes(4).toString('hex')}`;
   }
 
-  /** Records that a key will not be sent again. Returns a batch to acknowledge when one is full. */
-  finish(key: string): string[] | undefined {
-    return this.#finished.push(key) < BATCH_KEYS ? undefined : this.#finished.splice(0);
+  /**
+   * Records that a key will not be sent again. Returns a batch to acknowledge when one is full.
+   *
+   * @param weight How many ordinary responses the key's response is worth.
+   */
+  finish(key: string, weight: number): string[] | undefined {
+    this.#finished.push(key);
+    if ((this.#finishedWeight += weight) < BATCH_WEIGHT) return undefined;
+    this.#finishedWeight = 0;
+    return this.#finished.splice(0);
   }
 }

@@ -168,6 +168,20 @@ export interface components {
         BatchResults: {
             results: components["schemas"]["BatchResult"][];
         };
+        BeginStep: {
+            once?: components["schemas"]["OnceStep"] | null;
+            quota?: components["schemas"]["QuotaStep"] | null;
+            pool?: components["schemas"]["PoolStep"] | null;
+            budget?: components["schemas"]["BudgetStep"] | null;
+            hold?: components["schemas"]["HoldStep"] | null;
+        };
+        BegunStep: {
+            once?: components["schemas"]["OnceAcquired"];
+            quota?: components["schemas"]["AllowanceConsumed"];
+            pool?: components["schemas"]["UnitsGranted"];
+            budget?: components["schemas"]["Reserved"];
+            hold?: components["schemas"]["HoldAcquired"];
+        };
         BlockingWait: {
             id: string;
             taskId?: string;
@@ -207,6 +221,11 @@ export interface components {
             softLimitMinor: string | null;
             resetEvery: "DAY" | "MONTH" | "NEVER" | "WEEK";
             resetsAt: string | null;
+        };
+        BudgetStep: {
+            budgetId: string;
+            amount: string;
+            settleBy?: string | null;
         };
         BudgetView: {
             id: string;
@@ -271,6 +290,22 @@ export interface components {
         BudgetsVoidRequest: {
             reservationId: string;
             workKey: string;
+        };
+        CallBegun: {
+            steps: components["schemas"]["BegunStep"][];
+            once?: components["schemas"]["OnceAcquired"];
+        };
+        CallEnded: {
+            steps: components["schemas"]["EndedStep"][];
+        };
+        CallsBeginRequest: {
+            scopeId: string;
+            holder: string;
+            holderSession: string;
+            steps: components["schemas"]["BeginStep"][];
+        };
+        CallsEndRequest: {
+            steps: components["schemas"]["EndStep"][];
         };
         Cause: {
             reason: string;
@@ -369,6 +404,23 @@ export interface components {
             refusesNewWork: boolean | null;
             members: components["schemas"]["MemberHealth"][];
         };
+        CompleteMessage: {
+            messageId: string;
+            token: string;
+            result?: components["schemas"]["MessageResult"] | null;
+        };
+        CompleteOnce: {
+            scopeId: string;
+            key: string;
+            token: string;
+            result?: unknown;
+        };
+        Completion: {
+            messageId: string;
+            taskId?: string;
+            state?: string;
+            errorCode?: string;
+        };
         DeadMessage: {
             id: string;
             scopeId: string;
@@ -390,6 +442,29 @@ export interface components {
             messages: components["schemas"]["DeadMessage"][];
             nextCursor: string | null;
         };
+        EndStep: {
+            completeOnce?: components["schemas"]["CompleteOnce"] | null;
+            failOnce?: components["schemas"]["FailOnce"] | null;
+            releaseOnce?: components["schemas"]["ReleaseOnce"] | null;
+            renewOnce?: components["schemas"]["RenewOnce"] | null;
+            releaseGrant?: components["schemas"]["ReleaseGrant"] | null;
+            settleReservation?: components["schemas"]["Settle"] | null;
+            voidReservation?: components["schemas"]["Void"] | null;
+            settleHold?: components["schemas"]["SettleHold"] | null;
+            releaseHold?: components["schemas"]["ReleaseHold"] | null;
+        };
+        EndedStep: {
+            completeOnce?: components["schemas"]["OnceDone"];
+            failOnce?: components["schemas"]["OnceTried"];
+            releaseOnce?: components["schemas"]["OnceTried"];
+            renewOnce?: components["schemas"]["OnceRenewed"];
+            releaseGrant?: components["schemas"]["GrantReleased"];
+            settleReservation?: components["schemas"]["Settled"];
+            voidReservation?: components["schemas"]["Voided"];
+            settleHold?: components["schemas"]["HoldSettled"];
+            releaseHold?: components["schemas"]["HoldSettled"];
+            errorCode?: string;
+        };
         EventPage: {
             events: components["schemas"]["EventView"][];
             nextCursor: string;
@@ -402,6 +477,7 @@ export interface components {
             scopeId: string | null;
             createdAt: string;
             payload: unknown;
+            task?: components["schemas"]["TaskView"];
         };
         Explained: {
             id: string;
@@ -418,6 +494,13 @@ export interface components {
             key?: string;
             amount?: string;
             currency?: string;
+        };
+        FailOnce: {
+            scopeId: string;
+            key: string;
+            token: string;
+            error: string;
+            maxAttempts: number;
         };
         FailedTask: {
             id: string;
@@ -485,6 +568,9 @@ export interface components {
             taskId: string;
             created: boolean;
         };
+        GroupSubmittedMany: {
+            tasks: components["schemas"]["GroupSubmitted"][];
+        };
         GroupView: {
             id: string;
             scopeId: string;
@@ -514,6 +600,9 @@ export interface components {
         };
         GroupsJoinRequest: {
             taskId: string;
+        };
+        GroupsSubmitManyRequest: {
+            tasks: components["schemas"]["NewTask"][];
         };
         GroupsSubmitRequest: {
             taskKey: string;
@@ -564,6 +653,11 @@ export interface components {
         HoldSettled: {
             holdId: string;
             state: string;
+        };
+        HoldStep: {
+            requirements: components["schemas"]["HoldRequirements"];
+            leaseSeconds?: number | null;
+            onExpiry?: "CHARGE" | "RELEASE";
         };
         HoldWithdrawn: {
             holdId: string | null;
@@ -761,9 +855,15 @@ export interface components {
             endedAt?: string;
             traceback?: string;
         };
+        MessagesCompleteManyRequest: {
+            messages: components["schemas"]["CompleteMessage"][];
+        };
         MessagesCompleteRequest: {
             token: string;
             result?: components["schemas"]["MessageResult"] | null;
+        };
+        MessagesCompleted: {
+            messages: components["schemas"]["Completion"][];
         };
         MessagesDiscardManyRequest: {
             reason?: string | null;
@@ -833,6 +933,29 @@ export interface components {
             name: string;
             units?: number;
         };
+        NewRunTask: {
+            taskKey: string;
+            input?: unknown;
+            deadline?: string | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+            workLimit?: string | null;
+            priority?: number;
+            delaySeconds?: number;
+            delayMs?: number | null;
+            label?: string | null;
+            subscriberId?: string | null;
+        };
+        NewTask: {
+            taskKey: string;
+            input?: unknown;
+            deadline?: string | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+            workLimit?: string | null;
+            priority?: number;
+            delaySeconds?: number;
+            delayMs?: number | null;
+            label?: string | null;
+        };
         OnceAcquireRequest: {
             scopeId: string;
             key: string;
@@ -898,6 +1021,11 @@ export interface components {
             holder: string;
             since: string;
             leaseExpiresAt: string;
+        };
+        OnceStep: {
+            key: string;
+            leaseSeconds?: number | null;
+            fingerprint?: string | null;
         };
         OnceTried: {
             state: "FAILED" | "OPEN";
@@ -986,6 +1114,12 @@ export interface components {
             free: number;
             of: number;
         };
+        PoolStep: {
+            permitId: string;
+            units?: number;
+            key?: string | null;
+            leaseSeconds?: number | null;
+        };
         PoolView: {
             id: string;
             name: string;
@@ -1045,6 +1179,11 @@ export interface components {
             needs: components["schemas"]["Wanted"][];
             partial?: boolean;
         };
+        QuotaStep: {
+            allowanceId: string;
+            units?: number;
+            key?: string | null;
+        };
         Reason: {
             code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "PAUSED" | "SLOT" | "TAKE" | "UNITS";
             message: string;
@@ -1071,6 +1210,26 @@ export interface components {
             taskId?: string;
             taskKey?: string;
             workKey?: string;
+        };
+        ReleaseGrant: {
+            grantId: string;
+            token: string;
+            observation?: unknown;
+        };
+        ReleaseHold: {
+            holdId: string;
+            token: string;
+        };
+        ReleaseOnce: {
+            scopeId: string;
+            key: string;
+            token: string;
+        };
+        RenewOnce: {
+            scopeId: string;
+            key: string;
+            token: string;
+            leaseSeconds?: number | null;
         };
         Requirements: {
             pools?: components["schemas"]["NeededUnits"][];
@@ -1163,6 +1322,23 @@ export interface components {
             deadline?: string | null;
             childLimit?: number | null;
         };
+        Settle: {
+            budgetId: string;
+            reservationId: string;
+            amountMinor?: string;
+            workKey: string;
+            allowOverrun?: boolean;
+            amount?: string;
+            final?: boolean;
+        };
+        SettleHold: {
+            holdId: string;
+            token: string;
+            quotas?: components["schemas"]["UsedUnits"][];
+            budgets?: components["schemas"]["UsedMoney"][];
+            inputTokens?: number;
+            outputTokens?: number;
+        };
         Settled: {
             reservationId: string;
             state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
@@ -1222,6 +1398,7 @@ export interface components {
             reservations: string[];
             label?: string;
             retryOf?: string;
+            requirements?: components["schemas"]["RequirementsView"];
         };
         TaskRetried: {
             taskId: string;
@@ -1266,6 +1443,16 @@ export interface components {
             tasks: components["schemas"]["TaskView"][];
             nextCursor: string | null;
         };
+        TasksAdmitManyRequest: {
+            scopeId: string;
+            mailboxId: string;
+            holder: string;
+            holderSession: string;
+            leaseSeconds?: number | null;
+            waitMs?: number;
+            includeDescendants?: boolean;
+            maxTasks: number;
+        };
         TasksAdmitRequest: {
             scopeId: string;
             mailboxId: string;
@@ -1274,6 +1461,10 @@ export interface components {
             leaseSeconds?: number | null;
             waitMs?: number;
             includeDescendants?: boolean;
+        };
+        TasksAdmitted: {
+            tasks: components["schemas"]["TaskAdmitted"][];
+            more?: boolean;
         };
         TasksCancelRequest: {
             reason?: string | null;
@@ -1291,19 +1482,27 @@ export interface components {
             limit?: number;
             cursor?: string | null;
         };
+        TasksSubmitManyRequest: {
+            scopeId: string;
+            mailboxId: string;
+            tasks: components["schemas"]["NewRunTask"][];
+        };
         TasksSubmitRequest: {
             scopeId: string;
             mailboxId: string;
             taskKey: string;
             input?: unknown;
             deadline?: string | null;
-            subscriberId?: string | null;
             requirements?: components["schemas"]["Requirements"] | null;
             workLimit?: string | null;
             priority?: number;
             delaySeconds?: number;
             delayMs?: number | null;
             label?: string | null;
+            subscriberId?: string | null;
+        };
+        TasksSubmitted: {
+            tasks: components["schemas"]["TaskSubmitted"][];
         };
         TimerView: {
             id: string;
@@ -1408,6 +1607,11 @@ export interface components {
             units: number;
             cooldownMs?: number | null;
         };
+        Void: {
+            budgetId: string;
+            reservationId: string;
+            workKey: string;
+        };
         Voided: {
             reservationId: string;
             state: "ACTIVE" | "RELEASED" | "SETTLED" | "VOIDED";
@@ -1446,6 +1650,7 @@ export interface components {
         };
         Withdrawn: {
             messageId: string | null;
+            messageIds?: string[];
         };
         WorkLimitView: {
             id: string;
@@ -1576,6 +1781,14 @@ export interface components {
             "POST /budgets/{budgetId}/void": {
                 body: components["schemas"]["BudgetsVoidRequest"];
                 response: components["schemas"]["Voided"];
+            };
+            "POST /calls/begin": {
+                body: components["schemas"]["CallsBeginRequest"];
+                response: components["schemas"]["CallBegun"];
+            };
+            "POST /calls/end": {
+                body: components["schemas"]["CallsEndRequest"];
+                response: components["schemas"]["CallEnded"];
             };
             "GET /claims": {
                 query: {
@@ -1730,6 +1943,10 @@ export interface components {
             };
             "POST /mailboxes/{mailboxId}/resume": {
                 response: components["schemas"]["MailboxSettings"];
+            };
+            "POST /messages/complete-many": {
+                body: components["schemas"]["MessagesCompleteManyRequest"];
+                response: components["schemas"]["MessagesCompleted"];
             };
             "POST /messages/withdraw": {
                 body: components["schemas"]["MessagesWithdrawRequest"];
@@ -1943,6 +2160,10 @@ export interface components {
                 body: components["schemas"]["GroupsSubmitRequest"];
                 response: components["schemas"]["GroupSubmitted"];
             };
+            "POST /task-groups/{groupId}/tasks/submit-many": {
+                body: components["schemas"]["GroupsSubmitManyRequest"];
+                response: components["schemas"]["GroupSubmittedMany"];
+            };
             "POST /task-groups/{groupId}/tasks/{taskId}/accept": {
                 response: components["schemas"]["GroupView"];
             };
@@ -1966,6 +2187,14 @@ export interface components {
             "POST /tasks/admit": {
                 body: components["schemas"]["TasksAdmitRequest"];
                 response: components["schemas"]["TaskAdmitted"];
+            };
+            "POST /tasks/admit-many": {
+                body: components["schemas"]["TasksAdmitManyRequest"];
+                response: components["schemas"]["TasksAdmitted"];
+            };
+            "POST /tasks/submit-many": {
+                body: components["schemas"]["TasksSubmitManyRequest"];
+                response: components["schemas"]["TasksSubmitted"];
             };
             "GET /tasks/{taskId}": {
                 query: {
@@ -2029,6 +2258,7 @@ export interface components {
                     scopeId?: string;
                     limit?: number;
                     waitSeconds?: number;
+                    includeTasks?: boolean;
                 };
                 response: components["schemas"]["EventPage"];
             };
@@ -2040,6 +2270,7 @@ export interface components {
                     scopeId?: string;
                     limit?: number;
                     waitSeconds?: number;
+                    includeTasks?: boolean;
                 };
                 response: string;
             };

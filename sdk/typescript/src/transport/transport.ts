@@ -11,6 +11,7 @@ import { RunstateError, UnavailableError, UnsupportedError, ValidationError } fr
 import { isPlainObject, NotJson, stringify } from '../json.js';
 import { clamp, elapsedSince, type Instant, instant, now, sleep } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
+import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
@@ -108,7 +109,7 @@ export class Transport {
       // thousands of new connections would make a slow node slower.
       const burst = retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests;
       const coalesce = (retries === 0 || burst) && method !== 'GET' && holdMs === 0;
-      if (coalesce && burst) await this.#coalescer.nextTurn();
+      if (coalesce && burst) await nextTurn();
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
       const outcome = await this.#attempt(endpoint, attempt, coalesce);

@@ -14,7 +14,7 @@ import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
-import { handling, type LeasedMessage } from '../operations/deliveries.js';
+import { handling, type LeasedMessage } from '../operations/queues/deliveries.js';
 import { pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
 import { sleep } from '../runtime/clock.js';

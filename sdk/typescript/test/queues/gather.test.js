@@ -132,7 +132,7 @@ describe('gather', { concurrency: true }, () => {
     await nothingLeft();
   });
 
-  for (const step of ['/task-groups', '/watch', '/batch', 'waitSeconds=25']) {
+  for (const step of ['/task-groups', '/watch', '/submit-many', 'waitSeconds=25']) {
     it(`cancels its jobs if it is aborted during the request for ${step}`, async (t) => {
       const { server, proxied, nothingLeft } = await startEcho(t);
       const [{ proxy, client }, controller] = [await proxied(), new AbortController()];

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { forever, start } from '../queues/helpers.js';
 import { startProgram } from '../support/program.js';
+import { operations } from '../support/proxy.js';
 import { eventually, range } from '../support/server.js';
 
 describe('queues', { concurrency: true }, () => {
@@ -16,6 +17,18 @@ describe('queues', { concurrency: true }, () => {
     assert.ok(proxy.requests.length < 30, `${proxy.requests.length} requests`);
     assert.deepEqual(await client.queue('echo').gather(range(250), { need: 250 }), range(250));
   });
+
+  for (const progress of [undefined, () => {}]) {
+    it(`need at most 0.3 operations per job to gather 1,000 ${progress ? 'with' : 'without'} progress`, async (t) => {
+      const { serve, proxied } = await start(t);
+      const { proxy, client } = await proxied();
+      const echo = client.queue('echo', (input) => input, { concurrency: 32 });
+      serve({}, client);
+      assert.deepEqual(await echo.gather(range(1000), { progress }), range(1000));
+      // Producer and worker together. No operation takes more than one request or one commit.
+      assert.ok(operations(proxy).length <= 300, `${operations(proxy).length} operations`);
+    });
+  }
 
   it('return a job at shutdown if it waits for a job that only this worker could start', async (t) => {
     const { rs, serve, states, warned } = await start(t);

@@ -57,3 +57,12 @@ export function nextRequest(suffix, fault) {
 export function requested(proxy, pattern) {
   return eventually(() => proxy.requests.some(({ path }) => pattern.test(path)));
 }
+
+/** Returns the routes of the operations that the proxy has received, also inside batches, without IDs or queries. */
+export function operations(proxy) {
+  const route = ({ method, path }) =>
+    `${method} ${path.replace(/^\/v1\/spaces\/[^/]+|\?.*/g, '').replace(/\/[a-z]+_\w+/g, '/*')}`;
+  return proxy.requests.flatMap((request) =>
+    request.path.endsWith('/batch') ? JSON.parse(request.body).operations.map(route) : [route(request)],
+  );
+}

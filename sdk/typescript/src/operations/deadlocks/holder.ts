@@ -12,7 +12,7 @@ import { detach } from '../../runtime/detached.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
-import type { LeasedMessage } from '../deliveries.js';
+import type { LeasedMessage } from '../queues/deliveries.js';
 import type { Awaiting } from './awaiters.js';
 
 /** How long a wait must last to count as stuck. Until then, it may be in a race with a timer. */

@@ -6,7 +6,7 @@ import type { Lease } from '../../leases/lease.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { LinkedController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
-import { handling } from '../deliveries.js';
+import { handling } from '../queues/deliveries.js';
 import type { Wait } from '../long-poll.js';
 import { awaiters, inFrame } from './awaiters.js';
 import { Holder, type LongWait, STUCK_MS, type WaitTarget } from './holder.js';

@@ -10,8 +10,8 @@ import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
 import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
 import type { Call } from '../../operations/call.js';
-import { isRefusal } from '../../operations/consumer.js';
-import type { LeasedMessage, Nack } from '../../operations/deliveries.js';
+import { isRefusal } from '../../operations/queues/consumer.js';
+import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
@@ -55,7 +55,8 @@ export class Attempt {
       call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
     }
     try {
-      const work = (): Promise<unknown> => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]);
+      const work = (): Promise<unknown> =>
+        this.#received.start(() => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]));
       await abortable(
         runCall(run, call, () => this.#begin(), work),
         timeout?.signal,
@@ -164,6 +165,7 @@ async function openBills(
 async function requiredBudgets({ space, message }: LeasedMessage): Promise<Wire<'MoneyNeeded'>[]> {
   const { taskId = '', reservations = [] } = message;
   if (reservations.length === 0) return [];
+  if (message.requirements) return message.requirements.budgets ?? []; // only a bulk admission has them
   const task = await space.call('GET /tasks/{taskId}', { params: { taskId } });
   const { mailboxId } = task;
   const { requirements } = task.requirements

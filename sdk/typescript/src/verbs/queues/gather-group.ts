@@ -1,19 +1,27 @@
 /**
  * The task group of one `gather` call.
  *
- * Jobs are submitted in batches. A call that only needs all jobs to end long-polls the group. A call that evaluates each
- * result watches the group's events in one long poll. The verdicts go in one final batch, which also cancels the rest.
+ * Jobs are submitted in bulk. A call that only needs all jobs to end long-polls the group, and then lists them. A call
+ * that evaluates each result watches the group's events in one long poll. At feature level 2, the events carry the
+ * results. The verdicts go in one final batch, which also cancels the rest.
  */
 
 import { AuthError, CursorExpiredError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
-import { sendBatch } from '../../operations/batch.js';
-import { handling } from '../../operations/deliveries.js';
+import { retryWhileBusy, sendBatch, sendInBulk } from '../../operations/batch.js';
+import { handling } from '../../operations/queues/deliveries.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
-import { isUnfinished, type Task } from '../../operations/tasks.js';
+import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
-import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
+import {
+  type BodyOf,
+  operation,
+  type RequestParts,
+  type ResponseOf,
+  type Route,
+  type Wire,
+} from '../../transport/routes.js';
 import type { Reply } from '../../transport/transport.js';
 import { type Address, jobFields, type JobRequest } from './jobs.js';
 
@@ -21,6 +29,9 @@ const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cann
 const MAX_SINGLE_READS = 10; // more jobs than this are read by listing the group's tasks
 const PAGE_SIZE = 100; // small, because results may be large
 const EVENT_TYPES = 'task.succeeded,task.failed,task.cancelled,task.expired,group.finalized';
+
+/** The IDs of pending jobs that may have ended, each with its task if the response included that. */
+type Candidates = ReadonlyMap<string, Task | undefined>;
 
 export class GatherGroup {
   /** The IDs of the jobs that `waitFinished` has not returned yet. */
@@ -33,6 +44,8 @@ export class GatherGroup {
   #scopeId = '';
   #cursor: string | undefined;
   #finalized = false;
+  #hasBulk = false;
+  #sawFailure = false;
   #readingDetails: Promise<unknown> = Promise.resolve();
   #maxSingleReads = MAX_SINGLE_READS;
 
@@ -53,6 +66,7 @@ export class GatherGroup {
     const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];
     const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
     const level = await space.featureLevel(this.#signal);
+    this.#hasBulk = level >= 2;
     const callerTaskId = threshold === undefined && level >= 2 ? handling.getStore()?.message.taskId : undefined;
     const body = {
       parentScopeId,
@@ -67,10 +81,8 @@ export class GatherGroup {
     const { groupId, scopeId } = await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal);
     [this.#groupId, this.#scopeId] = [groupId, scopeId];
     if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
-    const writes = jobs.map((job) =>
-      operation('POST /task-groups/{groupId}/tasks', { params: { groupId }, body: jobFields(job, address, level) }),
-    );
-    const ids = (await sendBatch<Wire<'GroupSubmitted'>>(space, writes, this.#signal)).map(({ taskId }) => taskId);
+    const submitted = await this.#submitTasks(jobs.map((job) => jobFields(job, address, level)));
+    const ids = submitted.map(({ taskId }) => taskId);
     ids.forEach((id) => this.pending.add(id));
     this.#maxSingleReads = Math.max(MAX_SINGLE_READS, ids.length / PAGE_SIZE);
     return ids;
@@ -79,7 +91,12 @@ export class GatherGroup {
   /** Waits once, and returns the pending jobs that have ended. Throws `StoppedError` if the run has ended. */
   async waitFinished(): Promise<Task[]> {
     const candidates = await (this.#useEvents ? this.#watch(HOLD_MS) : this.#poll());
-    const finished = (await this.#fetchTasks(candidates)).filter((task) => !isUnfinished(task));
+    const fetched = await this.#fetchTasks(new Set([...candidates.keys()].filter((id) => !candidates.get(id))));
+    const included = [...candidates.values()].filter((task) => task !== undefined);
+    const finished = [...included, ...fetched].filter((task) => !isUnfinished(task));
+    // The first failure becomes the cause of the call's error, so it needs its stack trace.
+    const failed = this.#sawFailure ? -1 : finished.findIndex(({ state }) => state === 'FAILED');
+    if (failed >= 0) [finished[failed], this.#sawFailure] = [await this.withDetails(finished[failed]!), true];
     finished.forEach(({ id }) => this.pending.delete(id));
     return finished;
   }
@@ -106,7 +123,24 @@ export class GatherGroup {
     );
   }
 
-  async #poll(): Promise<ReadonlySet<string>> {
+  #submitTasks(jobs: BodyOf<'POST /task-groups/{groupId}/tasks'>[]): Promise<Wire<'GroupSubmitted'>[]> {
+    const [space, params, signal] = [this.#space, { groupId: this.#groupId }, this.#signal];
+    if (!this.#hasBulk) {
+      const writes = jobs.map((body) => operation('POST /task-groups/{groupId}/tasks', { params, body }));
+      return sendBatch(space, writes, signal);
+    }
+    return sendInBulk(jobs, async (tasks) => {
+      const request = { params, body: { tasks }, signal };
+      const send = () => space.call('POST /task-groups/{groupId}/tasks/submit-many', request);
+      return (await retryWhileBusy(space, send, signal)).tasks;
+    });
+  }
+
+  get #allPending(): Candidates {
+    return new Map([...this.pending].map((id) => [id, undefined]));
+  }
+
+  async #poll(): Promise<Candidates> {
     const waitMs = this.#incremental ? POLL_INTERVAL_MS : HOLD_MS;
     const group = await this.#read(
       'GET /task-groups/{groupId}',
@@ -115,16 +149,17 @@ export class GatherGroup {
     );
     this.#finalized = group.state === 'FINALIZED';
     throwIfRunEnded(group.outcomeReason);
-    return this.#incremental || this.#finalized ? this.pending : new Set();
+    return this.#incremental || this.#finalized ? this.#allPending : new Map();
   }
 
-  async #watch(waitMs: number): Promise<ReadonlySet<string>> {
+  async #watch(waitMs: number): Promise<Candidates> {
     const query = {
       scopeId: this.#scopeId,
       types: EVENT_TYPES,
       limit: 1000,
       waitSeconds: waitMs / 1000,
       cursor: this.#cursor,
+      includeTasks: this.#hasBulk || undefined,
     };
     try {
       const { events, nextCursor } = await this.#read('GET /watch', { query }, waitMs);
@@ -132,17 +167,18 @@ export class GatherGroup {
       for (const { type, payload } of events) {
         if (type === 'group.finalized') throwIfRunEnded((payload as { reason?: string }).reason);
       }
-      return new Set(events.map(({ aggregate }) => aggregate.id).filter((id) => this.pending.has(id)));
+      const ours = events.filter(({ aggregate }) => this.pending.has(aggregate.id));
+      return new Map(ours.map(({ aggregate, task }) => [aggregate.id, task]));
     } catch (error) {
       if (error instanceof CursorExpiredError) {
         this.#cursor = undefined;
         await this.#watch(0);
-        return this.pending;
+        return this.#allPending;
       }
       if (!(error instanceof AuthError)) throw error;
       debug('gather: failed to watch events, polling the jobs instead: %s', error.message);
       this.#useEvents = false;
-      return new Set();
+      return new Map();
     }
   }
 

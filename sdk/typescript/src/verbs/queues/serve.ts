@@ -3,8 +3,8 @@
 import { checkCount, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
-import { Consumer, type ConsumerSettings } from '../../operations/consumer.js';
-import { receive } from '../../operations/deliveries.js';
+import { Consumer, type ConsumerSettings } from '../../operations/queues/consumer.js';
+import { receive } from '../../operations/queues/deliveries.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
@@ -92,13 +92,13 @@ function serveQueue(
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
-    async receive(signal) {
+    async receive(max, signal) {
       try {
         address = await queue.address(signal);
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
-        return await receive(run.space, { ...poll, signal });
+        return await receive(run.space, { ...poll, max, signal });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         throw error;

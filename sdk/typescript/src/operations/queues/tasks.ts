@@ -1,8 +1,8 @@
 /** Task requests, shared by task handles and queues. */
 
-import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
-import { pollWhile, type Wait } from './long-poll.js';
+import type { Space } from '../../session/space.js';
+import type { Wire } from '../../transport/routes.js';
+import { pollWhile, type Wait } from '../long-poll.js';
 
 export type Task = Wire<'TaskView'>;
 

@@ -1,26 +1,32 @@
 /**
  * Receives messages and tasks from a queue, and reports their outcomes.
  *
- * If the caller of a receive request is gone, or its event loop stays blocked, the delivery is withdrawn: the message
- * returns to its position in the queue and uses no attempt.
+ * If the caller of a receive request is gone, or its event loop stays blocked, the request is withdrawn: each message
+ * that it delivered returns to its position in the queue and uses no attempt.
  */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
-import { LeaseLostError } from '../errors.js';
-import type { Lease } from '../leases/lease.js';
-import { sleep } from '../runtime/clock.js';
-import { describeError, stackTrace } from '../runtime/log.js';
-import type { Space } from '../session/space.js';
-import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
-import { ignoreLoss, sendWithRetries } from './background-retry.js';
-import { HOLD_MS_MAX } from './long-poll.js';
+import { hasCode, isOutage, mayHaveApplied } from '../../codes.js';
+import { LeaseLostError } from '../../errors.js';
+import type { Lease } from '../../leases/lease.js';
+import { type Instant, sleep } from '../../runtime/clock.js';
+import { describeError, stackTrace } from '../../runtime/log.js';
+import { TimeSlice } from '../../runtime/turns.js';
+import type { Space } from '../../session/space.js';
+import { inSpace, operation, type Wire } from '../../transport/routes.js';
+import type { SendOptions } from '../../transport/transport.js';
+import { ignoreLoss, sendWithRetries } from '../background-retry.js';
+import { complete, type Completed } from './completions.js';
+import { HOLD_MS_MAX } from '../long-poll.js';
 
 const RETRY_MS = 1000;
+const ADMIT_MAX = 64; // the server's limit on the tasks of one request
 
 /** A message or task, and the resources that admission acquired with it. */
 export type Message = Wire<'ReceivedMessage'> &
-  Partial<Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations' | 'label' | 'retryOf'>>;
+  Partial<
+    Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations' | 'requirements' | 'label' | 'retryOf'>
+  >;
 
 export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
 
@@ -38,6 +44,7 @@ export class LeasedMessage {
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #params: { messageId: string };
   readonly #token: string;
+  readonly #slice: TimeSlice;
   #finishing: Promise<unknown> = Promise.resolve();
   #givingUp: Promise<void> | undefined;
 
@@ -47,9 +54,11 @@ export class LeasedMessage {
     readonly lease: Lease,
     readonly mailboxId: string,
     token: string,
+    slice: TimeSlice,
   ) {
     this.#params = { messageId: message.id };
     this.#token = token;
+    this.#slice = slice;
   }
 
   /** Whether the handler counts against its consumer's concurrency. */
@@ -75,12 +84,25 @@ export class LeasedMessage {
     this.lease.setAutomatic(true);
   }
 
+  /**
+   * Calls the handler. Throws `LeaseLostError` if the lease is lost by then.
+   *
+   * If the handlers of deliveries that arrived together block the event loop, it runs between them. Otherwise their
+   * results would wait for the last one, and their durations would add up against `maxBlocked`.
+   */
+  start<T>(handler: () => T): Promise<Awaited<T>> {
+    return this.#slice.run(() => {
+      this.lease.throwIfLost();
+      return handler();
+    });
+  }
+
   /** Reports success, retrying through an outage for as long as the lease is valid. */
   async complete(result?: Wire<'MessageResult'>): Promise<void> {
-    const body = { token: this.#token, result };
+    const completion = { ...this.#params, token: this.#token, result };
     for (;;) {
       try {
-        return await this.#finish(operation('POST /messages/{messageId}/complete', { params: this.#params, body }));
+        return await this.#finish(() => complete(this.space, completion));
       } catch (error) {
         if (!isOutage(error)) throw error;
         this.space.session.warn(`failed to record the completion of ${this.lease.label}: ${describeError(error)}`);
@@ -99,7 +121,7 @@ export class LeasedMessage {
       ...fields,
       token: this.#token,
     };
-    return this.#finish(operation('POST /messages/{messageId}/nack', { params: this.#params, body }));
+    return this.#finish(() => this.space.call('POST /messages/{messageId}/nack', { params: this.#params, body }));
   }
 
   /** Reports that the work threw. By default, the message gets another attempt. Never throws. */
@@ -111,7 +133,7 @@ export class LeasedMessage {
   takeBack(): Promise<void> {
     const request = { params: this.#params, body: { token: this.#token } };
     return (this.#givingUp ??= this.#giveUp(() =>
-      this.#finish(operation('POST /messages/{messageId}/take-back', request)),
+      this.#finish(() => this.space.call('POST /messages/{messageId}/take-back', request)),
     ));
   }
 
@@ -127,10 +149,10 @@ export class LeasedMessage {
   }
 
   /** Sends an outcome, unless one was already reported. After any error but `LeaseLostError`, it can be retried. */
-  #finish(request: Operation): Promise<void> {
+  #finish(send: () => Promise<object>): Promise<void> {
     const finishing = this.#finishing.then(async () => {
       if (this.lease.ended) this.lease.throwIfLost();
-      else this.state = (await this.lease.finish(() => this.space.send<{ state?: string }>(request))).body.state;
+      else this.state = (await this.lease.finish<Completed>(send)).state;
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;
@@ -158,22 +180,23 @@ export interface Receive {
   mailboxId: string;
   /** Receive only a task whose requirements are all available, and acquire them with it. */
   admission: boolean;
+  /** The most deliveries to take. Only admission at feature level 2 takes more than one. */
+  max: number;
   leaseSeconds: number;
   waitMs: number;
   includeDescendants: boolean;
   signal: AbortSignal | undefined;
 }
 
-/** Receives the next message or task, or `null` if there was none in time. Its lease is not renewed automatically. */
-export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage | null> {
-  const { scopeId, mailboxId, admission, leaseSeconds, includeDescendants, signal } = request;
+/** Receives the next messages or tasks, or none if there were none in time. Their leases are not renewed automatically. */
+export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage[]> {
+  const { mailboxId, admission, leaseSeconds, signal } = request;
   const space = unpinned.pin();
   const { leases } = space.connection;
   await leases.ready(signal);
+  const max = admission && request.max > 1 && (await space.featureLevel(signal)) >= 2 ? request.max : 1;
   const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX));
-  const body = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
   const idempotencyKey = space.newKey();
-  const options = { idempotencyKey, holdMs: waitMs, signal };
   const withdrawal = operation('POST /messages/withdraw', { body: { idempotencyKey } });
   const withdraw = (): void => {
     const failure = 'failed to withdraw an abandoned receive request, so any message waits for its lease to expire';
@@ -182,40 +205,82 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
   const disarm = await leases.watchdog({ request: inSpace(space.id, withdrawal), afterMs: (leaseSeconds * 1000) / 3 });
   let delivered = false;
   try {
-    const reply = admission
-      ? await space.request('POST /tasks/admit', { body: { ...body, mailboxId }, ...options })
-      : await space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body, ...options });
-    if (reply.status === 204) return null;
-    delivered = true;
-    const { token, leaseExpiresAt } = reply.body;
-    const message = 'message' in reply.body ? reply.body.message : { ...reply.body, id: reply.body.messageId };
-    const lease = await leases.track(
-      {
-        label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
-        identity: token,
-        proof: { token },
-        spaceId: space.id,
-        renewal: operation('POST /messages/{messageId}/renew', { params: { messageId: message.id }, body: { token } }),
-        seconds: leaseSeconds,
-        sentAt: reply.sentAt,
-        expiresAt: leaseExpiresAt,
-        automatic: false,
-      },
-      signal,
+    const { offers, sentAt } = await poll(
+      space,
+      { ...request, max, waitMs },
+      { idempotencyKey, holdMs: waitMs, signal },
     );
-    if (!disarm()) {
-      lease.end();
-      withdraw(); // the watchdog's request may have failed
-      return null;
+    if (offers.length === 0) return [];
+    delivered = true;
+    const slice = new TimeSlice();
+    const outcomes = await Promise.allSettled(
+      offers.map(async (offer) => {
+        const lease = await track(space, offer, sentAt, request);
+        return new LeasedMessage(space, offer.message, lease, mailboxId, offer.token, slice);
+      }),
+    );
+    const received = outcomes.flatMap((outcome) => (outcome.status === 'fulfilled' ? [outcome.value] : []));
+    // A lease that ended before the response was read does not affect the others.
+    const failure = outcomes
+      .filter((outcome) => outcome.status === 'rejected')
+      .find(({ reason }) => signal?.aborted || !(reason instanceof LeaseLostError));
+    if (failure === undefined && disarm()) {
+      space.acknowledge(idempotencyKey, offers.length);
+      return received;
     }
-    space.acknowledge(idempotencyKey);
-    return new LeasedMessage(space, message, lease, mailboxId, token);
+    received.forEach(({ lease }) => lease.end());
+    if (failure !== undefined) throw failure.reason;
+    withdraw(); // the watchdog's request may have failed
+    return [];
   } catch (error) {
-    if (error instanceof LeaseLostError && !signal?.aborted) return null; // it ended before the response was read
-    if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return null; // the watchdog withdrew the request
+    if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return []; // the watchdog withdrew the request
     if (delivered || mayHaveApplied(error, signal)) withdraw();
     throw error;
   } finally {
     disarm();
   }
+}
+
+/** A delivery whose lease is not tracked yet. */
+type Offer = Pick<Wire<'Received'>, 'token' | 'leaseExpiresAt'> & { message: Message };
+
+async function poll(
+  space: Space,
+  request: Receive,
+  options: SendOptions,
+): Promise<{ offers: Offer[]; sentAt: Instant }> {
+  const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants } = request;
+  const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
+  const maxTasks = Math.min(max, ADMIT_MAX);
+  const { status, body, sentAt } = await (!admission
+    ? space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body: fields, ...options })
+    : max === 1
+      ? space.request('POST /tasks/admit', { body: { ...fields, mailboxId }, ...options })
+      : space.request('POST /tasks/admit-many', { body: { ...fields, mailboxId, maxTasks }, ...options }));
+  if (status === 204) return { offers: [], sentAt };
+  if ('message' in body) return { offers: [body], sentAt };
+  const offers = ('tasks' in body ? body.tasks : [body]).map(({ token, leaseExpiresAt, ...task }) => ({
+    token,
+    leaseExpiresAt,
+    message: { ...task, id: task.messageId },
+  }));
+  return { offers, sentAt };
+}
+
+function track(space: Space, offer: Offer, sentAt: Instant, { leaseSeconds, signal }: Receive): Promise<Lease> {
+  const { message, token, leaseExpiresAt } = offer;
+  return space.connection.leases.track(
+    {
+      label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
+      identity: token,
+      proof: { token },
+      spaceId: space.id,
+      renewal: operation('POST /messages/{messageId}/renew', { params: { messageId: message.id }, body: { token } }),
+      seconds: leaseSeconds,
+      sentAt,
+      expiresAt: leaseExpiresAt,
+      automatic: false,
+    },
+    signal,
+  );
 }

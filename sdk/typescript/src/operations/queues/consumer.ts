@@ -1,24 +1,26 @@
 /**
  * The consumer loop: polls a queue while there is spare concurrency, and holds each delivery until its handler ends.
  *
- * A consumer has at most one long poll open. When asked to stop, it takes no new deliveries and waits for its handlers.
- * Deliveries that outlast the shutdown go back to the queue without using an attempt.
+ * A consumer has at most one long poll open, which asks for one delivery for each free slot. When asked to stop, it takes
+ * no new deliveries and waits for its handlers. Deliveries that outlast the shutdown go back to the queue without using
+ * an attempt.
  *
  * A refusal is an error from a `budget`, `limit` or `slots` wrapper that kept the handler from starting. It uses no
  * attempt either. A temporary refusal pauses the consumer, which would otherwise receive the same delivery again at
  * once, and a misconfiguration ends it.
  */
 
-import { isTransient } from '../codes.js';
-import * as errors from '../errors.js';
-import { now, sleep, uniform, waitAtMost } from '../runtime/clock.js';
-import { describeError, errorReport } from '../runtime/log.js';
-import { abortable, LinkedController, whenAborted } from '../runtime/signals.js';
-import type { Space } from '../session/space.js';
-import { type Bill, unpaidBills } from './bills.js';
-import { Call } from './call.js';
+import { isTransient } from '../../codes.js';
+import * as errors from '../../errors.js';
+import { now, sleep, uniform, waitAtMost } from '../../runtime/clock.js';
+import { describeError, errorReport } from '../../runtime/log.js';
+import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
+import { drained } from '../../runtime/turns.js';
+import type { Space } from '../../session/space.js';
+import { type Bill, unpaidBills } from '../bills.js';
+import { Call } from '../call.js';
 import { handling, type LeasedMessage } from './deliveries.js';
-import { retryTransient } from './long-poll.js';
+import { retryTransient } from '../long-poll.js';
 
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
@@ -38,8 +40,8 @@ export interface ConsumerSettings {
   force?: AbortSignal;
   /** The IDs of the other queues that stop with this one. */
   served?: Set<string>;
-  /** Polls once for a delivery. */
-  receive(signal: AbortSignal): Promise<LeasedMessage | null>;
+  /** Polls once for at most `max` deliveries. */
+  receive(max: number, signal: AbortSignal): Promise<LeasedMessage[]>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
   work(received: LeasedMessage, call: Call): Promise<unknown>;
 }
@@ -74,15 +76,16 @@ export class Consumer {
     if (this.#fatal) throw this.#fatal.error;
   }
 
-  get #isFull(): boolean {
-    const { concurrency } = this.#settings;
-    if (this.#working.size < concurrency) return false;
-    return [...this.#working.keys()].filter(({ occupiesSlot }) => occupiesSlot).length >= concurrency;
+  get #freeSlots(): number {
+    let free = this.#settings.concurrency;
+    for (const { occupiesSlot } of this.#working.keys()) if (occupiesSlot) free--;
+    return free;
   }
 
   async #takeNext(signal: AbortSignal): Promise<void> {
-    while (this.#isFull) {
+    while (this.#freeSlots <= 0) {
       await abortable(new Promise<void>((resolve) => (this.#slotFreed = resolve)), signal);
+      await drained(); // one response may free many slots
     }
     if (this.#pause !== undefined) {
       const [{ refusal, wake }, ms] = [this.#pause, this.#pauseMs];
@@ -93,8 +96,15 @@ export class Consumer {
     }
     signal.throwIfAborted();
     const againAt = now() + MIN_POLL_INTERVAL_MS;
-    const received = await retryTransient(this.#space, () => this.#settings.receive(signal), { signal });
-    if (received === null) return sleep((againAt - now()) * uniform(1, 1.25), signal);
+    // After a refusal, one delivery is enough to find out whether handlers can start again.
+    const max = (): number => (this.#pauseMs > REFUSAL_PAUSE_MS.first ? 1 : Math.max(this.#freeSlots, 1));
+    const deliveries = await retryTransient(this.#space, () => this.#settings.receive(max(), signal), { signal });
+    if (deliveries.length === 0) return sleep((againAt - now()) * uniform(1, 1.25), signal);
+    deliveries.forEach(({ lease }) => lease.setAutomatic(true)); // the first handler may block the event loop
+    deliveries.forEach((received) => this.#start(received));
+  }
+
+  #start(received: LeasedMessage): void {
     received.onSlotChange = () => this.#slotFreed();
     const working = handling.run(received, () => unpaidBills.run(this.#unpaid, () => this.#work(received)));
     this.#working.set(received, working);
