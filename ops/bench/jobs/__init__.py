@@ -1,0 +1,1 @@
+"""The part `jobs`: runstate's Python SDK against Celery, procrastinate and DBOS."""

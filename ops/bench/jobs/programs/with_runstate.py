@@ -1,0 +1,52 @@
+"""Jobs through runstate's Python SDK. Every setting but the concurrency has its default."""
+
+import threading
+from typing import Any
+
+import aiohttp
+
+import runstate
+from ops.bench.jobs.programs.protocol import CONCURRENCY, aecho, echo, run, serve_commands
+
+jobs = runstate.queue("jobs", concurrency=CONCURRENCY)(echo)
+async_jobs = runstate.queue("async-jobs", concurrency=CONCURRENCY)(aecho)
+serial_jobs = runstate.queue("serial-jobs")(echo)
+
+
+class RequestCounter:
+    """Counts the HTTP requests of this process. The nodes' metrics count each part of a batch as a request."""
+
+    def __init__(self) -> None:
+        self._requests = 0
+        send = aiohttp.ClientRequest.send
+
+        def count_and_send(*arguments: Any) -> Any:
+            self._requests += 1
+            return send(*arguments)
+
+        aiohttp.ClientRequest.send = count_and_send  # type: ignore[method-assign,assignment]
+
+    def read(self) -> int:
+        if not self._requests:
+            raise RuntimeError("no request was counted: aiohttp no longer sends them with ClientRequest.send")
+        return self._requests
+
+
+def caller() -> None:
+    serve_commands(
+        gather=jobs.gather,
+        gather_async=async_jobs.gather,
+        gather_serial=serial_jobs.gather,
+        gather_with_progress=lambda numbers: jobs.gather(numbers, progress=lambda done, total: None),
+        call=jobs,
+        count_requests=RequestCounter().read,
+    )
+
+
+def worker() -> None:
+    threading.Thread(target=serve_commands, kwargs={"count_requests": RequestCounter().read}, daemon=True).start()
+    runstate.serve()
+
+
+if __name__ == "__main__":
+    run(caller, worker)
