@@ -11,7 +11,7 @@ SLOW_JOBS ?= 6
 UP ?=
 # Arguments of pytest, for example: make test TESTS=tests/cluster
 TESTS ?=
-# Arguments of the benchmarks, for example: make bench BENCH="--parts claims,tasks"
+# Arguments of the benchmarks, for example: make bench BENCH="claims tasks"
 BENCH ?=
 # Number of simulation seeds, and the first seed.
 SEEDS ?= 100
@@ -33,7 +33,7 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install demo up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-peers bench-llm pins release clean
+.PHONY: help install demo up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -51,8 +51,8 @@ help:
 	@echo "make generate  regenerate the reference pages, benchmark tables, dashboards and TypeScript wire types"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"
 	@echo "make docs-links  check the site's external links"
-	@echo "make bench     benchmark a local cluster, in about eight minutes (one part: BENCH=\"--parts claims\")"
-	@echo "make bench-peers  also measure etcd, PostgreSQL and Redis, and update the figures in the documentation"
+	@echo "make bench     compare with other systems on this machine, in about 20 minutes (one part: BENCH=claims)"
+	@echo "make bench-publish  the same, and update the figures in the documentation"
 	@echo "make bench-llm  benchmark LLM metering with 200 agents and a leader kill, and update its figures"
 	@echo "make pins      update the pinned dependency versions and hashes"
 	@echo "make release   build wheels, sdists, the npm package, constraints and the Helm chart in dist (ops/RELEASING.md)"
@@ -114,16 +114,15 @@ docs-links: $(VENV)/.installed-dev $(VENV)/.installed-docs
 	@$(BIN)/python -m ops.docgen.pages
 	@$(BIN)/python -m sphinx -c ops/docgen -q -d build/doctrees -b linkcheck build/docs-source build/links
 
-bench: $(VENV)/.installed-dev $(VENV)/.installed-bench
+bench: $(addprefix $(VENV)/.installed-,dev bench bench-jobs)
 	@$(BIN)/python -m ops.bench $(BENCH)
 
-bench-peers: $(VENV)/.installed-dev $(VENV)/.installed-bench
-	@ops/bench/peers/install
-	@$(BIN)/python -m ops.bench --peers etcd,postgres,redis --json ops/docs/figures.json $(BENCH)
-	@$(BIN)/python -m ops.generate
+# The pages are regenerated even if a part fails, because the other parts are still published.
+bench-publish: $(addprefix $(VENV)/.installed-,dev bench bench-jobs)
+	@$(BIN)/python -m ops.bench --publish $(BENCH); status=$$?; $(BIN)/python -m ops.generate && exit $$status
 
 bench-llm: $(VENV)/.installed-dev $(VENV)/.installed-bench
-	@$(BIN)/python -m ops.bench.llm --json ops/docs/llm-figures.json
+	@$(BIN)/python -m ops.bench.llm --publish
 	@$(BIN)/python -m ops.generate
 
 # Pin the versions and hashes that `make install` and the container image use, for all platforms.

@@ -5,29 +5,25 @@
 
 from __future__ import annotations
 
-import io
 import subprocess
-import tarfile
 from pathlib import Path
 
 import pytest
 
+from chaos.harness.builds import baseline_commit, unpack_baseline
+
 ROOT = Path(__file__).resolve().parents[1]
-BASELINE = (ROOT / "tests/compatible-since").read_text().strip()
+BASELINE = baseline_commit()
 
 
 def unpack(folder: Path) -> Path:
     """Extract the baseline into the folder and return it. Skips the test if the git history is not available."""
     if not (ROOT / ".git").exists():
         pytest.skip("this is not a git clone, so the baseline build is not available")
-    archive = _git("archive", BASELINE)
-    if archive.returncode and _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
+    missing = _git("cat-file", "-e", BASELINE).returncode
+    if missing and _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
         pytest.skip("this clone is shallow: run `git fetch --unshallow` to get the baseline build")
-    assert archive.returncode == 0, archive.stderr.decode()
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it
-        files.extractall(folder)
-    return folder
+    return unpack_baseline(folder)
 
 
 def _git(*arguments: str) -> subprocess.CompletedProcess[bytes]:

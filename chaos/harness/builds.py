@@ -1,12 +1,29 @@
 """Run the server from a source tree: this one, or that of an earlier release."""
 
+import io
 import os
+import subprocess
+import tarfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SOURCE_ROOTS = ("statemachine", "cluster", "api")
 # aiohttp and httpx parse the public CA bundle at startup, which takes 0.1 s in every process. No test needs it.
 NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
+
+
+def baseline_commit() -> str:
+    """Return the commit of the baseline build, which every later build must stay compatible with."""
+    return (ROOT / "tests/compatible-since").read_text().strip()
+
+
+def unpack_baseline(folder: Path) -> Path:
+    """Extract the baseline build into the folder and return it. Raises CalledProcessError if git does not have it."""
+    archive = subprocess.run(["git", "archive", baseline_commit()], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it
+        files.extractall(folder)
+    return folder
 
 
 def cli_module(tree: Path = ROOT) -> str:

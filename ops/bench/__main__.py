@@ -7,6 +7,7 @@ Exits with status 1 if a part fails or its control drifts. The other parts still
 
 import argparse
 import importlib
+import os
 import sys
 import time
 import traceback
@@ -30,6 +31,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if unknown := [part for part in options.parts if part not in PARTS]:
         parser.error(f"unknown part {unknown[0]!r}; choose from {', '.join(PARTS)}")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # otherwise every restart would include compiling the server
     failed = []
     for part in options.parts or PARTS:
         try:

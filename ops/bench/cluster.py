@@ -1,67 +1,86 @@
 """Start the cluster to benchmark with `runstate up`, with durable storage on a real disk."""
 
-import http.client
-import json
 import os
 import signal
 import subprocess
 import sys
-import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlsplit
+from typing import Any, TypeVar
+from urllib.request import urlopen
 
 import psutil
+from prometheus_client.parser import text_string_to_metric_families
 
-from runstate_api.cli.client.env_file import API_KEY, ENDPOINTS, SPACE_ID, read_environment_file
-from runstate_api.cli.local.directory import free_block
+from chaos.harness.builds import ROOT, cli_module, tree_environ
+from chaos.harness.http import NO_RESPONSE, call
+from chaos.harness.ports import HOST, PortBlock
+from ops.bench.framework.paths import scratch_directory
+from runstate_api.cli.client.env_file import API_KEY, SPACE_ID, read_environment_file
 
-READY_SECONDS = 60.0
-_LOOK_AGAIN_SECONDS = 0.02
-# Benchmark data is stored on the same disk as the checkout.
-BUILD = Path(__file__).resolve().parents[2] / "build"
-BUILD.mkdir(exist_ok=True)
+T = TypeVar("T")
+
+_READY_SECONDS = 60.0
+_POLL_SECONDS = 0.02
 
 
 @dataclass(frozen=True)
 class Node:
-    url: str
     host: str
     port: int
 
+    @property
+    def url(self) -> str:
+        return f"http://{self.host}:{self.port}"
+
+    def readiness(self) -> dict[str, Any]:
+        """Return the body of `/readyz` with a "ready" key added, or {} if the node does not respond."""
+        try:
+            reply = call(self.url, "GET", "/readyz", within_seconds=2)
+        except NO_RESPONSE:
+            return {}
+        return {**reply.body, "ready": reply.status == 200}
+
+
+def _read_metric(url: str, name: str, **labels: str) -> float:
+    """Return the sum of a node's Prometheus samples with this name and these labels."""
+    with urlopen(f"{url}/metrics", timeout=30) as response:
+        families = text_string_to_metric_families(response.read().decode())
+    samples = (sample for family in families for sample in family.samples if sample.name == name)
+    return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
+
 
 class BenchCluster:
-    """A running `runstate up`, with its nodes, an API key, the operator key and a space."""
+    """A running `runstate up`, with its nodes, an API key, the operator key and a space.
 
-    def __init__(self, process: "subprocess.Popen[bytes]", data: Path, port: int, nodes: int) -> None:
+    Attributes:
+        environment: The variables that configure an SDK for this cluster.
+    """
+
+    def __init__(self, process: "subprocess.Popen[bytes]", data: Path, nodes: Sequence[Node]) -> None:
         self._process = process
         self.data = data
-        urls = [f"http://127.0.0.1:{port + number}" for number in range(nodes)]
-        self.nodes = [Node(url, str(urlsplit(url).hostname), int(urlsplit(url).port or 0)) for url in urls]
-        self._wait(lambda: (data / "env").exists() and self.all_ready(), "the cluster is ready")
-        environment = read_environment_file(data / "env")
-        assert environment[ENDPOINTS].split(",") == urls
-        self.api_key = environment[API_KEY]
+        self.nodes = nodes
+        self._wait(lambda: (data / "env").exists() and self._all_ready(), "the cluster to start")
+        self.environment = read_environment_file(data / "env")
+        self.api_key = self.environment[API_KEY]
         self.operator_key = (data / "operator.key").read_text().strip()
-        self.space_path = f"/v1/spaces/{environment[SPACE_ID]}"
-        self.environment = dict(environment)  # configures an SDK process
+        self.space_path = f"/v1/spaces/{self.environment[SPACE_ID]}"
 
     def pids(self) -> list[int]:
-        """The process IDs of the nodes."""
+        """Return the process IDs of the nodes."""
         return [child.pid for child in psutil.Process(self._process.pid).children()]
 
     def leader(self) -> Node:
         """Wait for a leader and return it."""
-        found: list[Node] = self._wait(lambda: [node for node in self.nodes if self._leads(node)], "a node leads")
-        return found[0]
+        return self._wait(lambda: [node for node in self.nodes if _is_leader(node)], "a leader")[0]
 
     def leader_pid(self) -> int:
         """Wait for a leader and return its process ID."""
-        pid = int(self._ready(self.leader())["leaderPid"])
+        pid = int(self.leader().readiness()["leaderPid"])
         assert pid in self.pids()
         return pid
 
@@ -71,58 +90,58 @@ class BenchCluster:
         return time.perf_counter()
 
     def wait_all_ready(self) -> None:
-        self._wait(self.all_ready, "all nodes are ready")
+        self._wait(self._all_ready, "all nodes to be ready")
 
-    def all_ready(self) -> bool:
-        said = [self._ready(node) for node in self.nodes]
-        return all(state.get("ready") for state in said) and len({state.get("leader") for state in said}) == 1
+    def metric(self, name: str, nodes: Sequence[Node] | None = None, **labels: str) -> float:
+        """Return the sum of a Prometheus sample over the nodes, by default over all."""
+        return sum(_read_metric(node.url, name, **labels) for node in nodes or self.nodes)
 
-    def _leads(self, node: Node) -> bool:
-        state = self._ready(node)
-        return bool(state) and state.get("node") == state.get("leader")
+    def _all_ready(self) -> bool:
+        states = [node.readiness() for node in self.nodes]
+        return all(state.get("ready") for state in states) and len({state["leader"] for state in states}) == 1
 
-    def _ready(self, node: Node) -> dict[str, Any]:
-        connection = http.client.HTTPConnection(node.host, node.port, timeout=2)
-        try:
-            connection.request("GET", "/readyz")
-            response = connection.getresponse()
-            return {**json.loads(response.read()), "ready": response.status == 200}
-        except (OSError, http.client.HTTPException):
-            return {}
-        finally:
-            connection.close()
+    def _wait(self, condition: Callable[[], T], what: str) -> T:
+        deadline = time.monotonic() + _READY_SECONDS
+        while not (found := condition()):
+            if self._process.poll() is not None or time.monotonic() > deadline:
+                log = (self.data.parent / "up.log").read_text()[-4000:]
+                raise RuntimeError(f"gave up waiting for {what}. `runstate up` printed:\n{log}")
+            time.sleep(_POLL_SECONDS)
+        return found
 
-    def _wait(self, condition: Any, what: str) -> Any:
-        deadline = time.monotonic() + READY_SECONDS
-        while not (answer := condition()):
-            if self._process.poll() is not None:
-                raise RuntimeError(f"`runstate up` ended with {self._process.returncode}:\n{self._log()}")
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"not within {READY_SECONDS:g} s: {what}\n{self._log()}")
-            time.sleep(_LOOK_AGAIN_SECONDS)
-        return answer
 
-    def _log(self) -> str:
-        return (self.data.parent / "up.log").read_text()[-4000:]
+def _is_leader(node: Node) -> bool:
+    state = node.readiness()
+    return bool(state) and state.get("node") == state.get("leader")
 
 
 @contextmanager
-def local_cluster(nodes: int) -> Iterator[BenchCluster]:
-    """Start a cluster in a new directory below `build/`, and remove both at the end."""
-    port = free_block(7_100, nodes)
-    assert port is not None
-    with tempfile.TemporaryDirectory(prefix="bench-", dir=BUILD) as folder:
-        data = Path(folder) / "data"
-        command = [sys.executable, "-P", "-m", "runstate_api.cli", "up", "--data", str(data), "--port", str(port)]
-        with (Path(folder) / "up.log").open("wb") as log:
-            process = subprocess.Popen([*command, "--nodes", str(nodes)], stdout=log, stderr=log, cwd=folder)
+def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None) -> Iterator[BenchCluster]:
+    """Start a cluster in a new directory, and remove both on exit.
+
+    Args:
+        tree: The source tree to run.
+        options: Node options that override those of `runstate up`.
+    """
+    overrides = {f"RUNSTATE_NODE_{name.upper()}": value for name, value in (options or {}).items()}
+    with PortBlock() as block, scratch_directory("cluster") as directory:
+        assert 2 * nodes <= len(block.ports)
+        data, port = directory / "data", block.ports[0]
+        command = [sys.executable, "-P", "-m", cli_module(tree), "up", f"--data={data}", f"--port={port}"]
+        with (directory / "up.log").open("wb") as log:
+            process = subprocess.Popen(
+                [*command, f"--nodes={nodes}"],
+                stdout=log,
+                stderr=log,
+                cwd=directory,
+                env=tree_environ(tree) | overrides,
+            )
         try:
-            yield BenchCluster(process, data, port, nodes)
+            yield BenchCluster(process, data, [Node(HOST, port + number) for number in range(nodes)])
         finally:
             process.terminate()
             try:
                 process.wait(30)
             except subprocess.TimeoutExpired:
-                # The nodes exit with their supervisor.
-                process.kill()
+                process.kill()  # the nodes exit with their supervisor
                 process.wait()

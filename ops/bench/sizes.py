@@ -1,136 +1,123 @@
-"""Measure the memory and disk use of each kind of record and the CPU time of each operation, for capacity planning.
+"""Measure the memory and disk use of each kind of record and the CPU time of each write, for ops/DEPLOYING.md.
 
     python -m ops.bench.sizes [--records 10000]
 
-The figures include a record's events and its idempotency record, which is kept for 15 minutes. They are measured per
-process, so other load on the machine barely affects them.
+The figures include a record's events and its idempotency record. They are measured per process, so other load on the
+machine barely affects them.
 """
 
 import argparse
 import asyncio
-import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import count
 
 import psutil
 import uvloop
 
-from ops.bench import machine
+from ops.bench import workloads
 from ops.bench.cluster import BenchCluster, local_cluster
-from ops.bench.connection import Connection
-from ops.bench.queues import Queue, open_queue
-from ops.bench.works import Operation, expect, json_bytes, once_pair, put_run
+from ops.bench.framework.cpu import cpu_seconds
+from ops.bench.framework.load import Client, Operation
+from ops.bench.http_client import SpaceConnection
+from ops.bench.workloads import PAYLOAD, Target, Workload
 from runstate_api.cli.core.table import table
 
-IN_FLIGHT = 16
-SETTLE_SECONDS = 2.0  # lets background snapshot writes finish
+_CLIENTS = 16
+_SETTLE_SECONDS = 2.0  # lets background snapshot writes finish
+_HEADER = ("Record", "Memory B", "Disk B", "Written B/write", "Leader µs/write", "Follower µs/write")
 
-_holders = count()
 
-
-def held_claim(connection: Connection, queue: Queue) -> Operation:
-    """Acquire a claim and keep it: one write."""
-    me, numbers = f"s{next(_holders)}", count()
+def _held_claim(connection: SpaceConnection, target: Target) -> Operation:
+    lease = target.lease(connection.new_key(), seconds=3600)
 
     async def operation() -> None:
-        key = f"{me}-{next(numbers)}"
-        body = json_bytes(key=key, scopeId=queue.place.scope_id, holder=me, holderSession=me, leaseSeconds=3600)
-        expect(await connection.request("POST", f"{queue.place.space_path}/claims", body, key), 201)
+        await connection.request("POST", "/claims", {"key": connection.new_key(), **lease}, 201)
 
     return operation
 
 
-def waiting_task(connection: Connection, queue: Queue) -> Operation:
-    """Submit a task with an input of 100 characters: one write."""
-    me, numbers = f"s{next(_holders)}", count()
+def _once_result(connection: SpaceConnection, target: Target) -> Operation:
+    lease = target.lease(connection.new_key())
 
     async def operation() -> None:
-        key = f"{me}-{next(numbers)}"
-        body = json_bytes(**queue.task(key))
-        expect(await connection.request("POST", f"{queue.place.space_path}/tasks", body, key), 201)
+        key = connection.new_key()
+        token = (await connection.request("POST", "/once/acquire", {"key": key, **lease}))["token"]
+        complete = {"key": key, "scopeId": target.scope_id, "token": token, "result": {"ok": True}}
+        await connection.request("POST", "/once/complete", complete)
 
     return operation
 
 
-# For each kind: the number of writes per record, and the workload that creates it.
-KINDS: dict[str, tuple[int, Callable[[Connection, Queue], Operation]]] = {
-    "run": (1, lambda connection, queue: put_run(connection, queue.place)),
-    "claim that is held": (1, held_claim),
-    "once, with its result": (2, lambda connection, queue: once_pair(connection, queue.place)),
-    "task that waits": (1, waiting_task),
+def _pending_task(connection: SpaceConnection, target: Target) -> Operation:
+    async def operation() -> None:
+        submit = {**target.queue, "taskKey": connection.new_key(), "input": PAYLOAD}
+        await connection.request("POST", "/tasks", submit, 201)
+
+    return operation
+
+
+# For each kind of record: the workload that creates one, and its number of writes.
+_KINDS: dict[str, tuple[Workload, int]] = {
+    "Run": (workloads.create_run, 1),
+    "Held claim": (_held_claim, 1),
+    "Once call with its result": (_once_result, 2),
+    "Pending task": (_pending_task, 1),
 }
 
 
 @dataclass(frozen=True)
-class Use:
-    """The resource usage of a node's process and data directory, in bytes and seconds."""
+class _Usage:
+    """What a node has used so far, in bytes and seconds."""
 
     memory: int
-    image: int
+    disk: int
     written: int
     cpu: float
 
-    @staticmethod
-    def of(cluster: BenchCluster, pid: int) -> "Use":
+    @classmethod
+    def read(cls, cluster: BenchCluster, pid: int) -> "_Usage":
         process = psutil.Process(pid)
-        times, memory = process.cpu_times(), process.memory_info().rss
-        (folder,) = (path for path in cluster.data.glob("n*/data") if (path / "lock").read_text() == str(pid))
-        image = sum(512 * file.stat().st_blocks for file in folder.glob("image/*/*"))
-        return Use(memory, image, process.io_counters().write_bytes, times.user + times.system)
-
-    def since(self, before: "Use", records: int) -> "Use":
-        """Return the usage per record since an earlier measurement."""
-        return Use(
-            (self.memory - before.memory) // records,
-            (self.image - before.image) // records,
-            (self.written - before.written) // records,
-            (self.cpu - before.cpu) / records,
-        )
+        (directory,) = (path for path in cluster.data.glob("n*/data") if (path / "lock").read_text() == str(pid))
+        disk = sum(512 * file.stat().st_blocks for file in directory.glob("image/*/*"))
+        return cls(process.memory_info().rss, disk, process.io_counters().write_bytes, cpu_seconds([pid]))
 
 
-async def run(cluster: BenchCluster, records: int) -> list[Sequence[object]]:
-    """Run the benchmark, and return one table row per kind of record."""
-    queue = await open_queue(cluster)
-    leader, pid = cluster.leader(), cluster.leader_pid()
-    follower = next(other for other in cluster.pids() if other != pid)
-    rows: list[Sequence[object]] = []
-    for kind, (writes, work) in KINDS.items():
-        connections = [await Connection.connect(leader.host, leader.port, cluster.api_key) for _ in range(IN_FLIGHT)]
-        before = Use.of(cluster, pid), Use.of(cluster, follower)
-        numbers = iter(range(records))
+def _measure_kind(target: Target, kind: str, records: int) -> list[str]:
+    cluster, (workload, writes_per_record) = target.cluster, _KINDS[kind]
+    leader = cluster.leader_pid()
+    follower = next(pid for pid in cluster.pids() if pid != leader)
+    before, follower_before = _Usage.read(cluster, leader), cpu_seconds([follower])
+    uvloop.run(_create(target.client(workload), records))
+    time.sleep(_SETTLE_SECONDS)
+    after, writes = _Usage.read(cluster, leader), records * writes_per_record
+    values = (
+        (after.memory - before.memory) / records,
+        (after.disk - before.disk) / records,
+        (after.written - before.written) / writes,
+        1e6 * (after.cpu - before.cpu) / writes,
+        1e6 * (cpu_seconds([follower]) - follower_before) / writes,
+    )
+    return [kind, *(f"{value:,.0f}" for value in values)]
 
-        async def loop(operation: Operation) -> None:
-            for _ in numbers:  # noqa: B023 - shared by those of this kind
+
+async def _create(client: Client, records: int) -> None:
+    async def create_share(number: int) -> None:
+        async with client(number) as operation:
+            for _ in range(number, records, _CLIENTS):
                 await operation()
 
-        await asyncio.gather(*(loop(work(connection, queue)) for connection in connections))
-        await asyncio.sleep(SETTLE_SECONDS)
-        led, followed = (
-            Use.of(cluster, one).since(use, records) for one, use in zip((pid, follower), before, strict=True)
-        )
-        cpu = (f"{1e6 * use.cpu / writes:,.0f}" for use in (led, followed))
-        rows.append((kind, f"{led.memory:,}", f"{led.image:,}", f"{led.written // writes:,}", *cpu))
-        for connection in connections:
-            connection.close()
-    return rows
+    await asyncio.gather(*map(create_share, range(_CLIENTS)))
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(prog="ops.bench.sizes", description="Measure record sizes and CPU costs.")
     parser.add_argument("--records", type=int, default=10_000, help="number of records of each kind")
-    given = parser.parse_args(arguments)
-    began = time.monotonic()
-    with local_cluster(3) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        about = machine.describe(cluster.data)
-        rows = runner.run(run(cluster, given.records))
-    print("\n".join(f"{name}: {value}" for name, value in about.items()), end="\n\n")
-    heads = ("RECORD", "MEMORY B", "IMAGE B", "WRITTEN B/WRITE", "LEADER µS/WRITE", "FOLLOWER µS/WRITE")
-    print(table(heads, rows))
-    print(f"\n{given.records:,} of each kind, in {time.monotonic() - began:.0f} s")
-    return 0
+    records = parser.parse_args(arguments).records
+    with local_cluster(3) as cluster:
+        target = Target.create(cluster)
+        print(table(_HEADER, [_measure_kind(target, kind, records) for kind in _KINDS]))
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

@@ -1,7 +1,6 @@
 """Thousands of leases expire within a second while others are renewed.
 
-No expiry or renewal is lost, and each entry does a bounded amount of work, so other requests are not delayed. `make
-bench` runs this with 20,000 leases on real nodes.
+No expiry or renewal is lost, and each entry does a bounded amount of work, so other requests are not delayed.
 """
 
 from __future__ import annotations

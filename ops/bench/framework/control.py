@@ -15,7 +15,7 @@ MAX_DRIFT = 1.5
 
 _BATCHES = 5
 _STEPS = 15
-_WINDOW = 3
+_WINDOW = 5
 
 
 def measure_control() -> float:
@@ -35,10 +35,9 @@ def measure_control() -> float:
 def drift(samples: Sequence[float]) -> float:
     """Return the slowest level of the control divided by the fastest.
 
-    A level is the median of three consecutive samples. A lone outlier does not count, because it disturbs one round at
-    most, and figures are medians over the rounds.
+    A level is the median of five consecutive samples, or of fewer in a short run. A brief disturbance does not count,
+    because it affects few rounds, and figures are medians over the rounds.
     """
-    levels = samples
-    if len(samples) >= 2 * _WINDOW:
-        levels = [statistics.median(samples[start : start + _WINDOW]) for start in range(len(samples) - _WINDOW + 1)]
+    window = max(1, min(_WINDOW, len(samples) // 2))
+    levels = [statistics.median(samples[start : start + window]) for start in range(len(samples) - window + 1)]
     return max(levels) / min(levels)

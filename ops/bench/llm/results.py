@@ -3,12 +3,14 @@
 from collections.abc import Mapping
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from ops.bench.framework.machine import About
 from ops.bench.llm.workload import Workload
 
+FILE_NAME = "llm.json"
 MAX_RATE_LIMITED = 0.02
 MIN_UTILIZATION = 0.85
 
@@ -62,9 +64,9 @@ class Row(NamedTuple):
 
 
 class Results(msgspec.Struct, frozen=True, rename="camel"):
-    """The same workload with and without the meter. `about` describes the machine."""
+    """The same workload with and without the meter."""
 
-    about: Mapping[str, Any]
+    about: About
     workload: Workload
     metered: Metered
     uncoordinated: Traffic

@@ -13,10 +13,11 @@ import msgspec
 
 import runstate
 from chaos.testbed.llm_provider import Behavior, Provider
-from ops.bench.cluster import BUILD, local_cluster
+from ops.bench.cluster import local_cluster
+from ops.bench.framework.paths import ROOT
 from ops.bench.llm.results import Ledger, Metered, Traffic
 from ops.bench.llm.workload import METER, Assignment, ProcessReport, Workload
-from runstate_api.cli.client.env_file import SPACE_ID, read_environment_file
+from runstate_api.cli.client.env_file import SPACE_ID
 
 _SAMPLE_SECONDS = 0.25
 _TIMEOUT_SECONDS = 600
@@ -31,7 +32,7 @@ def run_uncoordinated(workload: Workload) -> Traffic:
 def run_metered(workload: Workload) -> Metered:
     """Run the agents with the meter on three nodes, and kill the leader after half of the calls."""
     with local_cluster(3) as cluster, _provider(workload) as provider:
-        environment = read_environment_file(cluster.data / "env")
+        environment = cluster.environment
         endpoints = [node.url for node in cluster.nodes]
         with runstate.Runstate(api_key=cluster.api_key, space_id=environment[SPACE_ID], endpoints=endpoints) as client:
             budget = client.scope(client.run_id()).budget(METER)
@@ -81,7 +82,7 @@ def _run_agents(
                 [sys.executable, "-m", "ops.bench.llm.agents", assignment],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                cwd=BUILD.parent,
+                cwd=ROOT,
                 env={**inherited, **environment, "NO_PROXY": "127.0.0.1", "no_proxy": "127.0.0.1"},
             )
             processes.append(stack.enter_context(process))

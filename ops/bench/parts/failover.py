@@ -1,36 +1,52 @@
-"""Measure failover time: from SIGKILL of the leader to the next acknowledged write."""
+"""Measure failover: the time from SIGKILL of the leader to the next write that a surviving node acknowledges."""
 
 import asyncio
-import statistics
-import sys
+import time
+from contextlib import AsyncExitStack
 
+import msgspec
 import uvloop
 
-from ops.bench.cluster import BenchCluster, local_cluster
-from ops.bench.failover import failover_seconds
-from ops.bench.figures import Figure, Given
-from ops.bench.works import open_place
+from ops.bench import workloads
+from ops.bench.cluster import local_cluster
+from ops.bench.framework.figures import Figure
+from ops.bench.framework.load import Operation
+from ops.bench.framework.rounds import OURS, Bench
+from ops.bench.workloads import Target
+from runstate_cluster.config.node_config import NodeConfig
 
-CLUSTERS, KILLS = 2, 10  # two clusters, because repeated kills increase a node's restart backoff
-
-
-def figures(_: Given) -> list[Figure]:
-    """Measure the median and the worst failover time."""
-
-    took: list[float] = []
-    for _cluster in range(CLUSTERS):
-        with local_cluster(3) as cluster, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            took += runner.run(_kill(cluster))
-    what = "SIGKILL of the leader to the next acknowledged write"
-    return [
-        Figure(f"{what}, median of {len(took)}", "s", statistics.median(took), 0.4, at_most=True),
-        Figure("the same, the worst", "s", max(took), 1.0, at_most=True),
-    ]
+KILLS = 15
+_TIMEOUT_SECONDS = 30.0
 
 
-async def _kill(cluster: BenchCluster) -> list[float]:
-    place, took = await open_place(cluster), []
-    for _ in range(KILLS):
-        took.append(await failover_seconds(cluster, place.scope_id))
-        print(f"  {took[-1]:.3f} s", file=sys.stderr)
-    return took
+def measure(bench: Bench) -> list[Figure]:
+    defaults = {field.name: field.default for field in msgspec.structs.fields(NodeConfig)}
+    shortest, longest = defaults["election_timeout_ms"]  # `runstate up` would use shorter ones
+    with local_cluster(3, options={"election_timeout_ms": f"{shortest},{longest}"}) as cluster:
+        target = Target.create(cluster)
+
+        def turn() -> dict[str, float]:
+            seconds = uvloop.run(_fail_over(target))
+            cluster.wait_all_ready()
+            return {"seconds": seconds}
+
+        rounds = bench.alternate({OURS: turn}, KILLS)
+    return [rounds.figure(f"Failover, election timeout {shortest}–{longest} ms", "seconds", "s", headline=True)]
+
+
+async def _fail_over(target: Target) -> float:
+    """Kill the leader, send a write to each survivor, and return the seconds until one is acknowledged."""
+    leader = target.cluster.leader()
+    survivors = [node for node in target.cluster.nodes if node != leader]
+    client = target.client(workloads.create_run, survivors)
+
+    async def acknowledged_at(write: Operation) -> float:
+        await write()  # a node holds a write until there is a leader
+        return time.perf_counter()
+
+    async with asyncio.timeout(_TIMEOUT_SECONDS), AsyncExitStack() as stack:
+        writes = [await stack.enter_async_context(client(number)) for number in range(len(survivors))]
+        for write in writes:
+            await write()
+        killed_at = target.cluster.kill_leader()
+        return min(await asyncio.gather(*map(acknowledged_at, writes))) - killed_at

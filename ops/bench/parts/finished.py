@@ -1,68 +1,95 @@
-"""Measure the cost of retaining finished tasks: memory, node startup time and delays caused by snapshots."""
+"""Measure what finished tasks cost a node in memory, disk and restart time, and compare it with the baseline build."""
 
-import asyncio
-import gc
-from collections.abc import Callable
-from itertools import count
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from multiprocessing import get_context
+from pathlib import Path
 
 import psutil
-import uvloop
 
-from ops.bench import images
-from ops.bench.figures import Figure, Given
-from ops.bench.replica import AT_ONCE, Replica
-from runstate_statemachine.idempotency.state import RETENTION_MS
+from chaos.harness.builds import ROOT, baseline_commit, cli_module, unpack_baseline
+from chaos.harness.cluster import Cluster
+from ops.bench.framework.figures import Figure
+from ops.bench.framework.load import UnexpectedResponse
+from ops.bench.framework.paths import scratch_directory
+from ops.bench.framework.rounds import OURS, Bench
+from ops.bench.parts.finished_data import API_KEY, Written, write_finished_tasks
+from ops.bench.workloads import PAYLOAD
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
-TASKS = 100_000
-RECORDS = 1_000_000
-_TEXT = {"text": "x" * 89}  # 100 characters of JSON
-_BETWEEN = 5_000  # tasks between purges of the idempotency records
-_IMAGED, _CHANGED, _IMAGES = 200_000, 20_000, 5
+_TIMEOUT_SECONDS = 600.0
 
 
-def figures(_: Given) -> list[Figure]:
-    """Measure memory per task, node startup time and the longest event loop delay during a snapshot."""
-    each = memory(TASKS)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        written = runner.run(images.writes(_IMAGED, _CHANGED, _IMAGES))
-    starts = images.starts(RECORDS)
-    held_ms = 1000 * max(write.loop_held_s for write in written)
+def measure(bench: Bench) -> list[Figure]:
+    tasks, baseline = 5_000 if bench.quick else 1_000_000, f"runstate at `{baseline_commit()[:7]}`"
+    with scratch_directory("finished") as directory, ExitStack() as stack:
+        tree = unpack_baseline(directory / "baseline")
+        # A node with one task shows what a node uses regardless of its tasks.
+        full = stack.enter_context(_both_builds(directory / "full", tree, tasks))
+        empty = stack.enter_context(_both_builds(directory / "empty", tree, 1))
+
+        def turn(build: int) -> dict[str, float]:
+            fixed, total = empty[build].restart(), full[build].restart()
+            per_task = {
+                metric: (total[metric] - fixed[metric]) / (tasks - 1) for metric in ("heap", "resident", "disk")
+            }
+            return {"seconds": total["seconds"], **per_task}
+
+        rounds = bench.alternate({OURS: lambda: turn(0), baseline: lambda: turn(1)}, rounds=3)
+    peers = {baseline: None}
     return [
-        Figure("a finished task, with 100 characters of input and of result: memory", "B", each, 1.2 * 1024, True),
-        Figure(f"a node restarts with {RECORDS:,} results: ready after", "s", starts.restarted_s, 20.0, True),
-        Figure("an empty node gets them: ready after", "s", starts.empty_s, at_most=True),
-        Figure(f"an image of {_CHANGED:,} changes is written: longest delay of a request", "ms", held_ms, 20.0, True),
+        rounds.figure("Memory per finished task", "heap", "B", peers=peers, target=350, headline=True),
+        rounds.figure("Memory per finished task, with mapped files", "resident", "B", peers=peers),
+        rounds.figure("Disk per finished task", "disk", "B", peers=peers),
+        rounds.figure(f"Restart with {tasks:,} finished tasks", "seconds", "s", peers={baseline: 0.25}, headline=True),
     ]
 
 
-def memory(tasks: int) -> float:
-    """Return this process's growth in bytes per task. Idempotency records are purged periodically, as on a node."""
-    finish = worker(Replica(eventCount=1_000))
-    finish(_BETWEEN)
-    before = psutil.Process().memory_info().rss
-    for _ in range(tasks // _BETWEEN):
-        finish(_BETWEEN)
-    return (psutil.Process().memory_info().rss - before) / tasks
+@dataclass(frozen=True)
+class _StoppedNode:
+    """A one-node cluster that holds finished tasks."""
+
+    cluster: Cluster
+    written: Written
+
+    def restart(self) -> dict[str, float]:
+        """Start the node and read from it. Return the seconds that this took, and the bytes that the node then uses."""
+        (node,), began = self.cluster.nodes, time.perf_counter()
+        node.start()
+        try:
+            self.cluster.wait_ready(within_seconds=_TIMEOUT_SECONDS)
+            # The reads would also pay for any loading or indexing that the node had put off.
+            tasks = [node.call("GET", path, key=API_KEY).body for path in self.written.task_paths]
+            tasks += node.call("GET", self.written.list_path, key=API_KEY).body["tasks"][:1]
+            seconds, memory = time.perf_counter() - began, psutil.Process(node.program.pid).memory_info()
+        finally:
+            node.program.kill()
+        if [task.get("outcome") for task in tasks] != [PAYLOAD] * 3:
+            raise UnexpectedResponse(f"the node did not return the stored results: {tasks}")
+        disk = sum(512 * file.stat().st_blocks for file in node.data.glob("image/*/*"))
+        return {"seconds": seconds, "heap": memory.rss - memory.shared, "resident": memory.rss, "disk": disk}
 
 
-def worker(replica: Replica) -> Callable[[int], None]:
-    """Return a function that submits, admits and completes tasks, then lets their idempotency records expire."""
-    run = {"scopeId": replica.one("scopes.create", name="bench")["id"]}
-    queue = {**run, "mailboxId": replica.one("mailboxes.declare", name="bench")["id"]}
-    who = {"holder": "worker-1", "holderSession": "worker-1-1", "leaseSeconds": 60}
-    numbers = count()
+@contextmanager
+def _both_builds(directory: Path, baseline: Path, tasks: int) -> Iterator[list[_StoppedNode]]:
+    """Yield a node of this build and one of the baseline, with the same tasks at each build's feature level."""
+    with (
+        _one_node(directory / "current", ROOT) as current,
+        _one_node(directory / "baseline", baseline) as earlier,
+    ):
+        with ProcessPoolExecutor(2, mp_context=get_context("spawn")) as pool:
+            writing = {
+                cluster: pool.submit(write_finished_tasks, cluster.nodes[0].data, cluster.nodes[0].id, tasks, level)
+                for cluster, level in ((current, FEATURE_LEVEL), (earlier, 1))
+            }
+        yield [_StoppedNode(cluster, written.result()) for cluster, written in writing.items()]
 
-    def finish(tasks: int) -> None:
-        for start in range(0, tasks, AT_ONCE):
-            keys = [f"task-{next(numbers):09d}" for _ in range(min(AT_ONCE, tasks - start))]
-            replica.apply("tasks.submit", [{**queue, "taskKey": key, "input": _TEXT} for key in keys])
-            taken = replica.apply("tasks.admit", [{**queue, **who} for _ in keys])
-            results = [
-                {"messageId": one["messageId"], "token": one["token"], "result": {"payload": _TEXT}} for one in taken
-            ]
-            replica.apply("messages.complete", results)
-            replica.machine.freeze()
-        replica.pass_time(RETENTION_MS)
-        gc.collect()
 
-    return finish
+def _one_node(directory: Path, tree: Path) -> Cluster:
+    cluster = Cluster(directory, count=1)
+    (node,) = cluster.nodes
+    node.tree, node.command, node.by_fork = tree, ("-P", "-m", cli_module(tree)), False
+    return cluster

@@ -1,74 +1,58 @@
-"""Compare a task queue with PostgreSQL and Redis. All systems share the disk and cores, and receive load in turn.
+"""Compare the HTTP API's task queue with queues in PostgreSQL and Redis."""
 
-Workers submit a task, take the oldest one and complete it. Each step is durable. PostgreSQL runs as a single server,
-and as a primary with two standbys, one of which must sync each commit, like a quorum of three. Redis is a single server
-and stores no results.
-"""
+from ops.bench import workloads
+from ops.bench.cluster import local_cluster
+from ops.bench.framework.figures import Figure
+from ops.bench.framework.load import Load
+from ops.bench.framework.rounds import OURS, Bench
+from ops.bench.peers import postgres_workloads, redis_workloads
+from ops.bench.peers.postgres import PostgresServer, postgres_server
+from ops.bench.peers.redis import redis_server
+from ops.bench.workloads import BATCH, Target
 
-import asyncio
-import json
-from contextlib import ExitStack
-
-import uvloop
-
-from ops.bench.cluster import BenchCluster, local_cluster
-from ops.bench.figures import Figure, Given, compared
-from ops.bench.peers import postgres_queue, redis
-from ops.bench.peers.postgres_servers import STANDBYS, Servers, postgres
-from ops.bench.queues import INPUT, NODES, RESULT, WORKERS, open_queue, queue_side
-from ops.bench.turns import OURS, Opened, Side, in_turns
-
-SINGLE, REPLICATED, REDIS = "PostgreSQL, one server", "PostgreSQL, two standbys", "Redis, one server"
+BULK_CLIENTS, FEW, MANY = 8, 16, 64
+OURS_FEW, OURS_MANY = f"runstate, {FEW} clients", f"runstate, {MANY} clients"
+POSTGRES_FEW, POSTGRES_MANY = f"PostgreSQL, {FEW} clients", f"PostgreSQL, {MANY} clients"
+POSTGRES_BATCHED = f"PostgreSQL, batches of {BATCH}"
+REPLICATED = f"PostgreSQL with standbys, {MANY} clients"
+REDIS = f"Redis list, {MANY} clients"
 
 
-def figures(given: Given) -> list[Figure]:
-    """Measure with 16 and 64 workers."""
-    with ExitStack() as stack:
-        cluster = stack.enter_context(local_cluster(NODES))
-        servers: dict[str, Servers] = {}
-        if "postgres" in given.peers:
-            servers = {SINGLE: stack.enter_context(postgres()), REPLICATED: stack.enter_context(postgres(STANDBYS))}
-        lists = stack.enter_context(redis.redis_server()) if "redis" in given.peers else None
-        runner = stack.enter_context(asyncio.Runner(loop_factory=uvloop.new_event_loop))
-        return runner.run(_figures(cluster, servers, lists, given.seconds))
+def measure(bench: Bench) -> list[Figure]:
+    seconds = 0.3 if bench.quick else 2.5
 
+    def unbatched(server: PostgresServer, clients: int) -> Load:
+        return Load(postgres_workloads.client(server, postgres_workloads.task), clients, server.pids, seconds)
 
-async def _figures(
-    cluster: BenchCluster, servers: dict[str, Servers], lists: redis.RedisServer | None, seconds: float
-) -> list[Figure]:
-    sides = [queue_side(OURS, cluster, await open_queue(cluster))]
-    for name, one in servers.items():
-        connection = await postgres_queue.connect(one.port, one.password)
-        await postgres_queue.make_table(connection)
-        await connection.close()
-        sides.append(_postgres_side(name, one))
-    if lists is not None:
-        sides.append(_redis_side(lists))
-    found = []
-    for workers in WORKERS:
-        # The standbys add the same overhead with few workers as with many.
-        asked = [side for side in sides if side.name != REPLICATED or workers == max(WORKERS)]
-        rows = await in_turns(asked, workers, seconds)
-        found += compared(f"task submit + admit + complete, {workers} workers", rows, {SINGLE: 1.0})
-    for one in servers.values():
-        connection = await postgres_queue.connect(one.port, one.password)
-        await postgres_queue.require_settled(connection)
-        await connection.close()
-    return found
-
-
-def _postgres_side(name: str, servers: Servers) -> Side:
-    async def open_(_: int) -> Opened:
-        connection = await postgres_queue.connect(servers.port, servers.password)
-        operation = await postgres_queue.task_round(connection, json.dumps(INPUT), json.dumps(RESULT))
-        return operation, connection.terminate
-
-    return Side(name, open_, servers.pids)
-
-
-def _redis_side(server: redis.RedisServer) -> Side:
-    async def open_(_: int) -> Opened:
-        connection = await server.connect()
-        return await redis.queue_round(connection, INPUT), connection.close
-
-    return Side(REDIS, open_, lambda: [server.pid])
+    with (
+        local_cluster(3) as cluster,
+        postgres_server() as single,
+        postgres_server(standbys=2) as replicated,
+        redis_server() as redis,
+    ):
+        bench.versions |= {"PostgreSQL": single.version, "Redis": redis.version}
+        target, pids = Target.create(cluster), cluster.pids()
+        batched = postgres_workloads.client(single, postgres_workloads.task_batch)
+        rounds = bench.alternate(
+            {
+                POSTGRES_FEW: unbatched(single, FEW),
+                OURS: Load(target.client(workloads.task_batch), BULK_CLIENTS, pids, seconds, BATCH),
+                POSTGRES_MANY: unbatched(single, MANY),
+                OURS_MANY: Load(target.client(workloads.task), MANY, pids, seconds),
+                REPLICATED: unbatched(replicated, MANY),
+                OURS_FEW: Load(target.client(workloads.task), FEW, pids, seconds),
+                POSTGRES_BATCHED: Load(batched, BULK_CLIENTS, single.pids, seconds / 2, BATCH),
+                REDIS: Load(redis_workloads.client(redis, redis_workloads.task), MANY, [redis.pid], seconds / 2),
+            }
+        )
+    bulk_peers = {POSTGRES_FEW: 1.2, POSTGRES_MANY: 1.2, POSTGRES_BATCHED: None}
+    many_peers = dict.fromkeys((POSTGRES_MANY, REPLICATED, REDIS))
+    return [
+        rounds.figure(f"Tasks over HTTP, {BATCH} per request", "rate", "/s", peers=bulk_peers, headline=True),
+        rounds.figure(
+            f"Tasks over HTTP, one per request, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=many_peers
+        ),
+        rounds.figure(
+            f"Tasks over HTTP, one per request, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers={POSTGRES_FEW: None}
+        ),
+    ]

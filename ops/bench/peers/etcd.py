@@ -1,145 +1,120 @@
-"""A temporary three-node etcd cluster with default settings (every write is synced), and its workloads.
+"""A temporary three-node etcd cluster, and its workloads over gRPC.
 
-A lock follows etcd's own recipe: a transaction creates the key with a lease, and a delete releases it. A session reuses
-its lease between locks, while a lease per lock costs one more write. Requests use etcd's HTTP gateway, because runstate
-is also measured over HTTP.
+The settings are the defaults, which etcd's tuning guide advises for a low-latency network. Every write is synced. The
+field numbers are those of etcd's `rpc.proto`.
 """
 
 import asyncio
-import base64
-import contextlib
-import json
+import secrets
 import subprocess
-import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import count
-from typing import Any
 
-from ops.bench.cluster import BUILD
-from ops.bench.connection import Connection
-from ops.bench.peers.programs import program
-from ops.bench.works import Operation, UnexpectedAnswer, json_bytes
-from runstate_api.cli.local.directory import free_block
+from chaos.harness.ports import PortBlock
+from ops.bench.framework.load import Client, Operation, UnexpectedResponse
+from ops.bench.framework.paths import scratch_directory
+from ops.bench.peers.grpc_client import GrpcConnection, decode, encode
+from ops.bench.peers.programs import program, program_version
 
-NODES = 3
-READY_SECONDS = 30.0
-_LEASE_SECONDS = 600
+_NODES = 3
+_READY_SECONDS = 30.0
+_LEASE_SECONDS = 3600
 
-_keys = count()
+Workload = Callable[[GrpcConnection], Awaitable[Operation]]
 
 
 @dataclass(frozen=True)
-class EtcdNode:
-    host: str
-    port: int
-    pid: int
+class EtcdCluster:
+    ports: Sequence[int]
+    pids: Sequence[int]
+    version: str
 
-    async def connect(self) -> Connection:
-        return await Connection.connect(self.host, self.port)
+    def client(self, workload: Workload, ports: Sequence[int] = ()) -> Client:
+        """Return a client of the workload. Its connections are spread over the ports, or go to the current leader."""
+
+        @asynccontextmanager
+        async def open_client(number: int) -> AsyncIterator[Operation]:
+            port = ports[number % len(ports)] if ports else await self.leader_port()
+            async with GrpcConnection().open(port) as connection:
+                yield await workload(connection)
+
+        return open_client
+
+    async def leader_port(self) -> int:
+        """Wait for a leader and return its client port."""
+        async with asyncio.timeout(_READY_SECONDS):
+            while True:
+                for port in self.ports:
+                    with suppress(OSError, UnexpectedResponse):
+                        if await _is_leader(port):
+                            return port
+                await asyncio.sleep(0.1)
 
 
-@contextlib.contextmanager
-def etcd_cluster() -> Iterator[list[EtcdNode]]:
-    """Start etcd in a new directory below `build/`, and remove both on exit. Raises MissingProgram."""
-    etcd, port = program("etcd"), free_block(23_790, 2 * NODES)
-    assert port is not None
-    peers = ",".join(f"e{number}=http://127.0.0.1:{port + NODES + number}" for number in range(NODES))
-    with tempfile.TemporaryDirectory(prefix="etcd-", dir=BUILD) as folder, contextlib.ExitStack() as stack:
-        nodes = []
-        for number in range(NODES):
-            client, peer = (f"http://127.0.0.1:{port + number + offset}" for offset in (0, NODES))
+async def _is_leader(port: int) -> bool:
+    async with GrpcConnection().open(port) as connection:
+        status = await connection.call("/etcdserverpb.Maintenance/Status", b"")
+    header, leader_id = status[1], status.get(4)
+    assert isinstance(header, bytes)
+    return decode(header)[2] == leader_id
+
+
+@contextmanager
+def etcd_cluster() -> Iterator[EtcdCluster]:
+    """Start etcd and wait for a leader. Remove the nodes and their data on exit. Raises MissingProgram."""
+    with PortBlock() as block, scratch_directory("etcd") as directory, ExitStack() as stack:
+        ports = block.ports[:_NODES]
+        peer_urls = {port: f"http://127.0.0.1:{port + _NODES}" for port in ports}
+        pids = []
+        for port in ports:
             options = {
-                "name": f"e{number}",
-                "data-dir": f"{folder}/{number}",
-                "listen-client-urls": client,
-                "advertise-client-urls": client,
-                "listen-peer-urls": peer,
-                "initial-advertise-peer-urls": peer,
-                "initial-cluster": peers,
+                "name": f"e{port}",
+                "data-dir": directory / str(port),
+                "listen-client-urls": f"http://127.0.0.1:{port}",
+                "advertise-client-urls": f"http://127.0.0.1:{port}",
+                "listen-peer-urls": peer_urls[port],
+                "initial-advertise-peer-urls": peer_urls[port],
+                "initial-cluster": ",".join(f"e{other}={url}" for other, url in peer_urls.items()),
+                "logger": "zap",
                 "log-level": "error",
             }
-            command = [etcd, *(f"--{name}={value}" for name, value in options.items())]
-            process = stack.enter_context(
-                subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.STDOUT)
-            )
+            command = [program("etcd"), *(f"--{name}={value}" for name, value in options.items())]
+            process = stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL))
             stack.callback(process.kill)
-            nodes.append(EtcdNode("127.0.0.1", port + number, process.pid))
-        yield nodes
+            pids.append(process.pid)
+        cluster = EtcdCluster(ports, pids, program_version("etcd"))
+        asyncio.run(cluster.leader_port())
+        yield cluster
 
 
-async def etcd_leader(nodes: Sequence[EtcdNode]) -> EtcdNode:
-    """Wait for a leader and return it."""
-    async with asyncio.timeout(READY_SECONDS):
-        while True:
-            for node in nodes:
-                with contextlib.suppress(OSError, KeyError, UnexpectedAnswer):
-                    connection = await node.connect()
-                    state = await _call(connection, "maintenance/status")
-                    connection.close()
-                    if state["leader"] == state["header"]["member_id"]:
-                        return node
-            await asyncio.sleep(0.1)
+async def lock(connection: GrpcConnection) -> Operation:
+    """Create a key if it is absent, then delete it: two writes.
 
-
-async def session_lock(connection: Connection) -> Operation:
-    """Create a key on this connection's lease if it is absent, then delete it: two writes."""
-    key = _text(f"lock/{next(_keys)}")
-    lease = await _granted(connection)
-    taking, leaving = _creating(key, lease), json_bytes(key=key)
+    As in etcd's own mutex, the key belongs to a session lease that is granted once and reused.
+    """
+    key = f"lock/{secrets.token_hex(6)}".encode()
+    lease_id = (await connection.call("/etcdserverpb.Lease/LeaseGrant", encode({1: _LEASE_SECONDS})))[2]
+    is_absent = encode({2: 1, 3: key, 5: 0})  # the key's create revision equals 0
+    put = encode({2: encode({1: key, 2: b"owner", 3: lease_id})})
+    acquire, release = encode({1: is_absent, 2: put}), encode({1: key})
 
     async def operation() -> None:
-        _succeeded(await _call(connection, "kv/txn", taking))
-        await _call(connection, "kv/deleterange", leaving)
+        if not (await connection.call("/etcdserverpb.KV/Txn", acquire)).get(2):  # succeeded
+            raise UnexpectedResponse(f"{key!r} was already locked")
+        if not (await connection.call("/etcdserverpb.KV/DeleteRange", release)).get(2):  # deleted
+            raise UnexpectedResponse(f"{key!r} was not locked")
 
     return operation
 
 
-async def leased_lock(connection: Connection) -> Operation:
-    """Grant a lease, create a key on it if it is absent, then revoke the lease: three writes."""
-    key = _text(f"lock/{next(_keys)}")
+async def read(connection: GrpcConnection) -> Operation:
+    """Read a small value: one linearizable read."""
+    await connection.call("/etcdserverpb.KV/Put", encode({1: b"value", 2: b"x" * 100}))
+    request = encode({1: b"value"})
 
     async def operation() -> None:
-        lease = await _granted(connection)
-        _succeeded(await _call(connection, "kv/txn", _creating(key, lease)))
-        await _call(connection, "lease/revoke", json_bytes(ID=lease))
+        if not (await connection.call("/etcdserverpb.KV/Range", request)).get(4):  # count
+            raise UnexpectedResponse("the value is missing")
 
     return operation
-
-
-async def linearizable_get(connection: Connection) -> Operation:
-    """Read a small value."""
-    key = _text("read")
-    await _call(connection, "kv/put", json_bytes(key=key, value=_text("x" * 100)))
-    reading = json_bytes(key=key)
-
-    async def operation() -> None:
-        await _call(connection, "kv/range", reading)
-
-    return operation
-
-
-async def _granted(connection: Connection) -> str:
-    return str((await _call(connection, "lease/grant", json_bytes(TTL=_LEASE_SECONDS)))["ID"])
-
-
-def _creating(key: str, lease: str) -> bytes:
-    put = {"request_put": {"key": key, "value": _text("owner"), "lease": lease}}
-    return json_bytes(compare=[{"key": key, "target": "CREATE", "create_revision": "0"}], success=[put])
-
-
-def _succeeded(answer: dict[str, Any]) -> None:
-    if not answer.get("succeeded"):
-        raise UnexpectedAnswer(f"the key was there already: {answer}")
-
-
-async def _call(connection: Connection, what: str, body: bytes = b"{}") -> dict[str, Any]:
-    answer = await connection.request("POST", f"/v3/{what}", body)
-    if answer.status != 200:
-        raise UnexpectedAnswer(f"HTTP {answer.status}: {answer.body[:300]!r}")
-    found: dict[str, Any] = json.loads(answer.body)
-    return found
-
-
-def _text(text: str) -> str:
-    return base64.b64encode(text.encode()).decode()

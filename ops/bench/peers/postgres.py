@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from chaos.harness.ports import PortBlock
 from ops.bench.framework.paths import scratch_directory
 from ops.bench.peers.programs import program, program_version
-from runstate_api.cli.local.directory import free_block
 
 _READY_SECONDS = 30.0
 _SETTINGS = (
@@ -49,12 +49,11 @@ def postgres_server(standbys: int = 0) -> Iterator[PostgresServer]:
 
     Raises MissingProgram, or RuntimeError if a server fails to start.
     """
-    port, password = free_block(25_430, 1 + standbys), secrets.token_hex(16)
-    assert port is not None
-    url = f"postgresql://postgres:{password}@127.0.0.1:{port}/postgres"
     names = [f"standby{number}" for number in range(1, standbys + 1)]
     quorum = [f"synchronous_standby_names=ANY 1 ({', '.join(names)})"] if names else []
-    with scratch_directory("postgres") as directory, ExitStack() as stack:
+    with PortBlock() as block, scratch_directory("postgres") as directory, ExitStack() as stack:
+        port, password = block.ports[0], secrets.token_hex(16)
+        url = f"postgresql://postgres:{password}@127.0.0.1:{port}/postgres"
         programs = _Programs(directory)
         programs.create_primary("primary", password)
         pids = [stack.enter_context(programs.serve("primary", port, quorum))]

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from chaos.harness.ports import PortBlock
 from ops.bench.framework.paths import scratch_directory
 from ops.bench.peers.programs import program, program_version
-from runstate_api.cli.local.directory import free_block
 
 _READY_SECONDS = 10.0
 # Snapshots and log rewrites are off, so Redis pays for nothing but the sync.
@@ -30,9 +30,8 @@ class RedisServer:
 @contextmanager
 def redis_server() -> Iterator[RedisServer]:
     """Start Redis and wait until it responds. Remove it and its data on exit. Raises MissingProgram."""
-    port = free_block(26_379, 1)
-    assert port is not None
-    with scratch_directory("redis") as directory:
+    with PortBlock() as block, scratch_directory("redis") as directory:
+        port = block.ports[0]
         settings = {**_SETTINGS, "bind": "127.0.0.1", "port": str(port), "dir": str(directory)}
         flags = [word for name, value in settings.items() for word in (f"--{name}", value)]
         with subprocess.Popen([program("redis-server"), *flags], stdout=subprocess.DEVNULL) as process:

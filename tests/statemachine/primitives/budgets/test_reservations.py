@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from ops.bench import dimes
 from runstate_statemachine import machine
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.machine import Machine
@@ -19,6 +18,7 @@ from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.schema.types import MINOR_MAX, time_text
 from runstate_statemachine.store.tables import Store
+from tests.statemachine.primitives.budgets import dimes
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.money import Money
 
@@ -60,7 +60,6 @@ def soon(driver: Driver, ms: int = 10_000) -> str:
 
 @pytest.mark.slow
 def test_dimes_add_up_to_the_cent() -> None:
-    """Uses the public operations. `make bench` repeats this a million times."""
     seen = []
 
     def look(machine: Machine) -> None:

@@ -1,18 +1,12 @@
-"""Check that many small charges add up exactly: a million charges of 0.10 must total 100,000.00.
-
-    python -m ops.bench.dimes [--count 1000000]
+"""Charge many dimes to one budget, and check that they add up exactly.
 
 Each charge is reserved and settled by separate operations, batched into log entries. Every third is settled in two
 parts, and every tenth is first voided and reserved again. One replica applies the log, without disk or network.
 """
 
-import argparse
 import json
-import sys
-import time
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
@@ -21,7 +15,6 @@ from runstate_statemachine.primitives.budgets.handlers import OneBudget
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
 
 DIME = 10  # minor units
-COUNT = 1_000_000
 _AT_ONCE = 250  # operations per log entry
 _WALL_MS = 1_767_225_600_000
 
@@ -30,29 +23,18 @@ class Wrong(Exception):
     """The totals are incorrect."""
 
 
-@dataclass(frozen=True)
-class Dimes:
-    """The number of charges, the operations that they needed, and the time taken to apply them."""
-
-    count: int
-    operations: int
-    seconds: float
-
-
 class Bank:
     """A state machine with a space, a run and a budget that exactly covers the charges."""
 
     def __init__(self, count: int) -> None:
         self.machine = Machine()
-        self.operations = 0
-        self.seconds = 0.0
         self._key = sha256(b"bench").digest()
         self._space = ""
         self.machine.apply(1, decode_entry(genesis_entry("cls_bench", {"n1": 1}, _WALL_MS, bytes(16))))
         (made,) = self._apply("spaces.create", [{"name": "bench", "settings": {"eventCount": 1_000}}], OPERATOR)
         self._space = made["id"]
         key = {"spaceId": self._space, "name": "bench", "permissions": ["work", "resource_config", "read"]}
-        self._apply("spaces.create-key", [{**key, "hash": _text(self._key)}], OPERATOR)
+        self._apply("spaces.create-key", [{**key, "hash": b64encode(self._key).decode()}], OPERATOR)
         (run,) = self._apply("scopes.create", [{}])
         self._run = run["id"]
         budget = {"name": "dimes", "currency": "USD", "scale": 2, "limitMinor": str(count * DIME)}
@@ -109,10 +91,7 @@ class Bank:
             index = self.machine.index + 1
             origins = [("n1", 1, number) for number in range(len(operations))]
             entry = decode_entry(encode_entry(index, _WALL_MS + index, bytes(16), operations, origins))
-            began = time.perf_counter()
             applied = self.machine.apply(index, entry)
-            self.seconds += time.perf_counter() - began
-            self.operations += len(operations)
             for outcome in applied.outcomes:
                 if outcome.code:
                     raise Wrong(outcome.body.decode())
@@ -120,7 +99,7 @@ class Bank:
         return answers
 
 
-def run(count: int = COUNT, look: Callable[[Machine], None] = lambda _: None) -> Dimes:
+def run(count: int, look: Callable[[Machine], None]) -> None:
     """Reserve and settle `count` dimes. Raises Wrong if the totals are incorrect.
 
     `look` is called with the state machine once all are reserved, and again at the end.
@@ -145,29 +124,3 @@ def run(count: int = COUNT, look: Callable[[Machine], None] = lambda _: None) ->
     look(bank.machine)
     if charged != limit:
         raise Wrong(f"{charged} were charged, not {limit}")
-    return Dimes(count, bank.operations, bank.seconds)
-
-
-def line(dimes: Dimes) -> str:
-    """Format the result as one line."""
-    return (
-        f"{dimes.count} times 0.10 reserved and settled: {dimes.count * DIME // 100}.{dimes.count * DIME % 100:02d} to "
-        f"the cent, {dimes.operations} operations in {dimes.seconds:.1f} s at one replica "
-        f"({dimes.operations / dimes.seconds:,.0f}/s)"
-    )
-
-
-def _text(digest: bytes) -> str:
-    """Encode bytes as the JSON API does."""
-    return b64encode(digest).decode()
-
-
-def main(arguments: Sequence[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="ops.bench.dimes", description="Check that many small charges add up.")
-    parser.add_argument("--count", type=int, default=COUNT, help="number of charges")
-    print(line(run(parser.parse_args(arguments).count)))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from ops.bench.llm.results import Ledger, Metered, Results, Traffic
 from ops.bench.llm.runs import run_metered
 from ops.bench.llm.workload import Workload
+from tests.bench.support import ABOUT
 
 
 def test_every_call_completes_and_is_charged_exactly_when_the_leader_is_killed():
@@ -42,4 +43,4 @@ def test_each_target_can_be_missed(traffic_changes, ledger_changes, missed):
     )
     ledger = Ledger(Decimal("2.84"), spent=Decimal("2.70"), reserved=Decimal(0), peak_committed=Decimal("2.84"))
     metered = Metered(replace(traffic, **traffic_changes), replace(ledger, **ledger_changes), streams_at_kill=9)
-    assert [row.measurement for row in Results({}, Workload(), metered, traffic).rows() if not row.met] == missed
+    assert [row.measurement for row in Results(ABOUT, Workload(), metered, traffic).rows() if not row.met] == missed

@@ -1,0 +1,81 @@
+"""The published tables, the chart and the README's summary match the measured figures."""
+
+import re
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+
+from ops.bench.framework.figures import Figure, Peer
+from ops.bench.framework.paths import PUBLISHED
+from ops.bench.llm import results as llm
+from ops.bench.parts import PARTS
+from ops.docgen import benchmarks
+from tests.bench.support import result
+
+CLAIMS = [
+    Figure("Claims", "/s", [8_000, 9_000, 9_900], [Peer("etcd", [4_000, 3_000, 3_000], 1.2)], headline=True),
+    Figure("Latency", "ms", [2.0], [Peer("etcd", [1.6], 0.7), Peer("Redis", [0.5])], headline=True),
+    Figure("CPU", "µs", [400], [Peer("etcd", [500])], target=350),
+]
+FAILOVER = [Figure("Failover", "s", [0.6, 0.7, 1.1], headline=True)]
+
+
+@pytest.fixture(autouse=True)
+def figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(benchmarks, "PUBLISHED", tmp_path)
+    result("claims", CLAIMS).publish(tmp_path)
+    result("failover", FAILOVER, date="2026-12-09T10:00:00Z", commit="def5678").publish(tmp_path)
+    return tmp_path
+
+
+def section(title: str) -> str:
+    return benchmarks.speed_page().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+
+
+def test_a_table_shows_ranges_and_marks_missed_targets() -> None:
+    assert [line for line in section("Claims").splitlines() if line.startswith("|")][2:] == [
+        "| Claims | 9,000/s (8,000–9,900) | etcd | 3,000/s (3,000–4,000) | 3 (2–3.3) | ≥ 1.2 |",
+        "| Latency | 2 ms | etcd | 1.6 ms | 1.25 | ≤ 0.7, missed |",
+        "|  |  | Redis | 0.5 ms | 4 |  |",
+        "| CPU | 400 µs |  |  |  | ≤ 350 µs, missed |",
+        "|  |  | etcd | 500 µs | 0.8 |  |",
+    ]
+
+
+def test_each_part_states_its_own_date_commit_drift_and_versions() -> None:
+    claims = " ".join(section("Claims").split())
+    assert "2026-12-01 at `abc1234`" in claims
+    assert "Control drift: 1.10. Versions: etcd 3.4.23." in claims
+    assert "2026-12-09 at `def5678`" in section("Failover")
+
+
+def test_the_pages_are_generated_before_anything_is_published(figures: Path) -> None:
+    for file in figures.iterdir():
+        file.unlink()
+    assert benchmarks.speed_page().count("No figures are published yet.") == len([*PARTS, "llm"])
+    assert "No figures are published yet." in benchmarks.readme()
+    assert ElementTree.fromstring(benchmarks.chart()).findall("{*}rect") == []
+
+
+def test_the_chart_points_right_where_runstate_is_faster() -> None:
+    bars = ElementTree.fromstring(benchmarks.chart()).findall("{*}rect")
+    assert [(bar.get("class"), int(bar.get("width", ""))) for bar in bars] == [("more", 73), ("less", 15), ("less", 92)]
+
+
+def test_the_readme_shows_the_headlines_with_their_dates() -> None:
+    text = benchmarks.readme()
+    assert "| Latency | 2 ms | 1.6 ms (etcd); 0.5 ms (Redis) | 2026-12-01 |" in text
+    assert "| Failover | 0.7 s |  | 2026-12-09 |" in text
+    assert "| CPU |" not in text
+    assert text.count("## ") == benchmarks.README.read_text().count("## ")
+
+
+def test_the_llm_table_has_its_own_date_and_marks_a_missed_target(figures: Path) -> None:
+    recorded = llm.Results.read(PUBLISHED / llm.FILE_NAME)
+    metered = replace(recorded.metered, traffic=replace(recorded.metered.traffic, completed=7))
+    about = replace(recorded.about, date="2026-11-05T10:00:00Z")
+    replace(recorded, about=about, metered=metered).write(figures / llm.FILE_NAME)
+    assert "Measured on 2026-11-05" in section("LLM metering")
+    assert re.search(r"\| Calls completed \| 7 of .* \| all, missed \|", section("LLM metering"))

@@ -1,0 +1,64 @@
+"""Each benchmark runs against real servers, with small sizes."""
+
+import pytest
+
+from ops.bench import sizes
+from ops.bench.__main__ import run_part
+from ops.bench.framework.figures import RejectedRun
+from ops.bench.framework.load import Load, UnexpectedResponse
+from ops.bench.peers import etcd
+from ops.bench.peers.grpc_client import encode
+from ops.bench.peers.programs import MissingProgram, program
+from tests.earlier_build import unpack
+
+
+def require(*names: str) -> None:
+    try:
+        for name in names:
+            program(name)
+    except MissingProgram as error:
+        pytest.skip(str(error))
+
+
+@pytest.mark.parametrize(
+    ("part", "programs"),
+    [("claims", ["etcd", "redis-server"]), ("tasks", ["initdb", "redis-server"]), ("failover", [])],
+)
+def test_a_quick_run_measures_every_system_but_cannot_be_published(part, programs, tmp_path):
+    require(*programs)
+    result = run_part(part, quick=True)
+    headline = result.figures[0]
+    assert all(side.values[0] > 0 for side in (headline, *headline.peers))
+    assert len(result.versions) == len(programs)
+    with pytest.raises(RejectedRun, match="quick"):
+        result.publish(tmp_path)
+
+
+def test_calls_runs_the_server_and_sdk_of_each_build(tmp_path):
+    unpack(tmp_path)  # skips the test without the git history
+    figures = {figure.label: figure for figure in run_part("calls", quick=True).figures}
+    stack = figures["Log operations of four stacked decorators"]
+    assert (round(stack.value), round(stack.peers[0].values[0])) == (2, 8)
+
+
+def test_finished_restarts_both_builds_on_the_same_tasks(tmp_path):
+    unpack(tmp_path)  # skips the test without the git history
+    figures = {figure.label: figure for figure in run_part("finished", quick=True).figures}
+    disk = figures["Disk per finished task"]
+    assert min(disk.value, *disk.peers[0].values) > 100  # the size of a result
+
+
+def test_sizes_reports_each_kind_of_record(capsys):
+    sizes.main(["--records", "100"])
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == ["Run", "Held", "Once", "Pending"]
+
+
+def test_a_failed_grpc_call_is_not_counted_as_an_operation():
+    require("etcd")
+
+    async def put_on_unknown_lease(connection):
+        return lambda: connection.call("/etcdserverpb.KV/Put", encode({1: b"key", 3: 12345}))
+
+    with etcd.etcd_cluster() as cluster, pytest.raises(ExceptionGroup) as raised:
+        Load(cluster.client(put_on_unknown_lease), 1, cluster.pids, 1.0)()
+    assert raised.group_contains(UnexpectedResponse, match="Put failed")
