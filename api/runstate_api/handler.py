@@ -114,6 +114,7 @@ class RequestHandler:
             result = await endpoint.handle(call)
             if isinstance(result, Outcome):
                 code = result.code
+                self._rate_limiter.charge_items(call, endpoint, result)
             elif isinstance(result, StreamedResponse):
                 self._count(endpoint, result.response.status, code, call, begun)
                 return result.response

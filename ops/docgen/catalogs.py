@@ -8,7 +8,7 @@ from ops.docgen.markdown import GENERATED_NOTE, sentence, table
 from runstate.codes import CODES
 from runstate_api.core import limits as http
 from runstate_statemachine import registry
-from runstate_statemachine.core import audit
+from runstate_statemachine.core import audit, steps
 from runstate_statemachine.core.declarations import EVENT_TYPES
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.primitives.barriers import state as barriers
@@ -20,7 +20,7 @@ from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecy
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
-from runstate_statemachine.primitives.tasks import subscriptions
+from runstate_statemachine.primitives.tasks import admission, subscriptions
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.work_limits import state as work_limits
@@ -104,6 +104,8 @@ def limits() -> str:
             "Request body": f"{http.BODY_BYTES:,} bytes, {http.NESTING} levels deep",
             "Headers": f"{http.HEADERS}, {http.HEADER_BYTES:,} bytes in total",
             "Operations in a batch": f"{http.BATCH_OPERATIONS}",
+            "Items in `submit-many` or `complete-many`": f"{steps.ITEMS_MAX}; a response may cover fewer",
+            "Tasks from `admit-many`": f"{admission.TASKS_MAX}, or {admission.INPUT_BYTES_MAX >> 10} KiB of inputs",
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
             "Amount of money": f"{types.MINOR_MAX:,} minor units",

@@ -1,7 +1,8 @@
 """Limit the request rate per API key, per space and per node, and track which keys are in use.
 
 Each limit is a GCRA meter (a leaky bucket): one timestamp that every request compares and advances. A client may burst
-WINDOW_SECONDS' worth of requests.
+WINDOW_SECONDS' worth of requests. A bulk operation is admitted like one request and charged for its other items
+afterwards, because only its response shows how many it handled.
 
 Urgent operations, such as renewals and releases, are exempt, and so is the operator. All unknown keys share one meter,
 so together they get no more than one key's rate.
@@ -11,14 +12,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from msgspec import Raw
+from msgspec.json import Decoder
+
 from runstate_api.core.limits import ClientLimits
 from runstate_api.http.endpoint import Endpoint
 from runstate_api.http.request import Call
+from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.errors import RATE_LIMITED, SERVICE_RATE_LIMITED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.tenancy.api_keys import ApiKey
 
 WINDOW_SECONDS = 5.0
+
+_decode_fields = Decoder(dict[str, Raw]).decode
+_decode_items = Decoder(list[Raw]).decode
 
 
 class _Meter:
@@ -58,6 +67,7 @@ class RateLimiter:
         self._limits = limits
         self._find = find
         self._exempt = frozenset(endpoint.name for endpoint in endpoints if _is_exempt(endpoint))
+        self._items_fields = {name: one.items_field for name, one in OPERATIONS.items() if one.items_field}
         self._node = _Meter(limits.rate_of_node)
         self._spaces: dict[str, _Meter] = {}  # at most one per space
         self._operator = _Caller(0, _Meter(0), None)
@@ -82,6 +92,16 @@ class RateLimiter:
         caller.allowed_at = (caller.allowed_at if caller.allowed_at > least else least) + caller.interval_seconds
         space.allowed_at = (space.allowed_at if space.allowed_at > least else least) + space.interval_seconds
         node.allowed_at = (node.allowed_at if node.allowed_at > least else least) + node.interval_seconds
+
+    def charge_items(self, call: Call, endpoint: Endpoint, outcome: Outcome) -> None:
+        """Count the items of a bulk response beyond the first, which `admit` counted."""
+        field = self._items_fields.get(endpoint.name)
+        if field is None or outcome.status != 200 or outcome.replayed:
+            return
+        extra = len(_decode_items(_decode_fields(outcome.body)[field])) - 1
+        caller = self._callers.get(call.actor) or self._register(call.actor)
+        for meter in (caller, caller.space, self._node):
+            meter.allowed_at = max(meter.allowed_at, call.started - WINDOW_SECONDS) + extra * meter.interval_seconds
 
     def take_used(self, now: float) -> list[str]:
         """Return the IDs of the keys used since the last call.

@@ -193,6 +193,7 @@ class BatchEndpoint:
         except Exception as error:
             outcome = error_outcome(to_api_error(error, call.id), call.read_index, 0)
         assert isinstance(outcome, Outcome)
+        self._rate_limiter.charge_items(call, endpoint, outcome)
         self._counters.requests[endpoint.name, outcome.status, outcome.code] += 1
         return outcome
 

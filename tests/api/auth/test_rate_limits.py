@@ -135,3 +135,19 @@ def test_a_key_may_have_so_many_requests_that_wait() -> None:
         assert (await wait())["state"] == "DONE"
 
     limited(ClientLimits(polls_of_key=2), scenario)
+
+
+@pytest.mark.parametrize("batched", [False, True])
+def test_bulk_submission_counts_once_per_task(batched: bool) -> None:
+    async def scenario(api: Api) -> None:
+        queue = (await api.call("POST", "/mailboxes", {"name": "jobs"}))["id"]
+        tasks = [{"taskKey": f"page-{number}"} for number in range(3 * AT_ONCE)]
+        path, body = "/tasks/submit-many", {"scopeId": await api.run(), "mailboxId": queue, "tasks": tasks}
+        if batched:
+            path, body = "/batch", {"operations": [{"method": "POST", "path": path, "body": body}]}
+        assert (await api.call("POST", path, body)).status == 200
+        refused = await api.call("GET", "/scopes")
+        assert refused.code == "RATE_LIMITED"
+        assert float(refused.headers["Retry-After"]) > WINDOW_SECONDS
+
+    limited(ClientLimits(rate_of_key=2), scenario)
