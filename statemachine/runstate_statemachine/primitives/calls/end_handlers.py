@@ -19,17 +19,33 @@ from runstate_statemachine.primitives.holds import lease_handlers as holds
 from runstate_statemachine.primitives.once import handlers as once
 from runstate_statemachine.primitives.pools import grant_handlers as grants
 from runstate_statemachine.schema.errors import ApiError
-from runstate_statemachine.schema.types import Request, Response
+from runstate_statemachine.schema.types import Id, Key, Payload, Request, Response, Token
+
+
+class CompleteOnceStep(Request, frozen=True):
+    """Store a result, as `POST /once/complete` does."""
+
+    scope_id: Id
+    key: Key
+    token: Token
+    result: Payload
+
+
+class ReleaseGrantStep(Request, frozen=True):
+    """Release slots, as `POST /grants/{grantId}/release` does without an observation."""
+
+    grant_id: Id
+    token: Token
 
 
 class EndStep(Request, frozen=True):
     """The path fields and body of one single operation. Give exactly one field."""
 
-    complete_once: once.CompleteOnce | None = None
+    complete_once: CompleteOnceStep | None = None
     fail_once: once.FailOnce | None = None
     release_once: once.ReleaseOnce | None = None
     renew_once: once.RenewOnce | None = None
-    release_grant: grants.ReleaseGrant | None = None
+    release_grant: ReleaseGrantStep | None = None
     settle_reservation: budgets.Settle | None = None
     void_reservation: budgets.Void | None = None
     settle_hold: holds.SettleHold | None = None
@@ -59,12 +75,20 @@ class CallEnded(Response, frozen=True):
     steps: list[EndedStep]
 
 
+def _complete_once(context: Context, step: CompleteOnceStep) -> once.OnceDone:
+    return once.complete(context, once.CompleteOnce(step.scope_id, step.key, step.token, step.result))
+
+
+def _release_grant(context: Context, step: ReleaseGrantStep) -> grants.GrantReleased:
+    return grants.release(context, grants.ReleaseGrant(step.grant_id, step.token))
+
+
 _HANDLERS: Mapping[str, Callable[[Context, Any], Any]] = {
-    "complete_once": once.complete,
+    "complete_once": _complete_once,
     "fail_once": once.fail,
     "release_once": once.release,
     "renew_once": once.renew,
-    "release_grant": grants.release,
+    "release_grant": _release_grant,
     "settle_reservation": budgets.settle,
     "void_reservation": budgets.void,
     "settle_hold": holds.settle,
