@@ -5,6 +5,7 @@ The directory is locked before anything in it is read, and unlocked only after t
 
 import os
 from dataclasses import dataclass
+from functools import partial
 
 from runstate_cluster.bootstrap.genesis import await_genesis
 from runstate_cluster.bootstrap.protocol import BootstrapResponder
@@ -103,8 +104,16 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         end=end,
     )
     settings = SnapshotSettings(kept_entries=config.log_kept_entries)
-    snapshots = SnapshotResources(folder, DiskThread(end), wal.identity, settings, points, directory.condemn)
+    has_room = partial(_has_room, disk, thresholds)
+    snapshots = SnapshotResources(folder, DiskThread(end), wal.identity, settings, points, directory.condemn, has_room)
     sync_watchdog = SyncWatchdog(end)
     sync_watchdog.start()
     syncer = WalSyncer(wal, sync_watchdog, DiskThread(end, "WAL"), points)
     return NodeResources(directory, disk, wal, snapshots, transport, sync_watchdog, syncer)
+
+
+def _has_room(disk: LocalDisk, thresholds: DiskThresholds) -> bool:
+    try:
+        return disk.free_bytes() >= thresholds.low
+    except OSError:  # the disk monitor reports this
+        return False

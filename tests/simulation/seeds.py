@@ -38,6 +38,7 @@ EARLY = SnapshotSettings(
     stalled_s=5.0,
     retry_s=0.2,
     compare_every_s=2.0,
+    reorganize_bytes=1_000,
 )
 
 
@@ -110,6 +111,7 @@ async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
     cluster.seen["acknowledged"] += len(cluster.acknowledged)
     cluster.seen["refused"] += len(cluster.refused)
     cluster.seen["installs"] += cluster.installs
+    cluster.seen["records in segments"] += sum(n.running.metrics.image_segment_records for n in cluster.nodes.values())
     cluster.seen["terms with a leader"] += len(cluster.leaders)
     cluster.seen["messages of replaced connections dropped"] += cluster.network.dropped
     cluster.seen["nodes that ended by themselves"] += len(cluster.ends)

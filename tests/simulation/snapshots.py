@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from runstate_cluster.runtime.fatal import Fatal, guarded
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
-from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError
+from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
 from tests.simulation.disk import Disk
 from tests.simulation.virtual_loop import NodeEnded
 
@@ -80,6 +80,9 @@ class SimulatedFile:
             self._disk.images[self._name] = self._records
             self._disk.drafts.pop(self._name, None)
 
+    def release_pages(self) -> None:
+        pass
+
     def close(self) -> None:
         self._closed = True
 
@@ -87,6 +90,9 @@ class SimulatedFile:
 class _Transaction:
     def __init__(self, records: Records) -> None:
         self.records = dict(records)
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.records.get(key)
 
     def replace(self, key: bytes, value: bytes) -> bytes | None:
         old = self.records.get(key)
@@ -96,21 +102,28 @@ class _Transaction:
     def pop(self, key: bytes) -> bytes | None:
         return self.records.pop(key, None)
 
+    def delete(self, key: bytes) -> None:
+        del self.records[key]
+
 
 class _Reader:
     def __init__(self, records: Records) -> None:
         self._records = records
-        self._names = sorted(name for name in records if name != META_KEY)
         self._closed = False
 
     def meta(self) -> bytes | None:
         return self._records.get(META_KEY)
 
+    def get(self, key: bytes, start: int = 0, end: int | None = None) -> bytes | None:
+        assert not self._closed
+        value = self._records.get(key)
+        return None if value is None else value[start:end]
+
     def after(self, name: bytes | None, max_bytes: int) -> list[tuple[bytes, bytes]]:
         assert not self._closed
         found = []
-        for candidate in self._names:
-            if name is None or candidate > name:
+        for candidate in sorted(self._records):
+            if candidate > (FIRST_NAME if name is None else name):
                 found.append((candidate, self._records[candidate]))
                 max_bytes -= len(candidate) + len(self._records[candidate])
                 if max_bytes <= 0:

@@ -15,6 +15,11 @@ def test_nothing_is_lost_doubled_or_refused_wrongly_in_trouble(seed: int) -> Non
 
 
 @pytest.mark.slow
+def test_the_workload_reaches_segments() -> None:
+    assert any(run(seed).seen["records in segments"] for seed in range(1, 10))
+
+
+@pytest.mark.slow
 def test_a_seed_replays_exactly() -> None:
     async def trace(cluster: SimulatedCluster) -> list[tuple[float, str, str, str]]:
         seen: list[tuple[float, str, str, str]] = []

@@ -20,6 +20,8 @@ GAUGES = {
     "operations_pending": "Operations proposed by this node whose outcome is not yet known.",
     "digest_index": "On a follower, the log index up to which its outcomes were verified against the leader's.",
     "image_index": "The log index of this node's last durable snapshot.",
+    "image_segment_records": "Finished records that this node keeps in its snapshot file instead of in memory.",
+    "image_reorganizing": "1 while this node still has finished records to move within its snapshot file.",
     "wall_clock_alarm": "1 while no majority of the members' wall clocks agrees.",
     "disk_free_bytes": "Free space on the data directory's disk, measured every second.",
     "disk_low_mark_bytes": "The free space below which new work is rejected (disk_low_mib).",

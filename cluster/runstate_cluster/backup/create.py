@@ -14,9 +14,9 @@ from functools import partial
 
 from runstate_cluster.backup.format import BackupError, Writer, make_header
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import SnapshotReader
 from runstate_cluster.snapshotting.coordinator import SnapshotCoordinator
 from runstate_cluster.storage.crash_recovery import SnapshotResources
+from runstate_cluster.storage.record_reader import RecordReader
 from runstate_cluster.storage.snapshot_format import SnapshotError, seal
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import ContentDigest, content_of, records_of
@@ -56,11 +56,10 @@ async def back_up(
         content = ContentDigest(meta.content, meta.records)
         writer = Writer(make_header(meta.values, content, meta.index, meta.term, node_id, now_ms))
         yield writer.begin()
-        name: bytes | None = None
         while True:
-            name, part = await worker.run(partial(_read_part, resources, reader, writer, name))
+            part, last = await worker.run(partial(_read_part, resources, reader, writer))
             yield part
-            if name is None:
+            if last:
                 return
             if now() > deadline:
                 raise BackupError(
@@ -90,10 +89,8 @@ def back_up_machine(machine: Machine, node_id: str) -> Iterator[bytes]:
     yield writer.end()
 
 
-def _read_part(
-    resources: SnapshotResources, reader: SnapshotReader, writer: Writer, name: bytes | None
-) -> tuple[bytes | None, bytes]:
-    """Read a part in the snapshot thread. Returns the last record's name (None at the end) and the part."""
+def _read_part(resources: SnapshotResources, reader: RecordReader, writer: Writer) -> tuple[bytes, bool]:
+    """Read a part in the snapshot thread. Returns the part, and whether it is the last one."""
     resources.points.reach(PART)
-    records = reader.after(name, resources.limits.chunk_bytes)
-    return (records[-1][0], writer.add(records)) if records else (None, writer.end())
+    records = reader.take(resources.limits.chunk_bytes)
+    return (writer.add(records), False) if records else (writer.end(), True)

@@ -181,15 +181,24 @@ async def _read(directory: DataDirectory) -> ReplicaSummary:
 
 
 async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int]:
-    """Return the state machine after the last log entry, and the index of the snapshot used (0 if none)."""
+    """Return the state machine after the last log entry, and the index of the snapshot used (0 if none).
+
+    The snapshot is closed on return, so the state machine can no longer read finished records.
+    """
     worker, machine = DiskThread(fatal), Machine()
     try:
         resources = SnapshotResources(SnapshotDirectory(directory.path / SNAPSHOT_FOLDER), worker, wal.identity)
         snapshot = await recover(wal, resources, machine)
-        worker.submit(snapshot.close)
+        try:
+            _apply_log(wal, machine, snapshot.index + 1)
+        finally:
+            worker.submit(snapshot.close)
     finally:
         worker.close()
-    index = snapshot.index + 1
+    return machine, snapshot.index
+
+
+def _apply_log(wal: Wal, machine: Machine, index: int) -> None:
     while entries := wal.entries(index, READ_ENTRIES, READ_BYTES):
         for command, index, _ in entries:
             if command[0] == ENTRY:
@@ -198,7 +207,6 @@ async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int]:
                 raise FormatError(f"entry {index} has command type {command[0]}, which this build does not support")
         machine.freeze()  # discard the tracked changes; no snapshot is written here
         index += 1
-    return machine, snapshot.index
 
 
 async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints) -> None:

@@ -190,7 +190,7 @@ def _write_snapshot(machine: Machine, initial: _InitialLog, folder: SnapshotDire
     try:
         records = sealed()
         while batch := list(islice(records, BATCH_RECORDS)):
-            snapshot.fill(batch)
+            snapshot.fill(batch, machine.values)
         owner, index, term = initial.identity, initial.index, initial.term
         snapshot.finish(SnapshotMeta(owner, index, term, content.digest, content.records, machine.values))
     finally:

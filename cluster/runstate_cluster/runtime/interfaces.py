@@ -94,11 +94,16 @@ class SyncPort(Protocol):
 class SnapshotTransaction(Protocol):
     """Changes to a snapshot that become durable atomically."""
 
+    def get(self, key: bytes) -> bytes | None: ...
+
     def replace(self, key: bytes, value: bytes) -> bytes | None:
         """Store a value, and return the previous one."""
 
     def pop(self, key: bytes) -> bytes | None:
         """Remove a key, and return its value."""
+
+    def delete(self, key: bytes) -> object:
+        """Remove a key without reading its value."""
 
 
 class SnapshotReader(Protocol):
@@ -107,8 +112,11 @@ class SnapshotReader(Protocol):
     def meta(self) -> bytes | None:
         """Return the value stored under `snapshot_format.META_KEY`."""
 
+    def get(self, key: bytes, start: int = 0, end: int | None = None) -> bytes | None:
+        """Return a slice of a value, or None if the key does not exist."""
+
     def after(self, name: bytes | None, max_bytes: int) -> list[tuple[bytes, bytes]]:
-        """Return the records after the key `name` (from the start if None), in order, until they reach `max_bytes`."""
+        """Return the pairs after the key `name` (from the first loose record if None), until they reach `max_bytes`."""
 
     def close(self) -> None: ...
 
@@ -119,6 +127,10 @@ class SnapshotFile(Protocol):
     def transaction(self) -> AbstractContextManager[SnapshotTransaction]: ...
     def reader(self) -> SnapshotReader: ...
     def flush(self) -> None: ...
+
+    def release_pages(self) -> None:
+        """Remove the pages read so far from the process's resident memory. No reader may be open."""
+
     def close(self) -> None: ...
 
 

@@ -70,6 +70,8 @@ class Metrics:
     images: int = 0  # snapshots written
     image_records: int = 0  # changed records in those snapshots
     image_index: int = 0  # index of the last durable snapshot
+    image_segment_records: int = 0  # finished records that are read from the snapshot instead of memory
+    image_reorganizing: int = 0  # 1 while records remain to be moved into or between segments
     installs: int = 0  # snapshots installed from a leader
     commit_seconds: Histogram = field(default_factory=Histogram)  # from append to commit, on the leader
     apply_seconds: Histogram = field(default_factory=Histogram)  # per entry

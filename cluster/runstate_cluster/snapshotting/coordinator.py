@@ -76,12 +76,13 @@ class SnapshotCoordinator:
             state,
             machine,
             snapshot,
-            worker,
+            resources,
             clocks,
             metrics,
-            limits.every_s,
+            fatal,
             frozen=self.compactor.on_frozen,
             written=self._on_written,
+            schedule=schedule,
         )
         self.sender = SnapshotSender(
             state,
@@ -210,4 +211,4 @@ class SnapshotCoordinator:
         """After `close`, close the open files once the snapshot thread has run its queued jobs."""
         self.sender.stop()
         self.installer.close_file()
-        self._worker.submit(self.writer.snapshot.close)
+        self.writer.close()

@@ -111,7 +111,7 @@ class IncomingSnapshot:
             resources.points.reach(MARKED)
             self._snapshot = Snapshot(name, resources.folder.open(name, draft=True), resources.owner)
         resources.points.reach(FILLING)
-        self._snapshot.fill(_records.decode(records))
+        self._snapshot.fill(_records.decode(records), self.meta.values)
         if last:
             resources.points.reach(FILLED)
             self._snapshot.finish(self.meta)

@@ -20,7 +20,8 @@ from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime import failpoints
-from runstate_cluster.runtime.interfaces import Clocks, SnapshotReader, Worker
+from runstate_cluster.runtime.interfaces import Clocks, Worker
+from runstate_cluster.storage.record_reader import RecordReader
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotMeta, encode_meta
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
@@ -36,12 +37,11 @@ _encode = msgspec.msgpack.Encoder().encode
 class _Transfer:
     number: int
     meta: SnapshotMeta
-    reader: SnapshotReader | None  # None after the last chunk is read
+    reader: RecordReader | None  # None after the last chunk is read
     log_bytes: int  # at the start of the transfer
     progress_at: float
     accepted: bool = False  # by the follower
     reading: bool = False
-    name: bytes | None = None  # of the last record read
     sent: int = 0  # chunks
     received: int = 0
     loaded: int = 0  # records
@@ -98,7 +98,7 @@ class SnapshotSender:
         self._opening[node_id] = number = self._number
         self._worker.submit(self._snapshot().reader, lambda found: self._offer(node_id, number, *found))
 
-    def _offer(self, node_id: str, number: int, meta: SnapshotMeta, reader: SnapshotReader) -> None:
+    def _offer(self, node_id: str, number: int, meta: SnapshotMeta, reader: RecordReader) -> None:
         if self._opening.get(node_id) != number:
             self._worker.submit(reader.close)
             return
@@ -144,26 +144,22 @@ class SnapshotSender:
         if transfer.reading or transfer.reader is None or unconfirmed >= self._limits.window_chunks:
             return
         transfer.reading = True
-        self._worker.submit(
-            partial(self._chunk, transfer.reader, transfer.name),
-            lambda chunk: self._send(node_id, transfer, *chunk),
-        )
+        self._worker.submit(partial(self._chunk, transfer.reader), lambda chunk: self._send(node_id, transfer, *chunk))
 
-    def _chunk(self, reader: SnapshotReader, name: bytes | None) -> tuple[bytes | None, bytes]:
-        """Read a chunk in the snapshot thread. Returns the last record's name (None at the end) and the encoding."""
+    def _chunk(self, reader: RecordReader) -> tuple[bytes, bool]:
+        """Read a chunk in the snapshot thread. Returns its encoding, and whether it is the last one, which is empty."""
         self._points.reach(CHUNK)
-        records = reader.after(name, self._limits.chunk_bytes)
-        return (records[-1][0] if records else None), _encode(records)
+        records = reader.take(self._limits.chunk_bytes)
+        return _encode(records), not records
 
-    def _send(self, node_id: str, transfer: _Transfer, name: bytes | None, records: bytes) -> None:
+    def _send(self, node_id: str, transfer: _Transfer, records: bytes, last: bool) -> None:
         transfer.reading = False
         if self._running.get(node_id) is not transfer:
             return
-        frame = InstallChunk(self._state.term, transfer.number, transfer.sent, records, name is None)
+        frame = InstallChunk(self._state.term, transfer.number, transfer.sent, records, last)
         self._outbox.put(node_id, frame)
         transfer.sent += 1
-        transfer.name = name
-        if name is None:
+        if last:
             self._close(transfer)
         self._read(node_id, transfer)
         self._schedule()

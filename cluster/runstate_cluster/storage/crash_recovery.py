@@ -18,6 +18,7 @@ from runstate_cluster.storage.snapshot_loader import load_snapshot
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_cluster.wal.records import REPLACE_NODE_ADVICE, WalIdentity
 from runstate_statemachine.machine import Machine
+from runstate_statemachine.store.locators import attach
 
 
 @dataclass(frozen=True)
@@ -31,6 +32,7 @@ class SnapshotResources:
         limits: Intervals and size limits.
         points: Faults to inject in tests.
         condemn: Permanently disables the data directory and records the reason.
+        has_room: Returns whether the disk has space for optional writes. Called in the snapshot thread.
     """
 
     folder: SnapshotStore
@@ -39,12 +41,14 @@ class SnapshotResources:
     limits: SnapshotSettings = field(default_factory=SnapshotSettings)
     points: Failpoints = field(default_factory=Failpoints)
     condemn: Callable[[str], None] = lambda reason: None
+    has_room: Callable[[], bool] = lambda: True
 
 
 async def recover(wal: WalPort, resources: SnapshotResources, machine: Machine) -> Snapshot:
     """Restore a new state machine from the current snapshot, and return that snapshot for further writes.
 
-    Raises SnapshotError with the cause and the remedy.
+    The state machine reads finished records from the snapshot, so keep it open. Raises SnapshotError with the cause
+    and the remedy.
     """
     try:
         return await _recover(wal, resources, machine)
@@ -84,6 +88,8 @@ async def _recover(wal: WalPort, resources: SnapshotResources, machine: Machine)
         if snapshot.meta is not None:
             meta, store = await load_snapshot(snapshot, worker)
             machine.restore(meta.values, store)
+        else:
+            attach(machine.store, snapshot.source.read)
     except BaseException:
         worker.submit(file.close)
         raise

@@ -89,6 +89,13 @@ class LmdbFile:
         except (lmdb.Error, OSError) as error:
             raise SnapshotError(f"failed to sync the snapshot in {self.path}: {error}") from error
 
+    def release_pages(self) -> None:
+        """Map the file anew, so that the pages read so far no longer count as resident memory."""
+        try:
+            self._env.set_mapsize(self._env.info()["map_size"])
+        except lmdb.Error as error:
+            raise SnapshotError(f"failed to map the snapshot in {self.path}: {error}") from error
+
     def close(self) -> None:
         """Close the file. Close all readers first."""
         self._env.close()
@@ -96,29 +103,38 @@ class LmdbFile:
 
 class _Transaction:
     def __init__(self, transaction: "lmdb.Transaction[bytes]") -> None:
+        self.get = transaction.get
         self.replace = transaction.replace
         self.pop = transaction.pop
+        self.delete = transaction.delete
 
 
 class _Reader:
     def __init__(self, path: str, env: lmdb.Environment) -> None:
         self._path = path
         try:
-            self._transaction = env.begin()
+            self._transaction = env.begin(buffers=True)  # the buffers point into the map, so none may escape
         except lmdb.Error as error:
             raise SnapshotError(f"failed to read the snapshot in {path}: {error}") from error
 
     def meta(self) -> bytes | None:
-        return self._transaction.get(META_KEY)
+        return self.get(META_KEY)
+
+    def get(self, key: bytes, start: int = 0, end: int | None = None) -> bytes | None:
+        try:
+            value = self._transaction.get(key)
+        except lmdb.Error as error:
+            raise SnapshotError(f"failed to read the snapshot in {self._path}: {error}") from error
+        return None if value is None else bytes(value[start:end])
 
     def after(self, name: bytes | None, max_bytes: int) -> list[tuple[bytes, bytes]]:
         records: list[tuple[bytes, bytes]] = []
         try:
             cursor = self._transaction.cursor()
             if cursor.set_range(FIRST_NAME if name is None else name + b"\x00"):
-                for record in cursor.iternext():
-                    records.append(record)
-                    max_bytes -= len(record[0]) + len(record[1])
+                for key, value in cursor.iternext():
+                    records.append((bytes(key), bytes(value)))
+                    max_bytes -= len(key) + len(value)
                     if max_bytes <= 0:
                         break
         except lmdb.Error as error:

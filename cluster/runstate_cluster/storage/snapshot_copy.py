@@ -13,6 +13,7 @@ from tempfile import TemporaryDirectory
 
 from runstate_cluster.runtime.interfaces import SnapshotReader
 from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
+from runstate_cluster.storage.record_reader import RecordReader
 from runstate_cluster.storage.snapshot_directory import current_name
 from runstate_cluster.storage.snapshot_format import SnapshotError, data_of, decode_meta, hash_of
 from runstate_cluster.storage.snapshot_loader import READ_BYTES
@@ -69,9 +70,9 @@ def _verified(reader: SnapshotReader, raw: mmap.mmap) -> Iterator[tuple[int, str
     if encoded_meta is None:
         raise SnapshotError("it contains no complete snapshot; inspect the WAL instead")
     meta, content = decode_meta(encoded_meta), ContentDigest()
-    name: bytes | None = None
+    source = RecordReader(reader, salvage=True)
     damaged, offsets = 0, list[str]()
-    while records := reader.after(name, READ_BYTES):
+    while records := source.take(READ_BYTES):
         for name, stored in records:
             if record_hash(name, data_of(stored)) == hash_of(stored):
                 content.add(hash_of(stored))

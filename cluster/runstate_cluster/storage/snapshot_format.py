@@ -1,8 +1,8 @@
-"""The on-disk snapshot format: one key-value pair per record, plus one for the metadata.
+"""The on-disk snapshot format: one key-value pair per loose record, plus one for the metadata.
 
-A record's key is its name (`runstate_statemachine.store.snapshot.record_name`). Its value is its hash followed by its
-content. Updating the digest for a changed record therefore takes one hash, since the old hash is read from disk. The
-hash also reveals corrupt records.
+A loose record's key is its name (`runstate_statemachine.store.snapshot.record_name`). Its value is its hash followed by
+its content. Updating the digest for a changed record therefore takes one hash, since the old hash is read from disk.
+The hash also reveals corrupt records. From format 2, most finished records are in segments (`segments.format`).
 """
 
 import zlib
@@ -13,7 +13,7 @@ from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.store.snapshot import HASH_BYTES, SnapshotValues, record_hash
 
 META_KEY = b"\x00meta"
-FIRST_NAME = b"\x01"  # sorts after META_KEY and before every record name
+FIRST_NAME = b"\x01"  # sorts after META_KEY and the segments, and before every record name
 
 _MAGIC = b"runstate image\n"
 _encode = msgspec.msgpack.Encoder().encode

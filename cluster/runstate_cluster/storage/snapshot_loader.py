@@ -1,20 +1,40 @@
 """Load a snapshot into a new store, verifying every record and the overall digest.
 
 The snapshot thread reads the file. Records are decoded on the event loop in small steps, because a decoding thread
-would hold the GIL just as long in total, and for longer at a time.
+would hold the GIL just as long in total, and for longer at a time. Records in segments are verified by checksum and
+stay on disk: the store takes only their locators and columns.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 
-from runstate_cluster.runtime.interfaces import Worker
+from runstate_cluster.runtime.interfaces import SnapshotReader, Worker
+from runstate_cluster.storage.segments.format import (
+    BUILD,
+    SLOTS,
+    Head,
+    live_records,
+    read_body,
+    read_columns,
+    read_heads,
+)
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import NewerSnapshotError, SnapshotError, SnapshotMeta, data_of, hash_of
-from runstate_statemachine.store.snapshot import LOADED_AT_ONCE, Loader, SnapshotStateError, check_values, drop
+from runstate_statemachine.store.locators import attach
+from runstate_statemachine.store.snapshot import (
+    LOADED_AT_ONCE,
+    ContentDigest,
+    Loader,
+    SnapshotStateError,
+    check_values,
+    drop,
+)
 from runstate_statemachine.store.tables import Store
 
 READ_BYTES = 512 << 10
+READ_SEGMENTS = 16
 STEP_RECORDS = LOADED_AT_ONCE  # about 5 ms
 INDEX_STEP_RECORDS = 8_192  # records per step when sorting the indexes; also about 5 ms
 
@@ -22,7 +42,7 @@ INDEX_STEP_RECORDS = 8_192  # records per step when sorting the indexes; also ab
 async def load_snapshot(
     snapshot: Snapshot, worker: Worker, progress: Callable[[int], None] = lambda _: None
 ) -> tuple[SnapshotMeta, Store]:
-    """Return the snapshot's metadata and a store with its records.
+    """Return the snapshot's metadata and a store with its records, which reads from `snapshot.source`.
 
     `progress` is called periodically with the number of records loaded. Raises SnapshotError if the snapshot is corrupt
     or from another release.
@@ -31,14 +51,8 @@ async def load_snapshot(
     loader = Loader()
     try:
         _check_release(meta)
-        name: bytes | None = None
-        while records := await worker.run(partial(reader.after, name, READ_BYTES)):
-            for place, (name, stored) in enumerate(records, start=1):
-                if loader.add(name, data_of(stored)) != hash_of(stored):
-                    raise SnapshotError(f"snapshot record {name[:80]!r} is corrupt: hash mismatch")
-                if place % STEP_RECORDS == 0:
-                    await asyncio.sleep(0)
-            progress(loader.content.records)
+        await _load_segments(reader.file, loader, worker, progress)
+        await _load_loose(reader.file, loader, worker, progress)
         done = 0
         for records_done in loader.finish():
             done += records_done
@@ -54,7 +68,47 @@ async def load_snapshot(
             f"the snapshot is corrupt: it has {loader.content.records} records with digest "
             f"{loader.content.digest.hex()[:16]}, expected {meta.records} with digest {meta.content.hex()[:16]}"
         )
+    await worker.run(snapshot.release_pages)
+    snapshot.source.refresh()
+    attach(loader.store, snapshot.source.read)
     return meta, loader.store
+
+
+async def _load_loose(reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], None]) -> None:
+    name: bytes | None = None
+    while records := await worker.run(partial(reader.after, name, READ_BYTES)):
+        for place, (name, stored) in enumerate(records, start=1):
+            if loader.add(name, data_of(stored)) != hash_of(stored):
+                raise SnapshotError(f"snapshot record {name[:80]!r} is corrupt: hash mismatch")
+            if place % STEP_RECORDS == 0:
+                await asyncio.sleep(0)
+        progress(loader.content.records)
+
+
+async def _load_segments(
+    reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], None]
+) -> None:
+    segments = _verified_segments(reader)
+    while batch := await worker.run(lambda: list(islice(segments, READ_SEGMENTS))):
+        for head, columns, body in batch:
+            first = head.number * SLOTS
+            locators = {slot: first + slot for slot in head.live_slots}
+            if columns:
+                loader.add_columns(head.table, locators, columns)
+            else:
+                contents = [data_of(stored) for _, stored in live_records(head, body)]
+                loader.add_located(head.table, list(locators.values()), contents)
+            loader.content.merge(ContentDigest(head.content, len(locators)))
+            await asyncio.sleep(0)
+        progress(loader.content.records)
+
+
+def _verified_segments(reader: SnapshotReader) -> Iterator[tuple[Head, bytes, bytes]]:
+    """Yield each segment's head with its columns if this build can use them, and otherwise with its body."""
+    for head in read_heads(reader):
+        body = read_body(reader, head)
+        columns = read_columns(reader, head) if head.build == BUILD else b""
+        yield head, columns, b"" if columns else body
 
 
 def _check_release(meta: SnapshotMeta) -> None:

@@ -21,6 +21,8 @@ class SnapshotSettings:
         stalled_s: Time without progress after which a transfer is aborted.
         retry_s: Delay before retrying a failed transfer.
         compare_every_s: Interval between state hash checks.
+        reorganize_every_s: Interval between steps that move records into or out of segments in the background.
+        reorganize_bytes: How much one such step reads.
     """
 
     every_s: float = 0.5
@@ -32,3 +34,5 @@ class SnapshotSettings:
     stalled_s: float = 30.0
     retry_s: float = 1.0
     compare_every_s: float = 60.0
+    reorganize_every_s: float = 0.1
+    reorganize_bytes: int = 512 << 10

@@ -11,12 +11,11 @@ re-indexed only when that slot reaches the top.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
+from runstate_statemachine.store.index_updates import Column, TableObserver
 from runstate_statemachine.store.sorted_set import SortedSet
 
 Key: TypeAlias = Any  # a record key: a str or a tuple of str and int, with one shape per kind
@@ -60,12 +59,14 @@ class DeadlineIndex:
         if after_ms is not None:
             self._add((after_ms, kind), key)
 
-    def load(self, kind: str, at_ms: int, keys: list[Key]) -> None:
-        """Add new items that share a deadline."""
-        if kind in self._indexed_ms:
-            self._indexed_ms[kind].update(dict.fromkeys(keys, at_ms))
-        for key in keys:
-            self._add((at_ms, kind), key)
+    def load(self, kind: str, keys: Column, deadlines: Column) -> None:
+        """Add new items, except those whose deadline is None."""
+        noted = self._indexed_ms.get(kind)
+        for key, at_ms in zip(keys, deadlines, strict=True):
+            if at_ms is not None:
+                if noted is not None:
+                    noted[key] = at_ms
+                self._add((at_ms, kind), key)
 
     def not_before_ms(self) -> int | None:
         """Return a lower bound on the earliest deadline, or None if there is none."""
@@ -139,18 +140,14 @@ class DeadlineObserver(TableObserver):
 
     def __init__(self, kind: str, at: Callable[[Any], int | None], items: DeadlineIndex) -> None:
         self._kind, self._at, self._items = kind, at, items
+        self.columns = (at,)
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         if (at_ms := self._at(new)) is not None:
             self._items.move(self._kind, key, None, at_ms)
 
-    def load(self, found: KeyedRecords) -> None:
-        keys: dict[int | None, list[Key]] = defaultdict(list)
-        for key, record in found:
-            keys[self._at(record)].append(key)
-        keys.pop(None, None)
-        for at_ms, some in keys.items():
-            self._items.load(self._kind, at_ms, some)  # type: ignore[arg-type]
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        self._items.load(self._kind, keys, *columns)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
         self._items.move(self._kind, key, self._at(old), None)

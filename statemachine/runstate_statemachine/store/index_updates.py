@@ -12,20 +12,39 @@ from typing import Any, TypeAlias
 States: TypeAlias = Collection[str]
 Step: TypeAlias = Callable[[Any, Any, Any], None]  # key, old record, new record
 Change: TypeAlias = tuple[str | None, str | None]  # old and new state; None if the record does not exist
-KeyedRecords: TypeAlias = Sequence[tuple[Any, Any]]  # key and record
+Column: TypeAlias = Sequence[Any]  # one value per record; never empty
+
+
+def is_uniform(column: Column) -> bool:
+    """Return whether all values are equal. They usually are, because neighboring records belong to the same job."""
+    return bool(column[0] == column[-1]) and column.count(column[0]) == len(column)
 
 
 class TableObserver:
-    """Maintains data derived from a table. Each callback either completes or raises before changing anything."""
+    """Maintains data derived from a table. Each callback either completes or raises before changing anything.
+
+    Attributes:
+        columns: Pure functions that extract all that the observer needs from a record. An observer that has them
+            implements `load_columns`, and can be loaded without the records.
+    """
+
+    columns: tuple[Callable[[Any], Any], ...] = ()
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         """Start tracking `new`. `old` may be a previous version that this observer did not track."""
         raise NotImplementedError
 
-    def load(self, found: KeyedRecords) -> None:
+    def load(self, keys: Column, records: Column) -> None:
         """Add records in bulk. The observer is not read until `finish_load` has completed."""
-        for key, record in found:
-            self.on_insert(key, None, record)
+        if self.columns:
+            self.load_columns(keys, *[list(map(column, records)) for column in self.columns])
+        else:
+            for key, record in zip(keys, records, strict=True):
+                self.on_insert(key, None, record)
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        """Like `load`, but from the values of `self.columns`."""
+        raise NotImplementedError
 
     def finish_load(self) -> Iterator[int]:
         """Complete a bulk load in steps, yielding the number of records that each step processed."""

@@ -1,7 +1,7 @@
 """Declarations and implementations of unique, ordered, sum and count indexes.
 
-Indexes are derived from records, rebuilt on load and never stored. An update either completes or raises before changing
-anything. `Rows` relies on this to roll back a partly applied change.
+Indexes are derived from records and rebuilt on load. An update either completes or raises before changing anything.
+`Rows` relies on this to roll back a partly applied change.
 
 Most indexes cover only a few record states. An index that lists them in `states` is not called for changes outside
 those states.
@@ -9,7 +9,6 @@ those states.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
@@ -25,7 +24,7 @@ from runstate_statemachine.store.agent_index import (
     SpaceOwnerIndex,
 )
 from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
-from runstate_statemachine.store.index_updates import KeyedRecords, States, TableObserver
+from runstate_statemachine.store.index_updates import Column, States, TableObserver, is_uniform
 from runstate_statemachine.store.sorted_set import SortedSet
 
 R = TypeVar("R", bound=Record)
@@ -54,6 +53,15 @@ class SumIndex(TableObserver):
     def __init__(self, declared: Sum[Any]) -> None:
         self.group, self.amount = declared.group, declared.amount
         self.sums: dict[Hashable, int] = {}
+        self.columns = (self._group_and_amount,)
+
+    def _group_and_amount(self, record: Any) -> tuple[Hashable, int] | None:
+        group = self.group(record)
+        return None if group is None else (group, 1 if self.amount is None else self.amount(record))
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        for group, amount in filter(None, columns[0]):
+            self._count(group, amount)
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
@@ -91,13 +99,17 @@ class CountsIndex(SumIndex):
     def __init__(self, declared: Counts[Any]) -> None:
         self.groups = declared.groups
         self.sums = {}
+        self.columns = (declared.groups,)
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         self._count_each(self.groups(new), 1)
 
-    def load(self, found: KeyedRecords) -> None:
-        for group, amount in Counter(chain.from_iterable([self.groups(record) for _, record in found])).items():
-            self._count(group, amount)
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        (groups,) = columns
+        if is_uniform(groups):
+            self._count_each(groups[0], len(groups))
+        else:
+            self._count_each(chain.from_iterable(groups), 1)
 
     def on_delete(self, key: Any, old: Any, new: Any) -> None:
         self._count_each(self.groups(old), -1)
@@ -108,7 +120,7 @@ class CountsIndex(SumIndex):
             self._count_each(after, 1)
             self._count_each(before, -1)
 
-    def _count_each(self, groups: tuple[Hashable, ...], amount: int) -> None:
+    def _count_each(self, groups: Iterable[Hashable], amount: int) -> None:
         sums = self.sums
         for group in groups:
             if total := sums.get(group, 0) + amount:
@@ -161,6 +173,12 @@ class UniqueIndex(TableObserver):
     def __init__(self, declared: Unique[Any]) -> None:
         self.by = declared.by
         self.keys: dict[Hashable, Any] = {}
+        self.columns = (declared.by,)
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        for key, value in zip(keys, *columns, strict=True):
+            if value is not None:
+                self._add(value, key)
 
     def find(self, value: Any) -> Any:
         """Return the key of the record with this value, or None."""
@@ -196,14 +214,6 @@ class ManyUniqueIndex(UniqueIndex):
         keys = self.keys.get(value[:-1])
         return None if keys is None else keys.get(value[-1])
 
-    def load(self, found: KeyedRecords) -> None:
-        for key, record in found:
-            value: Any = self.by(record)
-            if value is not None:
-                keys = self.keys.setdefault(value[:-1], {})
-                assert value[-1] not in keys, (value, key, keys[value[-1]])
-                keys[value[-1]] = key
-
     def _add(self, value: Any, key: Any) -> None:
         taken = self.keys.setdefault(value[:-1], {}).setdefault(value[-1], key)
         assert taken is key, (value, key, taken)
@@ -221,6 +231,7 @@ class OrderedIndex(TableObserver):
     def __init__(self, declared: Ordered[Any]) -> None:
         self.group, self.order = declared.group, declared.order
         self.groups: dict[Hashable, Any] = {}
+        self.columns = (declared.group, self._order_if_indexed)
 
     def count(self, group: Hashable, after: Any) -> int:
         """Return the number of records in the group after the order value. None counts all."""
@@ -271,10 +282,12 @@ class OrderedIndex(TableObserver):
             self.on_insert(key, None, new)
             self.on_delete(key, old, None)
 
-    def load(self, found: KeyedRecords) -> None:
-        """Collect records in plain lists, which `finish_load` sorts. Snapshots are not in index order."""
-        order = self.order
-        self._gather([(group, (order(one), key)) for key, one in found if (group := self.group(one)) is not None])
+    def _order_if_indexed(self, record: Any) -> Any:
+        return None if self.group(record) is None else self.order(record)
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        groups, orders = columns
+        self._gather(groups, list(zip(orders, keys, strict=True)))
 
     def finish_load(self) -> Iterator[int]:
         for group, members in self.groups.items():
@@ -282,13 +295,18 @@ class OrderedIndex(TableObserver):
             self.groups[group] = SortedSet(members)
             yield len(members)
 
-    def _gather(self, found: list[tuple[Hashable, Any]]) -> None:
-        groups = self.groups
-        for group, member in found:
-            if group in groups:
-                groups[group].append(member)
-            else:
-                groups[group] = [member]
+    def _gather(self, groups: Column, members: Column) -> None:
+        """Collect members in plain lists, which `finish_load` sorts. Snapshots are not in index order."""
+        gathered = self.groups
+        if is_uniform(groups):
+            if groups[0] is not None:
+                gathered.setdefault(groups[0], []).extend(members)
+            return
+        for group, member in zip(groups, members, strict=True):
+            if group in gathered:
+                gathered[group].append(member)
+            elif group is not None:
+                gathered[group] = [member]
 
     def _keys(self, members: Iterable[Any]) -> Iterator[Any]:
         return map(_key, members)
@@ -309,6 +327,7 @@ class KeyedIndex(OrderedIndex):
         super().__init__(declared)
         assert declared.key is not None
         self.key = declared.key
+        self.columns = (declared.group,)
 
     def first(self, group: Hashable) -> Any:
         members = self.groups.get(group)
@@ -330,8 +349,8 @@ class KeyedIndex(OrderedIndex):
             if not members.size:
                 del self.groups[group]
 
-    def load(self, found: KeyedRecords) -> None:
-        self._gather([(group, key) for key, one in found if (group := self.group(one)) is not None])
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        self._gather(columns[0], keys)
 
     def on_update(self, key: Any, old: Any, new: Any) -> None:
         if self.group(old) != self.group(new):  # keys never change

@@ -1,7 +1,8 @@
 """Store finished records as bytes, which takes a fraction of the memory and a few microseconds per read.
 
 Most records describe finished work and are rarely read. An unpacked record has one Python object per field; a packed
-record is a single object. Packing is transparent: a read returns an equal record.
+record is a single object. Packing is transparent: a read returns an equal record. A node later replaces the
+bytes with a locator (see `locators`).
 """
 
 from __future__ import annotations
@@ -102,19 +103,48 @@ def _record_in(declared: Any) -> type[Record] | None:
 
 
 class PackedRecords(dict[Any, Any]):
-    """A dict of records in stored form. `get` and indexing unpack them."""
+    """A dict of records in stored form: as they are, packed, or as a locator. `get` and indexing return the record.
+
+    Attributes:
+        read: Returns the record with this key and locator. See `locators.attach`.
+        displaced: The locators that changes have replaced, by key.
+    """
 
     def __init__(self, packing: Packing) -> None:
         super().__init__()
-        self._unpack = packing.unpack
+        self._packing, self._unpack = packing, packing.unpack
+        self.read: Callable[[Any, int], Any] = _unattached
+        self.displaced: dict[Any, int] = {}
 
     def get(self, key: Any, default: Any = None) -> Any:
-        found = _get(self, key, default)
-        return self._unpack(found) if type(found) is bytes else found
+        found = _get(self, key)
+        if found is None:
+            return default
+        form = type(found)
+        return self._unpack(found) if form is bytes else self.read(key, found) if form is int else found
 
     def __getitem__(self, key: Any) -> Any:
         found = _getitem(self, key)
-        return self._unpack(found) if type(found) is bytes else found
+        form = type(found)
+        return self._unpack(found) if form is bytes else self.read(key, found) if form is int else found
+
+    def __setitem__(self, key: Any, stored: Any) -> None:
+        if type(old := _get(self, key)) is int:
+            self.displaced[key] = old
+        _setitem(self, key, stored)
+
+    def __delitem__(self, key: Any) -> None:
+        if type(old := self.pop(key)) is int:
+            self.displaced[key] = old
+
+    def relocate(self, key: Any, target: int | Record) -> None:
+        """Keep an unchanged record as this locator, or in memory."""
+        assert key in self, key
+        _setitem(self, key, target if type(target) is int else self._packing.stored_form(target))
 
 
-_get, _getitem = dict.get, dict.__getitem__
+def _unattached(key: Any, locator: int) -> Any:
+    raise RuntimeError("the store has locators, but no segments to read from")
+
+
+_get, _getitem, _setitem = dict.get, dict.__getitem__, dict.__setitem__

@@ -1,7 +1,8 @@
 """Convert the state to snapshot data and back. The Raft layer stores the bytes.
 
 A snapshot consists of `SnapshotValues` and one (name, content) pair per record. The name encodes table and key.
-Indexes, due items and sums are rebuilt on load, and the loaded state equals the original.
+Indexes, due items and sums are rebuilt on load, and the loaded state equals the original. Format 2 has the same records
+as format 1, but a node may store the finished ones in segments.
 
 The content digest is the sum of all record hashes modulo 2^128. One change costs one subtraction and one addition, and
 equal sets of records have equal digests in any order.
@@ -9,7 +10,8 @@ equal sets of records have equal digests in any order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from hashlib import blake2b
 from typing import Any
 
@@ -17,10 +19,11 @@ import msgspec
 from msgspec.msgpack import Decoder
 
 from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.columns import load_columns
 from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, SumIndex, UniqueIndex
-from runstate_statemachine.store.tables import TABLES, Dirty, Store, encode_record
+from runstate_statemachine.store.tables import TABLES, Dirty, Store, Table, encode_record
 
-FORMATS = {1: 1, 2: 1}  # feature level to the snapshot format written; the last two formats are readable
+FORMATS = {1: 1, 2: 2}  # feature level to the snapshot format written; the last two formats are readable
 HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
@@ -92,6 +95,16 @@ def record_hash(name: bytes, data: bytes) -> bytes:
     return blake2b(name + data, digest_size=HASH_BYTES).digest()
 
 
+def decode_record(table: Table[Any], data: bytes) -> Record:
+    """Decode a record's content. Raises one of RECORD_ERRORS."""
+    return _decoder(table)(data)
+
+
+@cache
+def _decoder(table: Table[Any]) -> Callable[[bytes], Record]:
+    return Decoder(table.record).decode
+
+
 class ContentDigest:
     """The digest and the size of a set of records."""
 
@@ -114,6 +127,11 @@ class ContentDigest:
         """Remove a record by its hash."""
         self._sum = (self._sum - int.from_bytes(hashed, "big")) % _MODULUS
         self.records -= 1
+
+    def merge(self, other: ContentDigest) -> None:
+        """Add a set of other records."""
+        self._sum = (self._sum + other._sum) % _MODULUS
+        self.records += other.records
 
 
 def records_of(store: Store) -> Iterator[tuple[bytes, bytes]]:
@@ -148,6 +166,7 @@ class Loader:
         self._table = b""  # the table of the previous record
         self._decode: Callable[[bytes], Record] = Decoder(Record).decode
         self._read: list[Record] = []  # buffered records of that table; batches load faster
+        self._prefixes: dict[Any, tuple[Any]] = {}
 
     def add(self, name: bytes, data: bytes) -> bytes:
         """Add a record and return its hash.
@@ -160,7 +179,7 @@ class Loader:
         try:
             if table != self._table:
                 self._load()
-                self._decode = Decoder(TABLES[table.decode()].record).decode
+                self._decode = _decoder(TABLES[table.decode()])
                 self._table = table
             elif len(self._read) == LOADED_AT_ONCE:
                 self._load()
@@ -168,6 +187,24 @@ class Loader:
         except RECORD_ERRORS as error:
             raise SnapshotStateError(f"failed to load record {name[:80]!r}: {error}") from error
         return hashed
+
+    def add_columns(self, table: str, locators: dict[int, int], columns: bytes) -> None:
+        """Add records that stay on disk, as `columns.load_columns` does. The caller adds them to `content`.
+
+        Raises SnapshotStateError like `add`.
+        """
+        try:
+            load_columns(self.store.rows(TABLES[table]), columns, locators, self._prefixes)
+        except RECORD_ERRORS as error:
+            raise SnapshotStateError(f"failed to load a segment of table {table!r}: {error}") from error
+
+    def add_located(self, table: str, locators: Sequence[int], contents: Sequence[bytes]) -> None:
+        """Like `add_columns`, but decode the records to index them."""
+        try:
+            rows = self.store.rows(TABLES[table])
+            rows.load(map(_decoder(rows.table), contents), locators)
+        except RECORD_ERRORS as error:
+            raise SnapshotStateError(f"failed to load a segment of table {table!r}: {error}") from error
 
     def finish(self) -> Iterator[int]:
         """Build the indexes in steps, yielding the number of records that each step processed.

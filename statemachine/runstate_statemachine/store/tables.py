@@ -1,8 +1,8 @@
 """In-memory tables of immutable records, with an undo log.
 
 Records change only through `Rows.put` and `Rows.delete`. Both log the change for rollback and update the derived data:
-indexes, due items and sums. Derived data is never stored, and a store loaded from a dump equals the original. No result
-may depend on dict insertion order.
+indexes, due items and sums. A store that is loaded from a dump equals the original. No result may depend on dict
+insertion order.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from runstate_statemachine.store.agent_index import ActiveAgents, AgentLeases, S
 from runstate_statemachine.store.auth_cache import AuthCache
 from runstate_statemachine.store.deadline_index import DeadlineIndex, DeadlineObserver
 from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
-from runstate_statemachine.store.index_updates import States, TableObserver, UpdateSteps
+from runstate_statemachine.store.index_updates import Column, States, TableObserver, UpdateSteps
 from runstate_statemachine.store.indexes import (
     Counts,
     IndexDeclaration,
@@ -95,18 +95,35 @@ class Rows(Generic[R]):
         self._replace(key, old, None)
         self._log_change((self, key, old, None))
 
-    def load(self, records: Iterable[R]) -> None:
-        """Add records to a new store in bulk. Do not read the table until `finish_load` has completed."""
-        stored, key_of, packing = self._records, self._key, self._packing
-        found: dict[str, list[tuple[Any, R]]] = defaultdict(list)
-        for record in records:
-            key = key_of(record)
-            assert key not in stored, f"duplicate key {key!r}"
-            stored[key] = record if packing is None else packing.stored_form(record)
-            found[record.state if self._has_state else ""].append((key, record))  # type: ignore[attr-defined]
-        for state, some in found.items():
-            for observer in self._steps.observers_of(state):
-                observer.load(some)
+    def load(self, records: Iterable[R], locators: Column | None = None) -> None:
+        """Add records to a new store in bulk. Do not read the table until `finish_load` has completed.
+
+        With `locators`, only those are kept in place of the records.
+        """
+        records = list(records)
+        keys = list(map(self._key, records))
+        stored = locators or (records if self._packing is None else list(map(self._packing.stored_form, records)))
+        self.load_stored(keys, stored)
+        by_state: dict[str, list[tuple[Any, R]]] = defaultdict(list)
+        for key, record in zip(keys, records, strict=True):
+            by_state[self.state_of(record)].append((key, record))
+        for state, found in by_state.items():
+            some_keys, some_records = zip(*found, strict=True)
+            for observer in self.observers_of(state):
+                observer.load(some_keys, some_records)
+
+    def load_stored(self, keys: Column, stored: Column) -> None:
+        """Add records in their stored form to a new store. The caller must also load them into the observers."""
+        expected = len(self._records) + len(keys)
+        self._records.update(zip(keys, stored, strict=True))
+        assert len(self._records) == expected, f"duplicate key in table {self.table.name!r}"
+
+    def state_of(self, record: R) -> str:
+        return record.state if self._has_state else ""  # type: ignore[attr-defined]
+
+    def observers_of(self, state: str) -> list[TableObserver]:
+        """Return the observers that track records in this state."""
+        return self._steps.observers_of(state)
 
     def finish_load(self) -> Iterator[int]:
         """Build the indexes in steps, yielding the number of records that each step processed."""
@@ -208,7 +225,7 @@ class Table(Generic[R]):
         watchable: Whether changes produce topics.
         indexes: The table's indexes.
         due: The table's scheduled actions.
-        settled: Returns whether a record is finished and should be stored packed.
+        settled: Returns whether a record is finished, and should be stored packed or left on disk.
         invalidates_auth: Whether a change clears the authentication cache.
     """
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import KeyedRecords, TableObserver
+from runstate_statemachine.store.index_updates import Column, TableObserver
 
 
 @dataclass(slots=True)
@@ -27,6 +27,7 @@ class UsageIndex(TableObserver):
     def __init__(self, space: Callable[[Any], str], weight: Callable[[Any], int], usages: Usages) -> None:
         self._space, self._weight, self._usages = space, weight, usages
         self.total = 0  # size of all records of the table
+        self.columns = (space, weight)
 
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         space, weight = self._space(new), self._weight(new)
@@ -37,10 +38,10 @@ class UsageIndex(TableObserver):
         usage.bytes += weight
         self.total += weight
 
-    def load(self, found: KeyedRecords) -> None:
+    def load_columns(self, keys: Column, *columns: Column) -> None:
         weights: dict[str, list[int]] = defaultdict(list)
-        for _, record in found:
-            weights[self._space(record)].append(self._weight(record))
+        for space, weight in zip(*columns, strict=True):
+            weights[space].append(weight)
         for space, some in weights.items():
             usage = self._usages.setdefault(space, Usage())
             usage.records += len(some)

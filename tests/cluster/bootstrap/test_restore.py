@@ -20,6 +20,7 @@ from runstate_cluster.wal.archive import read_archive
 from runstate_statemachine.core.cluster_record import entry_number, generation_floor
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.store.tables import Store
 from tests.cluster.storage.test_snapshot_loader import threaded
 from tests.cluster.support.snapshots import history, run
 
@@ -52,6 +53,9 @@ def started(path: Path) -> Machine:
         image = await recover(
             journal, SnapshotResources(SnapshotDirectory(path / "image"), worker, journal.identity), machine
         )
+        resident = Store()  # the state machine cannot read its finished records once the snapshot is closed
+        resident.load(machine.store.dump())
+        machine.restore(machine.values, resident)
         image.close()
 
     threaded(scenario)

@@ -236,7 +236,7 @@ def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -
         leader.node.transport.disconnect("n3")
         await leader.wait(0.1)
         assert leader.transfers.needed_index() is None
-        assert snapshot._closed  # type: ignore[attr-defined]
+        assert snapshot.file._closed  # type: ignore[attr-defined]
         assert await leader.progress(install.transfer, 1) == []
         leader.node.transport.connect("n3")
         again = await leader.offer()

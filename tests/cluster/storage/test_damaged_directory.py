@@ -62,9 +62,10 @@ async def start(data: Path) -> tuple[Any, ...]:
             for command, index, _ in journal.entries(machine.index + 1, journal.last_index - machine.index):
                 if command[0] == ENTRY:
                     machine.apply(index, decode_entry(command[1:]))
+            records = machine.store.dump()
             image.close()
             promised = journal.getCurrentTerm(), journal.getVotedForNodeId(), journal.last_index
-            return promised, machine.chain, machine.store.dump()
+            return promised, machine.chain, records
         finally:
             worker.close()
             journal.close()

@@ -60,10 +60,12 @@ def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
     run(machine, log[:20])
     image.write(machine.freeze(), 20, 2)
     meta, snapshot = image.reader()
-    before = snapshot.after(None, 1 << 30)
+    _, earlier = image.reader()
+    before = earlier.take(1 << 30)
+    earlier.close()
     run(machine, log[20:])
     image.write(machine.freeze(), machine.index, 2)
-    assert snapshot.after(None, 1 << 30) == before
+    assert snapshot.take(1 << 30) == before
     assert meta.index == 20
     assert len(before) == meta.records
     snapshot.close()
@@ -76,7 +78,7 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> No
     image.write(machine.freeze(), machine.index, 2)
     meta, snapshot = image.reader()
     names: list[bytes] = []
-    while records := snapshot.after(names[-1] if names else None, 2000):
+    while records := snapshot.take(2000):
         assert sum(len(name) + len(stored) for name, stored in records[:-1]) < 2000
         names += [name for name, _ in records]
     assert len(names) == len(set(names)) == meta.records
@@ -97,8 +99,8 @@ def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDir
     meta, snapshot = image.reader()
     other = msgspec.structs.replace(OWNER, node_id="n2", incarnation=102)
     draft = Snapshot("image-2", folder.open("image-2", draft=True), other)
-    for record in snapshot.after(None, 1 << 30):
-        draft.fill([record])
+    for record in snapshot.take(1 << 30):
+        draft.fill([record], meta.values)
     snapshot.close()
     draft.finish(meta)
     assert draft.meta == msgspec.structs.replace(meta, owner=other)

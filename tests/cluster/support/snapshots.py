@@ -34,9 +34,8 @@ def loaded(image: Snapshot) -> Machine:
     """Load and verify a snapshot, and return its state machine."""
     meta, snapshot = image.reader()
     loader = Loader()
-    name = None
     try:
-        while records := snapshot.after(name, 1000):
+        while records := snapshot.take(1000):
             for name, stored in records:
                 assert hash_of(stored) == record_hash(name, data_of(stored))
                 loader.add(name, data_of(stored))

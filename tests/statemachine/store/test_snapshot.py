@@ -232,7 +232,7 @@ def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypa
     assert isinstance(store.rows(RESPONSES)._indexes[OLDEST].groups[0], SortedSet)
 
 
-@pytest.mark.parametrize("changed", [{"format": 2}, {"format": 0}, {"feature_level": 3}])
+@pytest.mark.parametrize("changed", [{"format": 3}, {"format": 0}, {"feature_level": 3}])
 def test_values_of_another_release_are_refused(changed: dict[str, int]) -> None:
     fine = Driver().first.freeze().values
     check_values(fine)
