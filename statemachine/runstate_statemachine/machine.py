@@ -183,8 +183,9 @@ class Machine:
         return ApplyResult(outcomes, events=self.store.events, touched=self.store.commit())
 
     def _context(self, space: str, actor: bytes, position: int, entropy: bytes) -> Context:
-        clocks = self.lease_now_ms, self.wall_now_ms
-        return Context(self.store, space, actor, self.index, *clocks, position, entropy, self._sequence)
+        return Context(
+            self.store, space, actor, self.index, self.lease_now_ms, self.wall_now_ms, position, entropy, self._sequence
+        )
 
     def _run(self, index: int, position: int, data: bytes, entropy: bytes) -> Outcome:
         command = decode_operation(data)

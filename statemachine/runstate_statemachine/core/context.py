@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -33,10 +33,15 @@ def numbers_lost(view: View, number: int) -> bool:
     return was_lost(view.store, number >> INDEX_SHIFT)
 
 
+class _RowsOf(Protocol):
+    def __call__(self, table: Table[R], /) -> Rows[R]: ...
+
+
 class View:
     """Read-only access to the state for one request.
 
     Attributes:
+        rows: Returns the records of a table. It is a bound dict method, because an operation calls it a dozen times.
         space: The space ID, or "" for operator requests.
         actor: The SHA-256 hash of the API key's secret, OPERATOR or SYSTEM.
         index: The last applied entry.
@@ -47,7 +52,17 @@ class View:
         organization: The organization that owns the space. Set when an API key is authenticated.
     """
 
-    __slots__ = ("actor", "index", "lease_now_ms", "organization", "read_now_ms", "space", "store", "wall_now_ms")
+    __slots__ = (
+        "actor",
+        "index",
+        "lease_now_ms",
+        "organization",
+        "read_now_ms",
+        "rows",
+        "space",
+        "store",
+        "wall_now_ms",
+    )
 
     def __init__(
         self,
@@ -60,6 +75,7 @@ class View:
         read_now_ms: int = 0,
     ) -> None:
         self.store = store
+        self.rows: _RowsOf = store._rows.__getitem__
         self.space = space
         self.actor = actor
         self.index = index
@@ -67,9 +83,6 @@ class View:
         self.wall_now_ms = wall_now_ms
         self.read_now_ms = max(wall_now_ms, read_now_ms)
         self.organization: Any = None
-
-    def rows(self, table: Table[R]) -> Rows[R]:
-        return self.store._rows[table]  # hot path: saves the call to `Store.rows`
 
     @property
     def feature_level(self) -> int:
@@ -115,6 +128,7 @@ class Context(View):
         drawn: int = 0,
     ) -> None:
         self.store = store
+        self.rows = store._rows.__getitem__
         self.space = space
         self.actor = actor
         self.index = index

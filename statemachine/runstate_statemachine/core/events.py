@@ -10,6 +10,7 @@ dropped event. A reader whose cursor is older gets CURSOR_EXPIRED instead of a g
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
@@ -102,9 +103,9 @@ def record(store: Store, entry: int, wall_now_ms: int) -> None:
 
     This is the last step of applying an entry. `entry` comes from `cluster_record.entry_number`.
     """
-    by_space: dict[str, list[PackedEvent]] = {}
+    by_space: dict[str, list[PackedEvent]] = defaultdict(list)
     for space, event in store.events:
-        by_space.setdefault(space, []).append(event)
+        by_space[space].append(event)
     rows, retentions = store.rows(EVENTS), store.rows(RETENTION)
     for space, events in by_space.items():
         if space not in retentions:

@@ -129,6 +129,8 @@ def ensure_capacity(context: Context) -> None:
         _evict(context)
         return
     used = context.rows(RESPONSES).total(SPACE_BYTES, context.space)
+    if used <= BYTES_MAX:
+        return
     space = context.rows(SPACES).get(context.space)
     limit = BYTES_MAX if space is None else max(BYTES_MAX, space.settings.max_bytes // SPACE_SHARE)
     if used > limit:
@@ -183,19 +185,10 @@ def keep(
     message_ids: tuple[str, ...] | UnsetType = UNSET,
 ) -> None:
     """Store the response of a successful operation."""
+    space, index, position = context.space, context.index, context.position
+    at_ms = context.lease_now_ms + context.wait_ttl_ms
     context.rows(RESPONSES).put(
-        StoredResponse(
-            space=context.space,
-            key=key,
-            fingerprint=fingerprint,
-            status=status,
-            body=body,
-            index=context.index,
-            position=context.position,
-            at_ms=context.lease_now_ms + context.wait_ttl_ms,
-            message_id=message_id,
-            message_ids=message_ids,
-        )
+        StoredResponse(space, key, fingerprint, status, body, index, position, at_ms, message_id, message_ids)
     )
     if not context.rows(PURGE_SCHEDULE):
         context.rows(PURGE_SCHEDULE).put(PurgeSchedule(context.lease_now_ms + RETENTION_MS))

@@ -75,7 +75,8 @@ def grant(
 
 def unused_generation(view: View, generation: int) -> int:
     """Raise a generation, if necessary, above all that may have been issued before a recovery or restore."""
-    return max(generation, generation_floor(view.store) + 1)
+    floor = generation_floor(view.store)
+    return generation if generation > floor else floor + 1
 
 
 def renewed(view: View, lease: Lease, seconds: int | None) -> Lease:

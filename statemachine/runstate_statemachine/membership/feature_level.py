@@ -46,8 +46,9 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
 
     `given` is the request, either as JSON from the log or decoded.
     """
-    later = [name for name, since in declared.later_fields.items() if since > level_of(store)]
-    if later:
+    level = level_of(store)
+    if declared.later_fields and level < max(declared.later_fields.values()):
+        later = [name for name, since in declared.later_fields.items() if since > level]
         # Leave payloads undecoded, because they can contain numbers that Python cannot represent.
         sent = _split(given if isinstance(given, bytes) else msgspec.json.encode(given))
         on_wire = dict(zip(declared.request.__struct_fields__, declared.request.__struct_encode_fields__, strict=True))

@@ -263,11 +263,9 @@ def ended(view: View, run: Run) -> ErrorCode | None:
 
 def effective(view: View, run: Run) -> str:
     """Return the state of the nearest ended run among this one and its ancestors, or ACTIVE."""
-    for ancestor in lineage(view, run):
-        state = own_state(view, ancestor)
-        if state != ACTIVE:
-            return state
-    return ACTIVE
+    while (state := own_state(view, run)) == ACTIVE and run.parent_id is not None:
+        run = view.rows(RUNS)[run.parent_id]
+    return state
 
 
 def pending_reason(view: View, run: Run) -> str | None:
@@ -282,11 +280,14 @@ def first_end(view: View, run: Run) -> Run | None:
     That run determines why work was cancelled, so the reason stays the same when other runs end later.
     """
     first: tuple[int, Run] | None = None
-    for ancestor in lineage(view, run):
-        at_ms = ended_at_ms(view, ancestor)
-        if at_ms is not None and (first is None or at_ms < first[0]):
-            first = at_ms, ancestor
-    return None if first is None else first[1]
+    while True:
+        if run.state != ACTIVE or run.deadline_ms is not None:
+            at_ms = ended_at_ms(view, run)
+            if at_ms is not None and (first is None or at_ms < first[0]):
+                first = at_ms, run
+        if run.parent_id is None:
+            return None if first is None else first[1]
+        run = view.rows(RUNS)[run.parent_id]
 
 
 def ended_at_ms(view: View, run: Run) -> int | None:
