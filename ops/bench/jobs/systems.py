@@ -20,24 +20,26 @@ _PEER_SETTLE_SECONDS = 0.1
 
 @dataclass(frozen=True)
 class Sizes:
-    """Numbers of jobs: in a warm-up, a gather and a large gather, and sent singly to measure latency."""
+    """The number of jobs in each measurement. `serial_gather` is for concurrency 1, and `calls` for latency."""
 
     warm_up: int
     gather: int
+    serial_gather: int
     large_gather: int
     calls: int
 
 
 def runstate_turn(sizes: Sizes) -> dict[str, float]:
     values: dict[str, float] = {}
-    commands = ["gather", "gather_async", "gather_with_progress", "gather_serial"]
+    gathers = dict.fromkeys(["gather", "gather_async", "gather_with_progress"], sizes.gather)
+    gathers["gather_serial"] = sizes.serial_gather
     with _runstate() as (cluster, workload):
-        workload.warm_up(commands, sizes.warm_up)
-        for command in commands:
+        workload.warm_up(list(gathers), sizes.warm_up)
+        for command, jobs in gathers.items():
             before = _read_counters(cluster, workload)
-            values |= workload.gather(command, sizes.gather)
+            values |= workload.gather(command, jobs)
             for name, count in _read_counters(cluster, workload).items():
-                values[f"{command}.{name}"] = (count - before[name]) / sizes.gather
+                values[f"{command}.{name}"] = (count - before[name]) / jobs
         return values | workload.latency(sizes.calls)
 
 

@@ -12,7 +12,7 @@ from ops.bench.jobs.systems import Sizes, celery_turn, runstate_turn
 from ops.bench.jobs.workload import Workload, WrongResult
 from ops.bench.peers.programs import MissingProgram
 
-SIZES = Sizes(warm_up=2, gather=20, large_gather=20, calls=2)
+SIZES = Sizes(warm_up=2, gather=20, serial_gather=20, large_gather=20, calls=2)
 
 
 @pytest.fixture
