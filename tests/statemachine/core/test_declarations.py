@@ -104,7 +104,7 @@ def test_what_is_handed_out_is_taken_back_by_whom_it_was_for(name: str) -> None:
         back = OPERATIONS[park.rollback]
         assert back.access is Access.SYSTEM or back.permissions >= OPERATIONS[name].permissions
         assert back.urgent
-        assert get_type_hints(park.undo)["return"] == list[back.request]  # type: ignore[name-defined]
+        assert get_type_hints(park.undo)["return"] == list[back.request]
         assert "wait_ms" in OPERATIONS[name].request.__struct_fields__
 
 

@@ -276,6 +276,10 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
 
     For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored.
     """
+    return _complete(context, request)
+
+
+def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
     outcome = None if request.result is None else bytes(request.result.payload)
     digest = _digest("complete", outcome)
     message = _find_by_token(context, request)
@@ -302,7 +306,7 @@ def complete_many(context: Context, request: CompleteMessages) -> MessagesComple
     """
     results = []
     for item in steps.bounded(context, request.messages):
-        settled = steps.run_step(context, complete, item)
+        settled = steps.run_step(context, _complete, item)
         if isinstance(settled, ApiError):
             results.append(Completion(item.message_id, error_code=settled.error.code))
         else:
