@@ -249,7 +249,8 @@ def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
 
     caller = run_async(bring(), given_up.append)
     task = own.create_task(caller)
-    own.run_until_complete(asyncio.sleep(0))
+    own.call_soon(own.stop)  # after one iteration, in which the result cannot arrive
+    own.run_forever()
     assert brought.wait(5)
     run_sync(asyncio.sleep(0))
     caller.close()

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from chaos.harness.waiting import eventually
-from runstate._runtime import threads
+from runstate._runtime import thread_pool
 from runstate._runtime.threads import run_in_thread
 from runstate._runtime.wakeups import Inbox
 
@@ -17,7 +17,7 @@ _variable = ContextVar("variable", default="unset")
 
 
 def test_an_idle_thread_is_reused_without_its_context_and_then_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "IDLE_SECONDS", 1.0)
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", 1.0)
 
     def call() -> tuple[threading.Thread, str]:
         before = _variable.get()
@@ -34,12 +34,34 @@ def test_an_idle_thread_is_reused_without_its_context_and_then_ends(monkeypatch:
 
 
 def test_no_call_is_lost_to_a_thread_that_is_ending(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0002)
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", 0.0002)
 
     async def main() -> list[int]:
         return [await asyncio.wait_for(run_in_thread(partial(int, number)), 30) for number in range(500)]
 
     assert asyncio.run(main()) == list(range(500))
+
+
+def test_calls_that_block_each_get_a_thread() -> None:
+    together = threading.Barrier(100)
+
+    async def main() -> list[int]:
+        return await asyncio.gather(*[run_in_thread(partial(together.wait, 30)) for _ in range(100)])
+
+    for _ in range(2):  # with new threads, and with idle ones
+        assert sorted(asyncio.run(main())) == list(range(100))
+
+
+def test_a_call_fails_if_no_thread_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(target: object, name: str) -> None:
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(thread_pool, "_pool", thread_pool._Pool())
+    with monkeypatch.context() as patch:
+        patch.setattr(thread_pool, "start_thread", refuse)
+        with pytest.raises(RuntimeError, match="can't start"):
+            asyncio.run(run_in_thread(int))
+    assert asyncio.run(run_in_thread(int)) == 0
 
 
 def test_an_idle_thread_keeps_no_result() -> None:

@@ -1,7 +1,7 @@
 """The worker behind `serve`: admit jobs and run their handlers. `attempt` records the outcomes.
 
 A worker polls a queue only while it can start a job immediately. Async handlers run on the worker's event loop, and
-each synchronous handler runs in its own thread. A graceful shutdown waits for handlers that still hold their lease. A
+synchronous handlers in an unbounded thread pool. A graceful shutdown waits for handlers that still hold their lease. A
 forced shutdown cancels them and returns their jobs to the queue.
 """
 
@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from runstate._operations import call_tracking
@@ -18,14 +19,14 @@ from runstate._operations.lease_guard import is_async
 from runstate._operations.refusals import is_refusal
 from runstate._runtime.loop import run_async
 from runstate._runtime.sync_bridge import resolve_awaitable
-from runstate._runtime.threads import start_in_thread
 from runstate._values import payloads
 from runstate.handles.consumer import consume
-from runstate.signals import AnyOf, Flag, Signal, call_in
+from runstate.signals import AnyOf, Flag, Signal
 from runstate.verbs.calls.hooks import BLOCKING_LEASES, call_with_hooks, call_with_hooks_async
 from runstate.verbs.jobs import Address
 from runstate.verbs.once import REOPENED
 from runstate.verbs.queues.attempt import Attempt
+from runstate.verbs.queues.handler_thread import HandlerThread
 from runstate.verbs.queues.queue import Queue
 
 WAIT_MS = 25_000  # duration of each long poll for a job
@@ -117,7 +118,7 @@ async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Att
         if is_async(handler):
             await call_with_hooks_async(run, attempt, coroutine)
         else:
-            await _run_unless_lost(lambda: call_with_hooks(run, attempt, plain), received, ending)
+            await HandlerThread(received, partial(call_with_hooks, run, attempt, plain)).wait(ending)
     except BaseException as error:
         await run_async(attempt.give_up(error), insist=True)
         if not isinstance(error, Exception) or is_refusal(error):
@@ -136,28 +137,3 @@ def _drop_tracebacks(error: BaseException | None) -> None:
         error.__traceback__ = None
         _drop_tracebacks(error.__cause__)
         _drop_tracebacks(error.__context__)
-
-
-async def _run_unless_lost(call: Callable[[], None], received: LeasedMessage, ending: Signal) -> None:
-    """Run a handler in a thread and wait for it, unless the worker is stopping and the job's lease is lost.
-
-    A thread cannot be cancelled, so a handler that has lost its job must not block the shutdown.
-    """
-    loop, outcome = asyncio.get_running_loop(), start_in_thread(call)
-
-    def stop_waiting() -> None:
-        if not outcome.done():
-            outcome.set_result((None, None))
-
-    def on_lost() -> None:
-        if not outcome.done():
-            remove = ending.add_callback(lambda: call_in(loop, stop_waiting))
-            outcome.add_done_callback(lambda _: remove())
-
-    remove_on_lost = received.lease.signal.add_callback(lambda: call_in(loop, on_lost))
-    try:
-        _, error = await outcome
-    finally:
-        remove_on_lost()
-    if error is not None:
-        raise error
