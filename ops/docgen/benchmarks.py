@@ -24,8 +24,8 @@ _PART_BLOCK = re.compile(
 )
 _NOT_MEASURED = "No figures are published yet."
 _CAVEATS = (
-    "runstate and etcd replicate each write to three nodes, and the other systems do not replicate. All servers and "
-    "clients shared the machine."
+    "All servers and clients shared the machine. runstate and etcd replicate each write to three nodes; Redis and "
+    "PostgreSQL ran without replicas. Memory and restart time are those of a single node."
 )
 
 
