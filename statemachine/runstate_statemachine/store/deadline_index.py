@@ -15,7 +15,7 @@ from collections.abc import Callable
 from heapq import heapify, heappop, heappush
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import Column, TableObserver
+from runstate_statemachine.store.index_updates import Column, TableObserver, is_uniform
 from runstate_statemachine.store.sorted_set import SortedSet
 
 Key: TypeAlias = Any  # a record key: a str or a tuple of str and int, with one shape per kind
@@ -62,6 +62,10 @@ class DeadlineIndex:
     def load(self, kind: str, keys: Column, deadlines: Column) -> None:
         """Add new items, except those whose deadline is None."""
         noted = self._indexed_ms.get(kind)
+        shared = self._slots.get((deadlines[0], kind))
+        if noted is None and type(shared) is SortedSet and is_uniform(deadlines):
+            self._items += shared.add_all(sorted(keys))
+            return
         for key, at_ms in zip(keys, deadlines, strict=True):
             if at_ms is not None:
                 if noted is not None:

@@ -210,6 +210,29 @@ class UniqueIndex(TableObserver):
 class ManyUniqueIndex(UniqueIndex):
     """A unique index whose `keys` is nested: value prefix, then last item."""
 
+    def __init__(self, declared: Unique[Any]) -> None:
+        super().__init__(declared)
+        self.columns = (self._prefix, self._last_item)
+
+    def _prefix(self, record: Any) -> Any:
+        value: Any = self.by(record)
+        return None if value is None else value[:-1]
+
+    def _last_item(self, record: Any) -> Any:
+        value: Any = self.by(record)
+        return None if value is None else value[-1]
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        prefixes, last_items = columns
+        previous: Any = None
+        known: dict[Hashable, Any] = {}
+        for key, prefix, last_item in zip(keys, prefixes, last_items, strict=True):
+            if prefix is not None:
+                if prefix is not previous:  # a uniform column repeats one object
+                    previous, known = prefix, self.keys.setdefault(prefix, {})
+                taken = known.setdefault(last_item, key)
+                assert taken is key, (prefix, last_item, key, taken)
+
     def find(self, value: Any) -> Any:
         keys = self.keys.get(value[:-1])
         return None if keys is None else keys.get(value[-1])

@@ -93,6 +93,15 @@ class SortedSet:
         self.size += 1
         return True
 
+    def add_all(self, values: Sequence[Any]) -> int:
+        """Insert values that are sorted and distinct. Return how many were new."""
+        chunks = self._chunks
+        if not (values and chunks and chunks[-1][-1] < values[0]):
+            return sum(map(self.add, values))
+        chunks[-1:] = SortedSet([*chunks[-1], *values])._chunks
+        self.size += len(values)
+        return len(values)
+
     def remove(self, value: Any) -> None:
         """Remove a value. Raises ValueError if it is absent."""
         chunks = self._chunks

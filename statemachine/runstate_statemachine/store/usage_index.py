@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from runstate_statemachine.store.index_updates import Column, TableObserver
+from runstate_statemachine.store.index_updates import Column, TableObserver, is_uniform
 
 
 @dataclass(slots=True)
@@ -39,10 +39,14 @@ class UsageIndex(TableObserver):
         self.total += weight
 
     def load_columns(self, keys: Column, *columns: Column) -> None:
-        weights: dict[str, list[int]] = defaultdict(list)
-        for space, weight in zip(*columns, strict=True):
-            weights[space].append(weight)
-        for space, some in weights.items():
+        spaces, weights = columns
+        by_space: dict[str, list[int]] = defaultdict(list)
+        if is_uniform(spaces):
+            by_space[spaces[0]] = list(weights)
+        else:
+            for space, weight in zip(spaces, weights, strict=True):
+                by_space[space].append(weight)
+        for space, some in by_space.items():
             usage = self._usages.setdefault(space, Usage())
             usage.records += len(some)
             usage.bytes += sum(some)

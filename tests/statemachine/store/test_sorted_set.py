@@ -47,6 +47,14 @@ def _compare(values: SortedSet, expected: list[int], value: int) -> None:
         assert (values.first(), values.last()) == (expected[0], expected[-1])
 
 
+@pytest.mark.parametrize("added", [range(0), range(5, 15), range(9, 12), range(10, 3 * CHUNK_MAX)])
+def test_add_all_inserts_and_counts_the_new_values(added: range) -> None:
+    values, expected = SortedSet(range(10)), sorted({*range(10), *added})
+    assert values.add_all(added) == len(expected) - 10
+    _compare(values, expected, 11)
+    assert all(0 < len(chunk) <= CHUNK_MAX for chunk in values._chunks)
+
+
 def test_inserts_in_random_order_split_chunks() -> None:
     values, count = SortedSet(), 10 * CHUNK_MAX
     for value in random.Random(1).sample(range(count), count):

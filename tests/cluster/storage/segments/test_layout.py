@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from runstate_cluster.storage import snapshot_loader
 from runstate_cluster.storage.segments import layout
@@ -16,8 +17,9 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import READY, id_of
 from runstate_statemachine.store import snapshot as store_snapshot
 from runstate_statemachine.store.tables import Store
-from tests.cluster.support.segments import SegmentedNode, assert_equal, in_segments, new_machine, task
+from tests.cluster.support.segments import WALL_MS, SegmentedNode, assert_equal, in_segments, new_machine, task
 from tests.cluster.support.snapshots import OWNER
+from tests.statemachine.support.state import derived
 
 
 @pytest.fixture
@@ -55,6 +57,18 @@ def test_finished_records_leave_memory_and_stay_out_after_a_restart(
     node.restart()
     assert in_segments(node.machine.store) == node.metrics.image_segment_records == 2 * SLOTS
     assert_equal(node.machine.store, expected)
+
+
+def test_records_that_share_their_run_and_purge_time_are_indexed_alike(node: SegmentedNode) -> None:
+    node.change(replace(task(number, runs=1), forget_at_ms=WALL_MS) for number in range(1, 3 * SLOTS))
+    node.write()
+    node.change(delete=[1, SLOTS + 7])
+    node.write()
+    expected = node.machine.store
+    records, indexes = expected.dump(), derived(expected)
+    node.restart()
+    assert (node.machine.store.dump(), derived(node.machine.store)) == (records, indexes)
+    assert len(node.machine.store.due["wall"]) == len(expected.due["wall"])
 
 
 def test_level_1_writes_no_segments(tmp_path: Path) -> None:
