@@ -194,13 +194,13 @@ export class MailboxRef {
 
   /** Leases the next message or task of this run. Returns `null` if nothing was ready within `waitMs`. */
   async receive<T = unknown>(options: ReceiveOptions = {}): Promise<Delivery<T> | null> {
-    const [received] = await this.#receive(false, 1, checkOptions(options, RECEIVE_OPTIONS, 'receive'));
+    const [received] = await this.#receive(false, checkOptions(options, RECEIVE_OPTIONS, 'receive'));
     return received === undefined ? null : new Delivery<T>(received);
   }
 
   /** Leases the next task whose resources are available, and acquires them. Returns `null` if no task could start. */
   async admit<T = unknown>(options: ReceiveOptions = {}): Promise<AdmittedWork<T> | null> {
-    const [received] = await this.#receive(true, 1, checkOptions(options, RECEIVE_OPTIONS, 'admit'));
+    const [received] = await this.#receive(true, checkOptions(options, RECEIVE_OPTIONS, 'admit'));
     if (received === undefined) return null;
     const delivery = new Delivery<T>(received);
     const task = new TaskTicket(this.#space, delivery.taskId!);
@@ -241,12 +241,16 @@ export class MailboxRef {
       concurrency: checkCount(options.concurrency ?? 1, 'concurrency'),
       shutdownMs: timeoutMs(options.shutdownTimeout, 30_000, 'shutdownTimeout'),
       stop: [options.signal],
-      receive: (max, signal) => this.#receive(admit, max, { ...options, waitMs, signal }),
+      receive: (max, signal) => this.#receive(admit, { ...options, waitMs, signal }, { max, automatic: true }),
       work: (received, call) => runAndComplete(received, () => received.start(() => handle(received, call))),
     }).run();
   }
 
-  async #receive(admission: boolean, max: number, options: ReceiveOptions): Promise<LeasedMessage[]> {
+  async #receive(
+    admission: boolean,
+    options: ReceiveOptions,
+    how = { max: 1, automatic: false },
+  ): Promise<LeasedMessage[]> {
     const { includeDescendants = false, signal } = options;
     const [leaseSeconds, waitMs] = [checkLeaseSeconds(options.leaseSeconds), checkMs(options.waitMs ?? 0, 'waitMs')];
     const { mailboxId } = await this.#params(signal);
@@ -254,7 +258,7 @@ export class MailboxRef {
       scopeId: this.scopeId,
       mailboxId,
       admission,
-      max,
+      ...how,
       leaseSeconds,
       waitMs,
       includeDescendants,

@@ -8,7 +8,7 @@
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
-import { clamp, elapsedSince, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { type LinkedController, withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
@@ -61,6 +61,12 @@ export interface AcquireSettings {
   signal: AbortSignal | undefined;
 }
 
+/** When a request that gets no response is given up, and the error that it then ends with. */
+export interface Overtime {
+  ms: number;
+  error(): TimeoutError;
+}
+
 /** An acquired claim, pool grant or hold, whose lease is being renewed. */
 export class Acquisition<G extends Granted = Wire<'ClaimGranted'> | Wire<'UnitsGranted'>> {
   readonly #space: Space;
@@ -79,23 +85,31 @@ export class Acquisition<G extends Granted = Wire<'ClaimGranted'> | Wire<'UnitsG
   /** Releases the resource. If the cluster is unavailable, this throws and retries in the background. */
   async release(observation?: unknown): Promise<void> {
     try {
-      await this.#release(observation);
+      await this.#release(this.#request(observation));
     } catch (error) {
-      if (isOutage(error)) this.#space.session.background.spawn(() => this.releaseQuietly(observation));
+      if (isOutage(error)) this.#space.session.background.spawn(() => this.releaseQuietly(this.#request(observation)));
       throw error;
     }
   }
 
-  /** Releases the resource after its work is done. A failure is retried in the background or logged. */
-  releaseQuietly(observation?: unknown): Promise<void> {
+  /**
+   * Releases the resource after its work is done. A failure is retried in the background or logged.
+   *
+   * @param request Sends the release.
+   */
+  releaseQuietly(request = this.#request(undefined)): Promise<void> {
     const failure = `failed to release ${this.lease.label}, so its lease will expire`;
-    return sendWithRetries(this.#space, failure, () => this.#release(observation));
+    return sendWithRetries(this.#space, failure, () => this.#release(request));
   }
 
-  async #release(observation: unknown): Promise<void> {
+  #request(observation: unknown): (space: Space) => Promise<unknown> {
+    return (space) => space.send(this.#resource.release(this.granted, observation));
+  }
+
+  async #release(request: (space: Space) => Promise<unknown>): Promise<void> {
     const { lease } = this;
     if (lease.ended) return;
-    const send = (): Promise<void> => sendRelease(this.#space, this.#resource, this.granted, observation);
+    const send = (): Promise<void> => ignoreLoss(request(this.#space));
     if (lease.isLost) {
       lease.end();
       return this.#space.session.background.spawn(send); // the cluster may still count it as held
@@ -122,11 +136,7 @@ export async function acquire<G extends Granted>(
 
   const until = now() + timeoutMs;
   let shortage: Shortage = {};
-  const timeout = (cause?: unknown): TimeoutError => {
-    const why = resource.explain ? `: ${resource.explain(shortage)}` : '';
-    const message = `failed to acquire ${resource.label} within ${timeoutMs} ms${why}; retry, or allow a longer timeout`;
-    return new TimeoutError(message, { code: 'WAIT_TIMEOUT', cause, details: resource.explain && shortage });
-  };
+  const timeout = (cause?: unknown): TimeoutError => timeoutError(resource, timeoutMs, shortage, cause);
   const waitInQueue = async (controller: LinkedController): Promise<Acquisition<G>> => {
     const cancel = startIoTimer(timeoutMs + OVERTIME_MS, () => controller.abort(timeout()));
     try {
@@ -156,6 +166,22 @@ export async function acquire<G extends Granted>(
   return waiting(space, { target: () => target, until, signal }, (ending) => withController([ending], waitInQueue));
 }
 
+/** Returns the time limit that `acquire` gives a wait during an outage. */
+export function overtime<G extends Granted>(resource: Resource<G>, timeoutMs: number): Overtime {
+  return { ms: timeoutMs + OVERTIME_MS, error: () => timeoutError(resource, timeoutMs, {}) };
+}
+
+function timeoutError<G extends Granted>(
+  resource: Resource<G>,
+  ms: number,
+  shortage: Shortage,
+  cause?: unknown,
+): TimeoutError {
+  const why = resource.explain ? `: ${resource.explain(shortage)}` : '';
+  const message = `failed to acquire ${resource.label} within ${ms} ms${why}; retry, or allow a longer timeout`;
+  return new TimeoutError(message, { code: 'WAIT_TIMEOUT', cause, details: resource.explain && shortage });
+}
+
 async function acquireOnce<G extends Granted>(
   space: Space,
   resource: Resource<G>,
@@ -175,6 +201,25 @@ async function acquireOnce<G extends Granted>(
   );
   space.acknowledge(idempotencyKey);
   try {
+    return await adopt(space, resource, { granted, sentAt, seconds: fields.leaseSeconds }, signal);
+  } catch (error) {
+    if (error instanceof LeaseLostError && !signal?.aborted) return acquireOnce(space, resource, fields, signal);
+    throw error;
+  }
+}
+
+/**
+ * Starts renewing the lease of a grant. If that fails, the grant is given back.
+ *
+ * Throws `LeaseLostError` if it expired before its response was read, for example because the event loop was blocked.
+ */
+export async function adopt<G extends Granted>(
+  space: Space,
+  resource: Resource<G>,
+  { granted, sentAt, seconds }: { granted: G; sentAt: Instant; seconds: number },
+  signal: AbortSignal | undefined,
+): Promise<Acquisition<G>> {
+  try {
     const lease = await space.connection.leases.track(
       {
         label: resource.label,
@@ -182,7 +227,7 @@ async function acquireOnce<G extends Granted>(
         proof: { token: granted.token, claimKey: resource.target?.claimKey },
         spaceId: space.id,
         renewal: resource.renew(granted),
-        seconds: fields.leaseSeconds,
+        seconds,
         sentAt,
         expiresAt: granted.leaseExpiresAt,
         automatic: true,
@@ -191,14 +236,9 @@ async function acquireOnce<G extends Granted>(
     );
     return new Acquisition(space, resource, granted, lease);
   } catch (error) {
-    // The lease expired before its response was read, for example because the event loop was blocked.
     const expired = error instanceof LeaseLostError && !signal?.aborted;
-    const release = (): Promise<void> => sendRelease(space, resource, granted);
     // Unlike a claim or grant, a hold that expires is charged.
-    if (resource.withdraw)
-      background.spawn(() => sendWithRetries(space, `failed to release ${resource.label}`, release));
-    else if (!expired) background.spawn(release);
-    if (expired) return acquireOnce(space, resource, fields, signal);
+    if (!expired || resource.withdraw) space.session.background.spawn(() => giveBack(space, resource, granted));
     throw error;
   }
 }
@@ -249,7 +289,7 @@ async function releaseOrphan<G extends Granted>(
   }
   const replayAndRelease = async (options: SendOptions): Promise<void> => {
     const { body } = await requestGrant(space, resource, fields, { ...options, idempotencyKey });
-    await sendWithRetries(space, `failed to release ${resource.label}`, () => sendRelease(space, resource, body));
+    await giveBack(space, resource, body);
   };
   if (fields.ttlSeconds) {
     // The waiter can persist between long polls. Resume the poll and disconnect, which removes the waiter.
@@ -272,11 +312,8 @@ async function releaseOrphan<G extends Granted>(
   }
 }
 
-function sendRelease<G extends Granted>(
-  space: Space,
-  resource: Resource<G>,
-  granted: G,
-  observation?: unknown,
-): Promise<void> {
-  return ignoreLoss(space.send(resource.release(granted, observation)));
+/** Releases a grant that no work has used. Never throws. */
+export function giveBack<G extends Granted>(space: Space, resource: Resource<G>, granted: G): Promise<void> {
+  const release = (): Promise<void> => ignoreLoss(space.send(resource.release(granted, undefined)));
+  return sendWithRetries(space, `failed to release ${resource.label}`, release);
 }

@@ -7,6 +7,7 @@ import { type Amount, parseAmount } from '../money.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { type Call, interrupts } from './call.js';
+import { ALONE, type Ending, type SendEnd } from './endings.js';
 
 export type Cost = (result: never) => Amount | PromiseLike<Amount>;
 
@@ -16,7 +17,7 @@ export interface Account {
   readonly name: string;
   readonly space: Space;
   /** Charges the call's total, and releases the rest. Never throws. */
-  settle(total: bigint): Promise<void>;
+  settle(total: bigint, send: SendEnd): Promise<void>;
 }
 
 const KINDS = {
@@ -77,47 +78,49 @@ export class Bill {
   }
 
   /** Charges a call that returned. If `cost` fails, this charges the reservation and returns the error. */
-  async payResult(value: unknown): Promise<ConfigError | undefined> {
+  async payResult(value: unknown, ending: Ending = ALONE): Promise<ConfigError | undefined> {
     let amount = this.#hasReports || !this.call.started ? this.reported : this.#reserved;
     try {
       if (this.call.started && this.#cost !== undefined) {
         amount = max(KINDS[this.kind].parse(await this.#cost(value as never), 'cost'), this.reported);
       }
     } catch (cause) {
-      await this.payUnknown();
+      await this.payUnknown(ending);
       if (cause instanceof ConfigError) return cause;
       return new ConfigError(`the cost function of ${this.kind} '${this.name}' threw ${describeError(cause)}`, {
         cause,
       });
     }
-    await this.#pay(amount);
+    await this.#pay(amount, ending);
     return undefined;
   }
 
   /** Like `payResult`, where the error cannot be thrown. */
-  async payResultQuietly(value: unknown): Promise<void> {
-    const error = await this.payResult(value);
+  async payResultQuietly(value: unknown, ending: Ending = ALONE): Promise<void> {
+    const error = await this.payResult(value, ending);
     if (error === undefined) return;
     const failure = `${this.kind} '${this.name}': failed to compute the cost, so the reservation was charged`;
     this.#charge.space.session.warn(`${failure}: ${error.message}`);
   }
 
   /** Charges a call that ended with an error. */
-  payError(error: unknown): Promise<void> {
-    if (this.call.result !== undefined) return this.payResultQuietly(this.call.result.value);
+  payError(error: unknown, ending: Ending = ALONE): Promise<void> {
+    if (this.call.result !== undefined) return this.payResultQuietly(this.call.result.value, ending);
     // If failures were refunded, a loop that retries them would have no rate limit.
     const keepsEstimate = this.kind === 'limit' && !this.#hasReports;
-    return keepsEstimate || this.call.interrupted || interrupts(error) ? this.payUnknown() : this.#pay(this.reported);
+    return keepsEstimate || this.call.interrupted || interrupts(error)
+      ? this.payUnknown(ending)
+      : this.#pay(this.reported, ending);
   }
 
   /** Charges a call whose cost cannot be known. */
-  payUnknown(): Promise<void> {
-    return this.#pay(max(this.call.started ? this.#reserved : 0n, this.reported));
+  payUnknown(ending: Ending = ALONE): Promise<void> {
+    return this.#pay(max(this.call.started ? this.#reserved : 0n, this.reported), ending);
   }
 
-  #pay(amount: bigint): Promise<void> {
+  #pay(amount: bigint, ending: Ending): Promise<void> {
     this.#unpaid?.delete(this);
-    return this.#charge.settle(amount);
+    return ending.defer((send) => this.#charge.settle(amount, send));
   }
 }
 

@@ -13,9 +13,10 @@ import { type Space, UPGRADE } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendCharge, sendWithRetries } from './background-retry.js';
 import type { Account } from './bills.js';
+import { sendAlone, type SendEnd } from './endings.js';
 import { getByName, uncache } from './lookup.js';
 
-const SETTLE_MS = 3_600_000;
+export const SETTLE_MS = 3_600_000;
 const MINOR_MAX = 2n ** 63n - 1n;
 
 export type Budget = Wire<'BudgetSettings'>;
@@ -105,16 +106,21 @@ export async function reserveForCall(
 }
 
 /** Releases what remains of a reservation, unless it has already ended. Never throws. */
-function release(space: Space, budget: Budget, reservationId: string): Promise<void> {
+export function release(space: Space, budget: Budget, reservationId: string): Promise<void> {
   const failure = `budget '${budget.name}': failed to release reservation ${reservationId}`;
   return sendWithRetries(space, failure, () => voidReservation(space, budget, reservationId));
 }
 
 /** Returns whether the budget has the reservation. */
-async function voidReservation(space: Space, budget: Budget, reservationId: string): Promise<boolean> {
+async function voidReservation(
+  space: Space,
+  budget: Budget,
+  reservationId: string,
+  send = sendAlone,
+): Promise<boolean> {
   const request = { params: { budgetId: budget.id }, body: { reservationId, workKey: `void:${reservationId}` } };
   try {
-    await space.call('POST /budgets/{budgetId}/void', request);
+    await send(space, 'voidReservation', request);
     return true;
   } catch (error) {
     if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
@@ -152,18 +158,18 @@ export class Charge implements Account {
   }
 
   /** Charges the call's cost and releases the rest. A later, higher total adds the difference. Never throws. */
-  async settle(total: bigint): Promise<void> {
+  async settle(total: bigint, send: SendEnd = sendAlone): Promise<void> {
     const { space, budget } = this;
     const amount = chargeable(budget, total) - this.#charged;
     const held = this.#reservationIds.splice(0);
     if (amount <= 0n) {
       const failure = `budget '${budget.name}': failed to release reservation ${held.join(', ')}`;
-      if (held.length > 0) await sendWithRetries(space, failure, () => this.#release(held));
+      if (held.length > 0) await sendWithRetries(space, failure, () => this.#release(held, send));
       return;
     }
     this.#charged += amount;
     const failure = `budget '${budget.name}': failed to charge ${formatAmount(amount)} ${budget.currency}`;
-    await sendCharge(space, failure, () => this.#chargeAny(held, amount));
+    await sendCharge(space, failure, () => this.#chargeAny(held, amount, send));
   }
 
   /** Replaces what the expiry of a hold has `charged` to one of its reservations. */
@@ -176,8 +182,8 @@ export class Charge implements Account {
     }
   }
 
-  async #release(held: string[]): Promise<void> {
-    const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id)));
+  async #release(held: string[], send = sendAlone): Promise<void> {
+    const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id, send)));
     if (!found.includes(true) && (await this.#followName())) await this.#release(held);
   }
 
@@ -190,10 +196,10 @@ export class Charge implements Account {
   }
 
   /** Charges one of the reservations, or else a new one. That is added to `held`, so that a retry charges once. */
-  async #chargeAny(held: string[], amount: bigint): Promise<void> {
+  async #chargeAny(held: string[], amount: bigint, send = sendAlone): Promise<void> {
     for (const reservationId of held) {
       try {
-        return await this.#charge(reservationId, amount);
+        return await this.#charge(reservationId, amount, send);
       } catch (error) {
         const ended = error instanceof ConflictError && ['RELEASED', 'VOIDED'].includes(error.details.state as string);
         if (!ended && !(error instanceof NotFoundError)) throw error;
@@ -217,7 +223,7 @@ export class Charge implements Account {
     await this.#charge(held.at(-1)!, amount);
   }
 
-  async #charge(reservationId: string, amount: bigint): Promise<void> {
+  async #charge(reservationId: string, amount: bigint, send = sendAlone): Promise<void> {
     const { space, budget } = this;
     const final = (await space.featureLevel()) >= 2;
     const body = {
@@ -226,7 +232,7 @@ export class Charge implements Account {
       ...(final ? { final } : { allowOverrun: true }),
       ...(await amountField(space, budget, amount)),
     };
-    const settled = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });
+    const settled = await send(space, 'settleReservation', { params: { budgetId: budget.id }, body });
     if (settled.state === 'ACTIVE') await release(space, budget, reservationId);
     if (settled.unchargedMinor !== '0') {
       const { uncharged } = withExact(settled, budget.scale);

@@ -12,6 +12,7 @@ import { operation, type Wire } from '../transport/routes.js';
 import { acquire, type Acquisition, LEASE_SECONDS, type Resource, type Shortage } from './acquire.js';
 import { sendCharge } from './background-retry.js';
 import { Charge } from './budgets.js';
+import { sendAlone, type SendEnd } from './endings.js';
 import { getByName } from './lookup.js';
 
 type Granted = Wire<'HoldAcquired'>;
@@ -65,27 +66,27 @@ export class ResourceHold {
   }
 
   /** Reports what was used, and releases the rest. */
-  settle(used: Settlement): Promise<void> {
-    return this.#end('settle', used);
+  settle(used: Settlement, send: SendEnd = sendAlone): Promise<void> {
+    return this.#end('settle', used, send);
   }
 
   /** Returns everything, because nothing was used. */
-  release(): Promise<void> {
-    return this.#end('release', {});
+  release(send: SendEnd = sendAlone): Promise<void> {
+    return this.#end('release', {}, send);
   }
 
-  #end(action: 'settle' | 'release', used: Settlement): Promise<void> {
+  #end(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
     this.#lease.end();
     return (this.#ending ??= sendCharge(this.#space, `failed to ${action} ${this.request.label}`, () =>
-      this.#send(action, used),
+      this.#send(action, used, send),
     ));
   }
 
-  async #send(action: 'settle' | 'release', used: Settlement): Promise<void> {
+  async #send(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
     const [space, { holdId, token, reservations }] = [this.#space, this.#granted];
     const { scopeId, requirements, chargeOnExpiry } = this.request;
     try {
-      await space.call(`POST /holds/{holdId}/${action}`, { params: { holdId }, body: { ...used, token } });
+      await send(space, `${action}Hold`, { params: { holdId }, body: { ...used, token } });
     } catch (error) {
       if (!(error instanceof LeaseLostError) || reservations.length === 0) throw error;
       // The hold was purged an hour after it expired. Its reservations are kept for longer.
@@ -107,10 +108,15 @@ export class ResourceHold {
  * Throws `TimeoutError` if a resource was short for `timeoutMs`, and `BudgetExceededError` if waiting cannot help.
  */
 export async function acquireHold(unpinned: Space, request: HoldRequest): Promise<ResourceHold> {
-  const { label, scopeId, requirements, model, timeoutMs, signal } = request;
-  const space = unpinned.pin();
-  const onExpiry = request.chargeOnExpiry ? 'CHARGE' : undefined;
-  const resource: Resource<Granted> = {
+  const [space, { timeoutMs, signal }] = [unpinned.pin(), request];
+  const settings = { leaseSeconds: LEASE_SECONDS, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
+  return new ResourceHold(space, request, await acquire(space, holdResource(request), settings));
+}
+
+/** Describes a hold for `acquire`. */
+export function holdResource({ label, scopeId, requirements, model, chargeOnExpiry }: HoldRequest): Resource<Granted> {
+  const onExpiry = chargeOnExpiry ? 'CHARGE' : undefined;
+  return {
     label,
     busyCode: 'CAPACITY_UNAVAILABLE',
     acquire: (fields) => operation('POST /holds', { body: { ...fields, scopeId, requirements, onExpiry, model } }),
@@ -120,8 +126,6 @@ export async function acquireHold(unpinned: Space, request: HoldRequest): Promis
     withdraw: (idempotencyKey) => operation('POST /holds/withdraw', { body: { idempotencyKey } }),
     explain: (shortage) => explain(requirements, shortage),
   };
-  const settings = { leaseSeconds: LEASE_SECONDS, wait: timeoutMs !== undefined, timeoutMs: timeoutMs ?? 0, signal };
-  return new ResourceHold(space, request, await acquire(space, resource, settings));
 }
 
 /** Returns the cause of a timeout. If the cluster did not name the resource, this lists the candidates. */

@@ -25,6 +25,11 @@ export class SingleFlightCache {
     return keepAlive(abortable(fetching, signal));
   }
 
+  /** Returns the value for `key` if it has been fetched. */
+  peek(key: readonly unknown[]): unknown {
+    return this.#values.get(JSON.stringify(key));
+  }
+
   /** Removes the values that match. */
   discard(matches: (value: unknown) => boolean): void {
     for (const [name, value] of this.#values) if (matches(value)) this.#values.delete(name);

@@ -88,6 +88,11 @@ export class Space {
     return this.connection.cache.get([this.id, ...key], fetch, signal);
   }
 
+  /** Returns a fact if it is in the cache. */
+  peek(key: readonly unknown[]): unknown {
+    return this.connection.cache.peek([this.id, ...key]);
+  }
+
   /** Returns the RFC 3339 timestamp `ms` from now, by the cluster's clock. */
   async timestampAfter(ms: number, signal?: AbortSignal): Promise<string> {
     return new Date((await this.connection.transport.clusterTime(signal)) + ms).toISOString();

@@ -409,11 +409,11 @@ export interface components {
             token: string;
             result?: components["schemas"]["MessageResult"] | null;
         };
-        CompleteOnce: {
+        CompleteOnceStep: {
             scopeId: string;
             key: string;
             token: string;
-            result?: unknown;
+            result: unknown;
         };
         Completion: {
             messageId: string;
@@ -443,11 +443,11 @@ export interface components {
             nextCursor: string | null;
         };
         EndStep: {
-            completeOnce?: components["schemas"]["CompleteOnce"] | null;
+            completeOnce?: components["schemas"]["CompleteOnceStep"] | null;
             failOnce?: components["schemas"]["FailOnce"] | null;
             releaseOnce?: components["schemas"]["ReleaseOnce"] | null;
             renewOnce?: components["schemas"]["RenewOnce"] | null;
-            releaseGrant?: components["schemas"]["ReleaseGrant"] | null;
+            releaseGrant?: components["schemas"]["ReleaseGrantStep"] | null;
             settleReservation?: components["schemas"]["Settle"] | null;
             voidReservation?: components["schemas"]["Void"] | null;
             settleHold?: components["schemas"]["SettleHold"] | null;
@@ -1211,10 +1211,9 @@ export interface components {
             taskKey?: string;
             workKey?: string;
         };
-        ReleaseGrant: {
+        ReleaseGrantStep: {
             grantId: string;
             token: string;
-            observation?: unknown;
         };
         ReleaseHold: {
             holdId: string;

@@ -6,14 +6,14 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.js';
 import { type Amount, formatAmount, parseAmount } from '../money.js';
 import { type Account, Bill } from '../operations/bills.js';
-import { Charge, chargeable, reserveForCall } from '../operations/budgets.js';
+import { type Budget, Charge, chargeable, release, reserveForCall, SETTLE_MS } from '../operations/budgets.js';
 import type { AnyFunction } from '../operations/call.js';
-import type { HoldRequest } from '../operations/holds.js';
+import type { HoldRequest, ResourceHold } from '../operations/holds.js';
 import type { Space } from '../session/space.js';
-import { declare, declaredBudget, type OptionalBudget, withDeclared } from './declarations.js';
-import { holdDeclared, type Named } from './holds.js';
+import { alreadyDeclared, declare, declaredBudget, type OptionalBudget, withDeclared } from './declarations.js';
+import { holdDeclared, holdStep, type Named } from './holds.js';
 import type { Run } from './run.js';
-import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
+import { billed, checkFunction, type Hold, perCall, type PerCall, wrap } from './wrapper.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>
   extends OptionalBudget, Abortable {
@@ -48,17 +48,24 @@ async function holdMoney(
     const { message, status, requestId, details } = error as RunstateError;
     throw new BudgetExceededError(`${message}; to wait for the money, pass timeout`, { status, requestId, details });
   });
+  return heldMoney(space, found, hold);
+}
+
+function heldMoney(space: Space, found: Budget, hold: ResourceHold): Account {
+  const { name } = found;
   // A worker that shuts down charges its running calls. If one then ends with a higher total, the difference is added.
-  const extra = new Charge(space, found, request.scopeId, []);
+  const extra = new Charge(space, found, hold.request.scopeId, []);
   let settled: bigint | undefined;
   return {
     kind: 'budget',
     name,
     space,
-    settle(total) {
-      if (settled !== undefined) return extra.settle(total - settled);
+    settle(total, send) {
+      if (settled !== undefined) return extra.settle(total - settled, send);
       settled = chargeable(found, total);
-      return settled === 0n ? hold.release() : hold.settle({ budgets: [{ name, amount: formatAmount(settled) }] });
+      return settled === 0n
+        ? hold.release(send)
+        : hold.settle({ budgets: [{ name, amount: formatAmount(settled) }] }, send);
     },
   };
 }
@@ -88,23 +95,44 @@ export function budget(
   }
   const [waitMs, chargeOnExpiry] = [timeout === undefined ? undefined : timeoutMs(timeout), onExpiry === 'charge'];
   const settings = declaredBudget(run.space, options);
+  const usesHold = waitMs !== undefined || chargeOnExpiry;
   return wrap(run, fn, {
     signal: options.signal,
+    constant: typeof reserve !== 'function',
     prepare(call, receiver, args) {
       const amount = parseReserve(perCall(reserve, receiver, args));
-      return async (signal) => {
-        const { id: scopeId } = await run.join(signal);
-        const space = run.space.pin();
-        const charge = await (waitMs === undefined && !chargeOnExpiry
-          ? withDeclared(space, 'budgets', name, settings, signal, (found) =>
-              reserveForCall(space, found, scopeId, amount, signal),
-            )
-          : holdMoney(
-              space,
-              { name, settings, reserve: amount },
-              { scopeId, chargeOnExpiry, timeoutMs: waitMs, signal },
-            ));
-        return billed(new Bill(call, charge, amount, cost));
+      const bill = (account: Account): Hold => billed(new Bill(call, account, amount, cost));
+      return {
+        async begin(signal) {
+          const { id: scopeId } = await run.join(signal);
+          const space = run.space.pin();
+          const request = { scopeId, chargeOnExpiry, timeoutMs: waitMs, signal };
+          if (usesHold) return bill(await holdMoney(space, { name, settings, reserve: amount }, request));
+          const reserveIn = (found: Budget): Promise<Charge> => reserveForCall(space, found, scopeId, amount, signal);
+          return bill(await withDeclared(space, 'budgets', name, settings, signal, reserveIn));
+        },
+        async step({ space, scopeId, signal }) {
+          const found = alreadyDeclared(space, 'budgets', name, settings);
+          if (found === undefined) return undefined;
+          if (usesHold) {
+            const requirements = { budgets: [{ name, reserve: formatAmount(amount) }] };
+            const request = {
+              label: `budget '${name}'`,
+              scopeId,
+              requirements,
+              chargeOnExpiry,
+              timeoutMs: waitMs,
+              signal,
+            };
+            return holdStep(space, request, (hold) => bill(heldMoney(space, found, hold)));
+          }
+          const settleBy = await space.timestampAfter(SETTLE_MS, signal);
+          return {
+            request: { budget: { budgetId: found.id, amount: formatAmount(amount), settleBy } },
+            adopt: ({ budget }) => bill(new Charge(space, found, scopeId, [budget!.reservationId])),
+            undo: ({ budget }) => release(space, found, budget!.reservationId),
+          };
+        },
       };
     },
   });

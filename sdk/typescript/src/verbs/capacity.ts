@@ -3,14 +3,19 @@
 import { type Abortable, checkCount, checkName, checkOptions, show } from '../arguments.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
-import { acquire } from '../operations/acquire.js';
+import { acquire, type Acquisition, adopt, giveBack, overtime } from '../operations/acquire.js';
 import { type Account, Bill } from '../operations/bills.js';
 import type { AnyFunction } from '../operations/call.js';
+import type { Ending } from '../operations/endings.js';
+import type { ResourceHold } from '../operations/holds.js';
 import { checkKey, type Keyed, keyOption, type LimitKey, requireKeys, withKey } from '../operations/limit-keys.js';
 import type { SettingsOf } from '../operations/lookup.js';
 import { poolSlots } from '../operations/pools.js';
 import { waitAndTake } from '../operations/quotas.js';
+import type { Space } from '../session/space.js';
+import type { Wire } from '../transport/routes.js';
 import {
+  alreadyDeclared,
   leaseSeconds,
   type LimitDeclaration,
   limitSettings,
@@ -18,9 +23,9 @@ import {
   slotsSettings,
   withDeclared,
 } from './declarations.js';
-import { holdDeclared } from './holds.js';
+import { holdDeclared, holdStep } from './holds.js';
 import type { Run } from './run.js';
-import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
+import { billed, checkFunction, type Hold, perCall, type PerCall, wrap } from './wrapper.js';
 
 const TIMEOUT_MS = 60_000;
 
@@ -70,6 +75,10 @@ function perCallKey(options: WrapperOptions<never, never>): (receiver: unknown, 
   return () => constant;
 }
 
+function isConstant({ units, key }: WrapperOptions<never, never>): boolean {
+  return typeof units !== 'function' && typeof key !== 'function';
+}
+
 interface UnitsRequest {
   units: number;
   key: string | undefined;
@@ -91,21 +100,18 @@ async function takeUnits(
   );
 }
 
-/** Takes estimated units through a hold, which is settled with the actual number. Returns the capped estimate. */
+/** Takes estimated units through a hold, which is settled with the actual number. */
 async function holdUnits(
   run: Run,
   name: string,
   settings: SettingsOf<'allowances'>,
   { units, key, timeoutMs, signal }: UnitsRequest,
-): Promise<{ account: Account; estimate: bigint }> {
+): Promise<{ space: Space; hold: ResourceHold }> {
   const { id: scopeId } = await run.join(signal);
   const space = run.space.pin();
   await space.requireLevel2(`limit '${name}' with cost`, signal);
   const request = { label: withKey(`limit '${name}'`, key), scopeId, timeoutMs, signal };
-  const hold = await holdDeclared(space, { quotas: [{ name, settings, units, key }] }, request);
-  const settle = (total: bigint): Promise<void> => hold.settle({ quotas: [{ name, units: Number(total) }] });
-  const estimate = BigInt(Math.min(units, hold.request.requirements.quotas![0]!.units!));
-  return { account: { kind: 'limit', name, space, settle }, estimate };
+  return { space, hold: await holdDeclared(space, { quotas: [{ name, settings, units, key }] }, request) };
 }
 
 export async function take(run: Run, name: string, options: TakeOptions): Promise<void> {
@@ -137,13 +143,32 @@ export function limit(
   const waitMs = timeoutMs(options.timeout, TIMEOUT_MS);
   return wrap(run, fn, {
     signal: options.signal,
+    constant: isConstant(options),
     prepare(call, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
-      return async (signal) => {
-        const request = { units, key, timeoutMs: waitMs, signal };
-        if (cost === undefined) return takeUnits(run, name, settings, request).then(() => ({}));
-        const { account, estimate } = await holdUnits(run, name, settings, request);
+      const bill = (space: Space, hold: ResourceHold): Hold => {
+        const settle: Account['settle'] = (total, send) =>
+          hold.settle({ quotas: [{ name, units: Number(total) }] }, send);
+        const estimate = BigInt(Math.min(units, hold.request.requirements.quotas![0]!.units!)); // the hold may be capped
+        const account = { kind: 'limit', name, space, settle } as const;
         return billed(new Bill(call, account, estimate, cost === 'reported' ? undefined : cost));
+      };
+      return {
+        async begin(signal) {
+          const request = { units, key, timeoutMs: waitMs, signal };
+          if (cost === undefined) return takeUnits(run, name, settings, request).then(() => ({}));
+          const { space, hold } = await holdUnits(run, name, settings, request);
+          return bill(space, hold);
+        },
+        step({ space, scopeId, signal }) {
+          const found = alreadyDeclared(space, 'allowances', name, settings);
+          if (found === undefined || units > found.unitsLimit) return undefined;
+          if (cost === undefined)
+            return { request: { quota: { allowanceId: found.id, units, key } }, adopt: () => ({}) };
+          const requirements = { quotas: [{ name, units: Math.max(units, 1), key }] };
+          const request = { label: withKey(`limit '${name}'`, key), scopeId, requirements, timeoutMs: waitMs, signal };
+          return holdStep(space, request, (hold) => bill(space, hold));
+        },
       };
     },
   });
@@ -161,20 +186,45 @@ export function slots(run: Run, name: string, fn: AnyFunction, options: SlotsOpt
   };
   return wrap(run, fn, {
     signal: options.signal,
+    constant: isConstant(options),
     prepare(_, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
-      return async (signal) => {
-        const { id: scopeId } = await run.join(signal);
-        if (key !== undefined) await requireKeys(run.space, signal);
-        const held = await withDeclared(run.space, 'permits', name, settings, signal, ({ id }) =>
-          acquire(run.space, poolSlots(`pool '${name}'`, id, scopeId, units, key), { ...wait, signal }),
-        );
-        return {
-          lease: held.lease,
-          end: (value) => held.releaseQuietly().then(() => value),
-          fail: () => held.releaseQuietly(),
-        };
+      const slotsOf = (id: string, scopeId: string) => poolSlots(`pool '${name}'`, id, scopeId, units, key);
+      return {
+        async begin(signal) {
+          const { id: scopeId } = await run.join(signal);
+          if (key !== undefined) await requireKeys(run.space, signal);
+          const held = await withDeclared(run.space, 'permits', name, settings, signal, ({ id }) =>
+            acquire(run.space, slotsOf(id, scopeId), { ...wait, signal }),
+          );
+          return heldSlots(held);
+        },
+        step({ space, scopeId, signal }) {
+          const found = alreadyDeclared(space, 'permits', name, settings);
+          if (found === undefined) return undefined;
+          const [resource, seconds] = [slotsOf(found.id, scopeId), wait.leaseSeconds];
+          return {
+            request: { pool: { permitId: found.id, units, key, leaseSeconds: seconds } },
+            overtime: overtime(resource, wait.timeoutMs),
+            adopt: async ({ pool }, sentAt) =>
+              heldSlots(await adopt(space, resource, { granted: pool!, sentAt, seconds }, signal)),
+            undo: ({ pool }) => giveBack(space, resource, pool!),
+          };
+        },
       };
     },
   });
+}
+
+function heldSlots(held: Acquisition<Wire<'UnitsGranted'>>): Hold {
+  const { grantId, token } = held.granted;
+  const release = (ending: Ending): Promise<void> =>
+    ending.defer((send) =>
+      held.releaseQuietly((space) => send(space, 'releaseGrant', { params: { grantId }, body: { token } })),
+    );
+  return {
+    lease: held.lease,
+    end: (value, ending) => release(ending).then(() => value),
+    fail: (_, ending) => release(ending),
+  };
 }

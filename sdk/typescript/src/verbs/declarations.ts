@@ -90,6 +90,16 @@ export function declare<K extends Kind>(
   return space.cached([kind, name, settings], () => declareNow(space.pin(), kind, name, settings), signal);
 }
 
+/** Returns the result of an earlier `declare` with these settings, if there was one. Sends no request. */
+export function alreadyDeclared<K extends Kind>(
+  space: Space,
+  kind: K,
+  name: string,
+  settings: SettingsOf<K>,
+): Declared<K> | undefined {
+  return space.peek([kind, name, settings]) as Declared<K> | undefined;
+}
+
 /** Declares a resource and calls `use` with it. If it has been deleted, this declares it again and repeats the call. */
 export function withDeclared<K extends Kind, T>(
   space: Space,

@@ -2,11 +2,14 @@
 
 import { NotFoundError, ValidationError } from '../errors.js';
 import { formatAmount } from '../money.js';
-import { acquireHold, type HoldRequest, type Requirements, type ResourceHold } from '../operations/holds.js';
+import { adopt, giveBack, LEASE_SECONDS, overtime } from '../operations/acquire.js';
+import { acquireHold, type HoldRequest, holdResource, type Requirements, ResourceHold } from '../operations/holds.js';
 import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { declare } from './declarations.js';
+import type { Step } from './stack.js';
+import type { Hold } from './wrapper.js';
 
 export interface Named<K extends Kind> {
   name: string;
@@ -19,6 +22,20 @@ export interface Needs {
   /** The hold acquires one slot of each. */
   pools?: readonly Named<'permits'>[];
   budgets?: readonly (Named<'budgets'> & { reserve: bigint })[];
+}
+
+/** Returns the step that acquires a hold on declared resources. */
+export function holdStep(space: Space, request: HoldRequest, use: (hold: ResourceHold) => Hold): Step {
+  const [resource, { requirements, chargeOnExpiry, timeoutMs, signal }] = [holdResource(request), request];
+  return {
+    request: { hold: { requirements, leaseSeconds: LEASE_SECONDS, onExpiry: chargeOnExpiry ? 'CHARGE' : undefined } },
+    overtime: timeoutMs === undefined ? undefined : overtime(resource, timeoutMs),
+    async adopt({ hold }, sentAt) {
+      const acquisition = await adopt(space, resource, { granted: hold!, sentAt, seconds: LEASE_SECONDS }, signal);
+      return use(new ResourceHold(space, request, acquisition));
+    },
+    undo: ({ hold }) => giveBack(space, resource, hold!),
+  };
 }
 
 /** Needs feature level 2. If a resource was deleted or its limit lowered, this declares it again and retries. */

@@ -15,9 +15,10 @@ import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
 import { handling, type LeasedMessage } from '../operations/queues/deliveries.js';
+import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
-import { sleep } from '../runtime/clock.js';
+import { type Instant, sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
@@ -25,7 +26,8 @@ import { operation, type Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
 import { checkAttempts, leaseSeconds } from './declarations.js';
 import type { Run } from './run.js';
-import { checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
+import type { Step } from './stack.js';
+import { type Begun, checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
 
 const RETRY_MS = 1000;
 // A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last
@@ -65,6 +67,8 @@ export interface OnceFunction<This = unknown, Args extends unknown[] = unknown[]
 interface Settings {
   attempts: number;
   leaseSeconds: number;
+  /** Throws if the key no longer matches the arguments. */
+  checkArguments(): void;
 }
 
 type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
@@ -101,20 +105,19 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
   const wrapper = wrap(run, fn, {
     signal: options.signal,
     adapt,
+    decidesOutcome: true,
     prepare(call, receiver, args) {
       const id = identify(receiver, args);
-      return async (signal) => {
-        const target = { scopeId: (await run.join(signal)).id, key: `${name}:${id}` };
-        const hold = await new OnceCall(run.space.pin(), call, target, settings).begin(signal);
-        if ('stored' in hold || key !== undefined) return hold;
-        try {
-          // Otherwise the result for the new arguments would be stored under the key of the old ones.
-          if (identify(receiver, args) === id) return hold;
-          throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
-        } catch (error) {
-          await hold.fail?.(error);
-          throw error;
-        }
+      const checkArguments = (): void => {
+        // Otherwise the result for the new arguments would be stored under the key of the old ones.
+        if (key !== undefined || identify(receiver, args) === id) return;
+        throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
+      };
+      const callIn = (scopeId: string, space: Space): OnceCall =>
+        new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, checkArguments });
+      return {
+        begin: async (signal) => callIn((await run.join(signal)).id, run.space.pin()).begin(signal),
+        step: ({ space, scopeId, signal }) => callIn(scopeId, space).step(signal),
       };
     },
   });
@@ -178,12 +181,13 @@ class OnceCall {
     this.#settings = settings;
   }
 
-  async begin(signal: AbortSignal | undefined): Promise<Hold | { stored: unknown }> {
+  /** `known` is the response to a first attempt that did not acquire the key. */
+  async begin(signal: AbortSignal | undefined, known?: Wire<'OnceAcquired'>): Promise<Begun> {
     const space = this.#space;
     await space.connection.leases.ready(signal);
-    for (;;) {
-      const acquired = await this.#acquire(signal);
-      if (!('state' in acquired)) return acquired;
+    for (; ; known = undefined) {
+      const acquired = known ?? (await this.#acquire(signal));
+      if (!('state' in acquired)) return this.#checked(acquired);
       if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
       const found =
         acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal, this.#call.abortable) : acquired;
@@ -192,6 +196,25 @@ class OnceCall {
         const { message, unstarted } = lastError(found);
         throw new OnceFailedError(message, found.attempts - unstarted);
       }
+    }
+  }
+
+  step(signal: AbortSignal | undefined): Step {
+    return {
+      request: { once: { key: this.#target.key, leaseSeconds: this.#settings.leaseSeconds } },
+      adopt: async ({ once }, sentAt) => this.#checked(await this.#adopt(once!, sentAt, signal)),
+      undo: ({ once }) => this.#release(once!.token!, undefined),
+      resume: (found) => this.begin(signal, found),
+    };
+  }
+
+  async #checked(hold: Hold): Promise<Hold> {
+    try {
+      this.#settings.checkArguments();
+      return hold;
+    } catch (error) {
+      await hold.fail?.(error, ALONE);
+      throw error;
     }
   }
 
@@ -212,11 +235,31 @@ class OnceCall {
     signal?.throwIfAborted();
     const [space, target, seconds] = [this.#space, this.#target, this.#settings.leaseSeconds];
     const request = { body: { ...target, ...space.identity, leaseSeconds: seconds }, idempotencyKey: space.newKey() };
-    let granted = false;
+    const { body, sentAt } = await space
+      .request('POST /once/acquire', { ...request, signal })
+      .catch((error: unknown) => {
+        if (mayHaveApplied(error, signal)) {
+          space.session.background.spawn(async () =>
+            this.#abandon(await space.call('POST /once/acquire', request), error),
+          );
+        }
+        throw error;
+      });
+    if (body.state !== 'ACQUIRED') return body;
+    space.acknowledge(request.idempotencyKey);
     try {
-      const { body, sentAt } = await space.request('POST /once/acquire', { ...request, signal });
-      granted = body.state === 'ACQUIRED';
-      if (!granted) return body;
+      return await this.#adopt(body, sentAt, signal);
+    } catch (error) {
+      // The lease expired before its response was read, and another caller may hold the key.
+      if (error instanceof LeaseLostError && !signal?.aborted) return this.#acquire(signal);
+      throw error;
+    }
+  }
+
+  /** Starts renewing the lease of an acquired key. If that fails, the key is released unless the lease has expired. */
+  async #adopt(body: Wire<'OnceAcquired'>, sentAt: Instant, signal: AbortSignal | undefined): Promise<Hold> {
+    const [space, target, seconds] = [this.#space, this.#target, this.#settings.leaseSeconds];
+    try {
       await this.#countUnstarted(body, signal);
       const token = body.token!;
       const lease = await space.connection.leases.track(
@@ -233,28 +276,25 @@ class OnceCall {
         },
         signal,
       );
-      space.acknowledge(request.idempotencyKey);
       return {
         lease,
         key: target.key,
         shares: true,
         attempt: body.attempts - this.#unstarted + 1,
-        end: (value) => this.#complete(lease, token, value),
-        fail: (error) => this.#fail(lease, token, error),
+        end: (value, ending) => this.#complete(lease, token, value, ending.sender()),
+        fail: (error, ending) => this.#fail(lease, token, error, ending.sender()),
       };
     } catch (error) {
-      // The lease expired before its response was read, and another caller may hold the key.
-      if (error instanceof LeaseLostError && !signal?.aborted) return this.#acquire(signal);
-      if (granted || mayHaveApplied(error, signal)) {
-        space.session.background.spawn(async () => {
-          const replayed = await space.call('POST /once/acquire', request);
-          if (replayed.state !== 'ACQUIRED') return;
-          await this.#countUnstarted(replayed);
-          await this.#release(replayed.token!, error);
-        });
-      }
+      const expired = error instanceof LeaseLostError && !signal?.aborted;
+      if (!expired) space.session.background.spawn(() => this.#abandon(body, error));
       throw error;
     }
+  }
+
+  async #abandon(body: Wire<'OnceAcquired'>, error: unknown): Promise<void> {
+    if (body.state !== 'ACQUIRED') return;
+    await this.#countUnstarted(body);
+    await this.#release(body.token!, error);
   }
 
   /** Reads the count at any feature level, because the key may date from level 1. */
@@ -264,14 +304,14 @@ class OnceCall {
   }
 
   /** Stores the result, and returns it as all other callers get it. An outage is retried while the lease is valid. */
-  async #complete(lease: Lease, token: string, value: unknown): Promise<unknown> {
+  async #complete(lease: Lease, token: string, value: unknown, send: SendEnd): Promise<unknown> {
     const idempotencyKey = this.#space.newKey();
     try {
       const result = copyPayload(value, 'result');
       const body = { ...this.#target, token, result: pack(result, 'result') };
       for (;;) {
         try {
-          await lease.finish(() => this.#space.call('POST /once/complete', { body, idempotencyKey }));
+          await lease.finish(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
           this.#space.acknowledge(idempotencyKey);
           return result;
         } catch (error) {
@@ -282,7 +322,7 @@ class OnceCall {
     } catch (error) {
       if (error instanceof ConfigError || error instanceof ValidationError) {
         this.#call.unstorable = true;
-        await this.#recordFailure(lease, token, error);
+        await this.#recordFailure(lease, token, error, send);
       }
       throw error;
     } finally {
@@ -290,23 +330,28 @@ class OnceCall {
     }
   }
 
-  async #fail(lease: Lease, token: string, error: unknown): Promise<void> {
+  async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
     if (!this.#call.started || this.#call.cancelled) {
       lease.end();
-      return this.#release(token, error);
+      return this.#release(token, error, send);
     }
-    const failed = await this.#recordFailure(lease, token, error);
+    const failed = await this.#recordFailure(lease, token, error, send);
     if (failed?.state === 'FAILED' && !(error instanceof ConfigError)) {
       throw new OnceFailedError(describeError(error), failed.attempts - this.#unstarted, { cause: error });
     }
   }
 
-  async #recordFailure(lease: Lease, token: string, error: unknown): Promise<Wire<'OnceTried'> | undefined> {
+  async #recordFailure(
+    lease: Lease,
+    token: string,
+    error: unknown,
+    send: SendEnd,
+  ): Promise<Wire<'OnceTried'> | undefined> {
     lease.end();
     const attempts = this.#call.unstorable || error instanceof NonRetryableError ? 1 : this.#settings.attempts;
     try {
-      return await this.#sendFailure(token, error, attempts, this.#unstarted);
+      return await this.#sendFailure(token, error, attempts, this.#unstarted, send);
     } catch (failure) {
       this.#space.session.warn(
         `failed to record the failure of ${lease.label}, so its lease will expire: ${describeError(failure)}`,
@@ -316,7 +361,7 @@ class OnceCall {
   }
 
   /** Hands the key to the next caller immediately, without using an attempt. */
-  #release(token: string, error: unknown): Promise<void> {
+  #release(token: string, error: unknown, send = sendAlone): Promise<void> {
     const space = this.#space;
     return sendWithRetries(
       space,
@@ -324,17 +369,23 @@ class OnceCall {
       async () => {
         const releasing =
           (await space.featureLevel()) >= 2
-            ? space.call('POST /once/release', { body: { ...this.#target, token } })
-            : this.#sendFailure(token, error, ATTEMPTS_MAX, this.#unstarted + 1);
+            ? send(space, 'releaseOnce', { body: { ...this.#target, token } })
+            : this.#sendFailure(token, error, ATTEMPTS_MAX, this.#unstarted + 1, send);
         await ignoreLoss(releasing);
       },
     );
   }
 
-  #sendFailure(token: string, error: unknown, attempts: number, unstarted: number): Promise<Wire<'OnceTried'>> {
+  #sendFailure(
+    token: string,
+    error: unknown,
+    attempts: number,
+    unstarted: number,
+    send: SendEnd,
+  ): Promise<Wire<'OnceTried'>> {
     const note = unstarted > 0 ? ` [attempts that never started: ${unstarted}]` : '';
     const maxAttempts = Math.min(attempts + unstarted, ATTEMPTS_MAX);
-    return this.#space.call('POST /once/fail', {
+    return send(this.#space, 'failOnce', {
       body: { ...this.#target, token, error: describeError(error) + note, maxAttempts },
     });
   }

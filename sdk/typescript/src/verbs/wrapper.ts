@@ -8,9 +8,11 @@ import type { Lease } from '../leases/lease.js';
 import { type Bill, reportingTo } from '../operations/bills.js';
 import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
 import { holding } from '../operations/deadlocks/tracking.js';
+import { ALONE, type Ending } from '../operations/endings.js';
 import { withController } from '../runtime/signals.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import type { Run } from './run.js';
+import { Layer, type Site, Stack, type Step } from './stack.js';
 
 /** A value, or a function that computes it from the arguments of a call. */
 export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);
@@ -24,26 +26,36 @@ export interface Hold {
   /** Whether `end` stores the result for other callers. */
   shares?: boolean;
   /** Handles the function's result, and returns the value that the caller receives. */
-  end?(value: unknown): Promise<unknown>;
+  end?: ((value: unknown, ending: Ending) => Promise<unknown>) | undefined;
   /** Handles an error, which the caller receives unless this throws. The function may never have started. */
-  fail?(error: unknown): Promise<void>;
+  fail?(error: unknown, ending: Ending): Promise<void>;
 }
 
 /** Returns the hold of a verb that pays one bill when the call ends. */
 export function billed(bill: Bill): Hold {
   return {
     bills: [bill],
-    async end(value) {
-      const costError = await bill.payResult(value);
+    async end(value, ending) {
+      const costError = await bill.payResult(value, ending);
       if (costError) throw costError;
       return value;
     },
-    fail: (error) => bill.payError(error),
+    fail: (error, ending) => bill.payError(error, ending),
   };
 }
 
-/** Acquires what a call needs, or returns a result that makes the call unnecessary. `signal` ends its waits. */
-export type Begin = (signal: AbortSignal | undefined) => Promise<Hold | { stored: unknown }>;
+/** What a call has acquired, or a result that makes the call unnecessary. */
+export type Begun = Hold | { stored: unknown };
+
+/** Acquires what a call needs. `signal` ends its waits. */
+export type Begin = (signal: AbortSignal | undefined) => Promise<Begun>;
+
+/** The two ways in which a verb can begin one call. */
+export interface Plan {
+  begin: Begin;
+  /** Returns its part of a merged request, or `undefined` if its resource must be declared first. */
+  step(site: Site): Step | undefined | Promise<Step | undefined>;
+}
 
 /** Throws `ConfigError` unless `fn` is a function that has finished its work when its promise resolves. */
 export function checkFunction(fn: unknown, verb: string): void {
@@ -78,25 +90,46 @@ export interface Verb {
   signal: AbortSignal | undefined;
   /** Changes the arguments before anything else sees them. */
   adapt?(args: unknown[]): unknown[];
-  /** Validates the arguments of a call, synchronously, and returns its first step. */
-  prepare(call: Call, receiver: unknown, args: unknown[]): Begin;
+  /** Whether `prepare` ignores the arguments and runs no user code, so that an outer wrapper can call it early. */
+  constant?: boolean;
+  /** Whether `end` and `fail` can change the outcome. Outer wrappers must wait for them, so a new stack starts here. */
+  decidesOutcome?: boolean;
+  /** Validates the arguments of a call, synchronously. */
+  prepare(call: Call, receiver: unknown, args: unknown[]): Plan;
 }
+
+type Entry = (call: Call, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;
+
+/** The wrappers that can continue the stack of an outer one. */
+const stackable = new WeakMap<AnyFunction, { layer: Layer; entry: Entry }>();
 
 /** Wraps a function so that a verb's steps run around each call. */
 export function wrap(run: Run, fn: AnyFunction, verb: Verb): AnyFunction {
-  const entry = async (call: Call, receiver: unknown, given: unknown[]): Promise<unknown> => {
+  const found = stackable.get(fn);
+  const inner = found?.layer.run === run ? found : undefined;
+  const layer = new Layer(run, verb, inner?.layer);
+  const entry: Entry = async (call, receiver, given, outer) => {
     const args = verb.adapt?.(given) ?? given;
     for (const signal of [verb.signal, splitSignal(args).signal]) {
       if (signal === undefined || call.cancellations.includes(signal)) continue;
       call.cancellations.push(signal);
       call.abortable ||= isOwnSignal(signal);
     }
-    return runCall(run, call, verb.prepare(call, receiver, args), () => call.invoke(fn, receiver, args));
+    const plan = verb.prepare(call, receiver, args);
+    const stack = outer ?? (inner && new Stack(call));
+    const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
+    const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
+    try {
+      return await runCall(run, call, begin, work);
+    } finally {
+      if (stack !== outer) await stack?.finished();
+    }
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
     return entry(new Call(), this, args);
   }
   registerWrapper(wrapper, entry, fn);
+  if (!verb.decidesOutcome) stackable.set(wrapper, { layer, entry });
   return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
 }
 
@@ -120,10 +153,10 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
       if (hold.shares) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
       const error = lease?.isLost ? lossError(lease) : thrown;
-      await hold.fail?.(error);
+      await hold.fail?.(error, ALONE);
       throw error;
     }
-    return hold.end === undefined ? value : hold.end(value);
+    return hold.end === undefined ? value : hold.end(value, ALONE);
   });
 }
 

@@ -40,7 +40,7 @@ export interface ConsumerSettings {
   force?: AbortSignal;
   /** The IDs of the other queues that stop with this one. */
   served?: Set<string>;
-  /** Polls once for at most `max` deliveries. */
+  /** Polls once for at most `max` deliveries, whose leases are renewed automatically. */
   receive(max: number, signal: AbortSignal): Promise<LeasedMessage[]>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
   work(received: LeasedMessage, call: Call): Promise<unknown>;
@@ -100,7 +100,6 @@ export class Consumer {
     const max = (): number => (this.#pauseMs > REFUSAL_PAUSE_MS.first ? 1 : Math.max(this.#freeSlots, 1));
     const deliveries = await retryTransient(this.#space, () => this.#settings.receive(max(), signal), { signal });
     if (deliveries.length === 0) return sleep((againAt - now()) * uniform(1, 1.25), signal);
-    deliveries.forEach(({ lease }) => lease.setAutomatic(true)); // the first handler may block the event loop
     deliveries.forEach((received) => this.#start(received));
   }
 

@@ -182,13 +182,15 @@ export interface Receive {
   admission: boolean;
   /** The most deliveries to take. Only admission at feature level 2 takes more than one. */
   max: number;
+  /** Whether to renew the leases from the start. A consumer must, because its first handler may block the event loop. */
+  automatic: boolean;
   leaseSeconds: number;
   waitMs: number;
   includeDescendants: boolean;
   signal: AbortSignal | undefined;
 }
 
-/** Receives the next messages or tasks, or none if there were none in time. Their leases are not renewed automatically. */
+/** Receives the next messages or tasks, or none if there were none in time. */
 export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage[]> {
   const { mailboxId, admission, leaseSeconds, signal } = request;
   const space = unpinned.pin();
@@ -267,7 +269,8 @@ async function poll(
   return { offers, sentAt };
 }
 
-function track(space: Space, offer: Offer, sentAt: Instant, { leaseSeconds, signal }: Receive): Promise<Lease> {
+function track(space: Space, offer: Offer, sentAt: Instant, request: Receive): Promise<Lease> {
+  const { leaseSeconds, automatic, signal } = request;
   const { message, token, leaseExpiresAt } = offer;
   return space.connection.leases.track(
     {
@@ -279,7 +282,7 @@ function track(space: Space, offer: Offer, sentAt: Instant, { leaseSeconds, sign
       seconds: leaseSeconds,
       sentAt,
       expiresAt: leaseExpiresAt,
-      automatic: false,
+      automatic,
     },
     signal,
   );

@@ -98,7 +98,7 @@ function serveQueue(
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
-        return await receive(run.space, { ...poll, max, signal });
+        return await receive(run.space, { ...poll, max, automatic: true, signal });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         throw error;

@@ -1,0 +1,36 @@
+// Stacks of wrappers, for the tests of merged requests.
+
+import { startClient } from './verbs.js';
+
+export const [BEGIN, END] = ['POST /calls/begin', 'POST /calls/end'];
+export const DAY = { per: 'day', mode: 'SLIDING' };
+
+// The function's argument is the name of a scenario. Its result is `{ usd, tokens }`.
+const VERBS = {
+  once: (rs, fn) => rs.once(fn, { name: 'research', attempts: 2 }),
+  inner: (rs, fn) => rs.once(fn, { name: 'inner', attempts: 2, key: String }),
+  limit: (rs, fn) => rs.limit('search', fn, { max: 100, ...DAY, timeout: 0 }),
+  tokens: (rs, fn) => rs.limit('tokens', fn, { max: 1000, ...DAY, units: 20, cost: (r) => r.tokens, timeout: 0 }),
+  slots: (rs, fn) => rs.slots('browser', fn, { max: 1, timeout: 0 }),
+  tenant: (rs, fn) => rs.slots('tenants', fn, { max: 1, key: (name) => (name === 'bad key' ? '' : name) }),
+  budget: (rs, fn) => rs.budget('llm', fn, { reserve: 0.004, limit: 1, cost: (r) => r.usd }),
+  held: (rs, fn) => rs.budget('team', fn, { reserve: 0.25, limit: 50, onExpiry: 'charge', cost: async (r) => r.usd }),
+};
+export const FOUR = ['once', 'limit', 'slots', 'budget'];
+export const RESULT = { usd: 0.0004, tokens: 7 };
+
+/** Wraps a function, the first verb outermost. `unmerged` gives each wrapper its own view of the run, which prevents merging. */
+export function stack(rs, verbs, fn, unmerged = false) {
+  return verbs.reduceRight((inner, verb) => VERBS[verb](unmerged ? rs.run('default') : rs, inner), fn);
+}
+
+/** Starts a server, and a stack behind a proxy. A first call has declared its resources. */
+export async function startStack(t, verbs, fn, { featureLevel, unmerged, ...clientOptions } = {}) {
+  const started = await startClient(t, { featureLevel });
+  const { proxy, client } = await started.proxied(clientOptions);
+  const work = (name) => (name === 'first' ? { usd: 0, tokens: 0 } : fn(name));
+  const wrapper = stack(client, verbs, work, unmerged);
+  await wrapper('first');
+  proxy.requests.length = 0;
+  return { ...started, proxy, client, wrapper };
+}
