@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.background_retry import send_with_retries
-from runstate._operations.consuming.completions import Completions
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import user_frames
 from runstate._session.lease import Lease
@@ -31,6 +30,9 @@ ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
 TRACEBACK_CHARACTERS = 8_192  # and the end of a traceback
 
 logger = logging.getLogger("runstate")
+
+# Takes the message ID, the request fields and a callback for the moment of sending. Returns the response.
+SendCompletion = Callable[[str, Mapping[str, Any], Callable[[], object]], Awaitable[Mapping[str, Any]]]
 
 # The delivery whose handler is running in this context. Set by the consumer.
 HANDLING: ContextVar[LeasedMessage | None] = ContextVar("runstate_handling", default=None)
@@ -61,7 +63,7 @@ class LeasedMessage:
         state: A task's state after the reported outcome, or None before that.
         pending_in: The IDs of the queues with tasks that the handler waits for, and that no worker has started.
         on_slot_change: Called with this object when `occupies_slot` may have changed.
-        completions: Sends its completion together with others, if it has a consumer that can.
+        send_completion: Sends its completion together with others, if it has a consumer that can.
         renewed_by_consumer: Its consumer has arranged for `keep_renewing`, so the handler need not start the renewals.
         work_done: Only the completion remains, so the consumer can give the slot away as soon as that is sent.
     """
@@ -75,7 +77,7 @@ class LeasedMessage:
         self.state: str | None = None
         self.pending_in: frozenset[str] = frozenset()
         self.on_slot_change: Callable[[LeasedMessage], object] = lambda _: None
-        self.completions: Completions | None = None
+        self.send_completion: SendCompletion | None = None
         self.renewed_by_consumer = self.work_done = False
         self._slot_vacated_for: set[object] = set()
         self._key = key
@@ -152,8 +154,8 @@ class LeasedMessage:
                 self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
     async def _send(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        if how == "complete" and self.completions is not None:
-            return await self.completions.send(self.message["id"], body, self._on_completion_sent)
+        if how == "complete" and self.send_completion is not None:
+            return await self.send_completion(self.message["id"], body, self._on_completion_sent)
         return (await self.space.request("POST", f"{self._path}/{how}", body)).body
 
     def _on_completion_sent(self) -> None:

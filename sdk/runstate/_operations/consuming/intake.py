@@ -99,7 +99,7 @@ class Intake:
             if len(batch) == count and (expected or time() - began < PROMPT_SECONDS):
                 self._expected = max(2 * count if expected else 1, expected)
         for received in batch:
-            received.completions = self._completions_for(source.space)
+            received.send_completion = self._completions_for(source.space).send
         return batch
 
     def _completions_for(self, space: Space) -> Completions:
