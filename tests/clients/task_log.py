@@ -1,6 +1,7 @@
 """Read deliveries from the committed log: which token completed each task, and which late completions were rejected."""
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from chaos.harness.committed_log import AppliedOperation, Replay
@@ -22,6 +23,22 @@ class Deliveries:
     accepted: list[tuple[str, AppliedOperation]] = field(default_factory=list)
 
 
+def _single_operations(replay: Replay) -> Iterator[AppliedOperation]:
+    """Iterate over a log's operations, with each item of a bulk admission or completion as an operation of its own."""
+    for decided in replay.operations.values():
+        if decided.name == "tasks.admit-many" and decided.status == 200:
+            for task in decided.body["tasks"]:
+                yield decided._replace(name="tasks.admit", body=task)
+        elif decided.name == "messages.complete-many" and decided.status == 200:
+            for sent, result in zip(decided.arguments["messages"], decided.body["messages"], strict=False):
+                status, body = (
+                    (409, {"error": {"code": result["errorCode"]}}) if "errorCode" in result else (200, result)
+                )
+                yield decided._replace(name="messages.complete", arguments=sent, status=status, body=body)
+        else:
+            yield decided
+
+
 def deliveries(replay: Replay) -> dict[str, Deliveries]:
     """Return all deliveries in a log, by message.
 
@@ -29,7 +46,7 @@ def deliveries(replay: Replay) -> dict[str, Deliveries]:
     """
     found: defaultdict[str, Deliveries] = defaultdict(Deliveries)
     given: set[str] = set()
-    for decided in replay.operations.values():
+    for decided in _single_operations(replay):
         if decided.status >= 300 or decided.replayed:
             continue
         if decided.name in HAND_OUTS and decided.body:
@@ -58,7 +75,7 @@ def refused_late(replay: Replay) -> Counter[str]:
     """Count the calls that were rejected for a stale token, by operation."""
     return Counter(
         decided.name
-        for decided in replay.operations.values()
+        for decided in _single_operations(replay)
         if decided.name in (*HAND_BACKS, "messages.renew")
         and decided.status == 409
         and decided.body["error"]["code"] == "STALE_CLAIM"
