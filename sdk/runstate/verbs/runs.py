@@ -74,7 +74,8 @@ class Run:
     def _cached(self) -> _CachedRun:
         """Return the cache entry for the current settings. `configure` can change the cluster, space and run name."""
         config = self.space.session.config
-        return self._cache.setdefault((config.endpoints, self.space.id, config.run), _CachedRun())
+        key = config.endpoints, self.space.id, config.run
+        return self._cache.get(key) or self._cache.setdefault(key, _CachedRun())
 
     @property
     def signal(self) -> Signal:

@@ -19,7 +19,7 @@ from runstate.verbs.calls.deferred import Deferred
 from runstate.verbs.calls.hooks import ALONE, CallHooks, Unfinished, call_with_hooks, call_with_hooks_async
 from runstate.verbs.calls.open_call import OpenCall
 from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expected_by
-from runstate.verbs.calls.results import is_stream
+from runstate.verbs.calls.results import PLAIN_TYPES, is_stream
 from runstate.verbs.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
 from runstate.verbs.calls.streams import Follower, follow, start_async_generator
 from runstate.verbs.runs import Run
@@ -167,7 +167,7 @@ class _Calls:
 
     def _continues(self, hooks: CallHooks, value: Any, *, awaited: bool) -> bool:
         """Return whether the call stays open for its result. Raises ConfigError for an unsupported generator."""
-        if self.before:
+        if self.before or type(value) in PLAIN_TYPES:
             return False
         if inspect.isawaitable(value):
             return not awaited

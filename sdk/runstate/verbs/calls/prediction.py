@@ -21,7 +21,7 @@ from types import CodeType, FrameType, FunctionType, MemberDescriptorType, Metho
 from typing import Any
 
 from runstate._operations.lease_guard import is_async
-from runstate.verbs.calls.results import has_any, has_only_protocols, is_unfinished
+from runstate.verbs.calls.results import PLAIN_TYPES, has_any, has_only_protocols, is_unfinished
 
 _DEPTH = 8  # functions followed from a wrapper to an `async def`
 _SHAPES = 256  # kinds of arguments remembered for one function
@@ -70,6 +70,8 @@ class Predictor:
             self._seen[shape] = min(kind, self._seen.get(shape, kind))
 
     def _classify(self, value: Any) -> Returns:
+        if type(value) in PLAIN_TYPES:
+            return Returns.VALUE
         if inspect.iscoroutine(value):
             return Returns.COROUTINE
         if isinstance(value, asyncio.Future):
@@ -123,6 +125,8 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
     """
     if not depth or not callable(function) or isinstance(function, type):
         return False
+    if type(function) is FunctionType and function.__code__ in FORWARDING:
+        return _returns_coroutine(vars(function)["__wrapped__"], args, depth)
     if not isinstance(getattr(function, "__code__", _look_up.__code__), CodeType):
         return False  # a mock of a function, which `inspect` takes for an async one
     if is_async(function):
@@ -134,8 +138,6 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
     if not isinstance(function, FunctionType):
         call = type(function).__call__
         return isinstance(call, FunctionType) and _returns_coroutine(call, (function, *args), depth - 1)
-    if function.__code__ in FORWARDING:
-        return _returns_coroutine(vars(function)["__wrapped__"], args, depth - 1)
     if _annotated_awaitable(function):
         return True
     callees = _returned_calls(function.__code__)

@@ -6,6 +6,7 @@ import inspect
 import sys
 from typing import Any
 
+PLAIN_TYPES = (dict, list, str, int, float, bool, tuple, bytes, type(None))  # common results that need no inspection
 # These mark files, HTTP responses, database cursors and connections, which are often used without being iterated.
 _OTHER_USES = ("read", "status_code", "fetchone", "recv")
 _CONTAINER = ("__len__", "__getitem__", "__contains__")
