@@ -38,7 +38,7 @@ def test_slots_are_the_same(client: Runstate) -> None:
     run = client.scope(client.run_id())
     with copy:
         assert run.pool("gpu").try_acquire() == {"kind": "capacity-unavailable"}
-    assert (copy._timeout_ms, copy._lease_seconds) == (one._timeout_ms, one._lease_seconds) == (5000, 60)
+    assert (copy._timeout_ms, copy.lease_seconds) == (one._timeout_ms, one.lease_seconds) == (5000, 60)
 
 
 def review(document: str) -> str:

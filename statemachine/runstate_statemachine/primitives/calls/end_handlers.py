@@ -75,11 +75,11 @@ class CallEnded(Response, frozen=True):
     steps: list[EndedStep]
 
 
-def _complete_once(context: Context, step: CompleteOnceStep) -> once.OnceDone:
+def _complete_once(context: Context, step: CompleteOnceStep) -> once.OnceDone | None:
     return once.complete(context, once.CompleteOnce(step.scope_id, step.key, step.token, step.result))
 
 
-def _release_grant(context: Context, step: ReleaseGrantStep) -> grants.GrantReleased:
+def _release_grant(context: Context, step: ReleaseGrantStep) -> grants.GrantReleased | None:
     return grants.release(context, grants.ReleaseGrant(step.grant_id, step.token))
 
 

@@ -162,11 +162,13 @@ def stream(w):
 
 
 def observe(order, kind, name):
-    with world(order, kind, timeout=0.05 if name in ("slots_time_out", "refused_money_uses_no_attempt") else 20) as w:
+    times_out = name in ("slots_time_out", "refused_money_uses_no_attempt")
+    with world(order, kind, timeout=0.05 if times_out else 20) as w:
         result = SCENARIOS[name](w)
         state = w.state()
         page = w.rival.events.list(limit=500)["events"]
-        events = [(event["type"], event["payload"]) for event in page]
+        # Whether a waiter expires or leaves at its timeout is a race.
+        events = [(each["type"], each["payload"]) for each in page if not (times_out and "waiter." in each["type"])]
         return [VARYING.sub("", repr(each)) for each in (result, w.seen, state, *events)]
 
 
