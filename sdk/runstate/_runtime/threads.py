@@ -1,8 +1,8 @@
 """Call a user's synchronous function from async code, in a thread of its own.
 
-A fixed pool would limit concurrency, and deadlock when running functions wait for one that is still queued. The pool
-is therefore unbounded. Each call has its own context variables. The threads are daemons, so that a function that never
-returns cannot block process exit.
+A fixed pool would limit concurrency, and deadlock when running functions wait for one that is still queued. Any pool
+would pass thread-local state, such as a database session, from one function to the next. The threads are daemons, so
+that a function that never returns cannot block process exit.
 
 Under gevent, a blocking call such as `serve` runs its event loop in another OS thread. The user's functions then run as
 greenlets in the caller's thread, because gevent's sockets and other objects belong to the thread that created them.
@@ -17,8 +17,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from typing import Any, TypeVar
 
-from runstate._native import greenlet_starter, new_latch, uses_gevent
-from runstate._runtime import thread_pool
+from runstate._native import greenlet_starter, new_latch, start_thread, uses_gevent
 from runstate.signals import call_in
 
 T = TypeVar("T")
@@ -35,7 +34,7 @@ class GreenletCallerLoop(asyncio.SelectorEventLoop):
 
 
 async def run_in_thread(call: Callable[[], T]) -> T:
-    """Run `call` in another thread and return its result.
+    """Run `call` in a new thread and return its result.
 
     If the caller is cancelled, the thread continues and its outcome is discarded.
     """
@@ -46,7 +45,7 @@ async def run_in_thread(call: Callable[[], T]) -> T:
 
 
 def start_in_thread(call: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
-    """Run `call` in another thread, and return a future of its result and its exception.
+    """Run `call` in a new thread, and return a future of its result and its exception.
 
     A call that returns `HANDED_OFF` has arranged for something else to resolve the future, so the loop is not woken.
     """
@@ -66,13 +65,10 @@ def start_in_thread(call: Callable[[], object]) -> asyncio.Future[tuple[Any, Bas
             if value is not HANDED_OFF:
                 call_in(loop, settle, value, None)
 
-    def reject(error: RuntimeError) -> None:
-        call_in(loop, settle, None, error)
-
     if isinstance(loop, GreenletCallerLoop):
         loop.start_greenlet(run)
     else:
-        thread_pool.submit(run, reject)
+        start_thread(run, "runstate-work")
     return outcome
 
 

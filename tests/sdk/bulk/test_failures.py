@@ -92,6 +92,18 @@ def test_no_more_handlers_run_than_the_concurrency(client: Runstate, name: str) 
     assert 1 < max(counts) <= 5
 
 
+def test_thread_local_state_does_not_reach_the_next_job(client: Runstate, name: str) -> None:
+    local = threading.local()
+
+    @client.queue(name, concurrency=2)
+    def work(number: int) -> bool:
+        inherited, local.number = hasattr(local, "number"), number
+        return inherited
+
+    with serving(client):
+        assert work.gather(range(20)) == [False] * 20
+
+
 @pytest.mark.parametrize("during", ["/admit-many", "/renew", "/recv"])
 def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
     shared_space: Space, name: str, traffic: Traffic, monkeypatch: pytest.MonkeyPatch, during: str

@@ -14,7 +14,7 @@ from runstate.verbs.calls.hooks import Scheduler
 
 
 class HandlerThread(Scheduler):
-    """A running attempt. The thread does not wait for the completion, so that it can run the next job at once."""
+    """A running attempt. The thread does not wait for the completion, which saves two thread switches."""
 
     def __init__(self, received: LeasedMessage, call: Callable[[Scheduler], object]) -> None:
         """Start `call`, which runs the attempt's hooks and the handler with the given scheduler."""

@@ -1,7 +1,7 @@
 """The worker behind `serve`: admit jobs and run their handlers. `attempt` records the outcomes.
 
 A worker polls a queue only while it can start a job immediately. Async handlers run on the worker's event loop, and
-synchronous handlers in an unbounded thread pool. A graceful shutdown waits for handlers that still hold their lease. A
+each synchronous handler runs in its own thread. A graceful shutdown waits for handlers that still hold their lease. A
 forced shutdown cancels them and returns their jobs to the queue.
 """
 

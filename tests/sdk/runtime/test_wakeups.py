@@ -1,0 +1,21 @@
+"""Batched wake-ups between threads."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+from runstate._runtime.wakeups import Inbox
+
+
+def test_callbacks_share_a_wakeup_and_survive_one_that_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, ran, wakeups = asyncio.new_event_loop(), list[int](), list[object]()
+    monkeypatch.setattr(loop, "call_soon_threadsafe", lambda drain: wakeups.append(loop.call_soon(drain)))
+    inbox = Inbox(loop)
+    for first in (0, 2):
+        for callback in (partial(ran.append, first), partial(int, "no number"), partial(ran.append, first + 1)):
+            inbox.put(callback)
+        loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    assert ran == [0, 1, 2, 3]
+    assert len(wakeups) == 2
