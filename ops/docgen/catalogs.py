@@ -14,6 +14,7 @@ from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.calls import steps as call_steps
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.pools import handlers as pool_handlers
 from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
@@ -106,6 +107,7 @@ def limits() -> str:
             "Operations in a batch": f"{http.BATCH_OPERATIONS}",
             "Items in `submit-many` or `complete-many`": f"{steps.ITEMS_MAX}; a response may cover fewer",
             "Tasks from `admit-many`": f"{admission.TASKS_MAX}, or {admission.INPUT_BYTES_MAX >> 10} KiB of inputs",
+            "Steps in `POST /calls/begin` or `POST /calls/end`": f"{call_steps.STEPS_MAX}",
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
             "Amount of money": f"{types.MINOR_MAX:,} minor units",
