@@ -12,17 +12,22 @@ from typing import Any
 import msgspec
 
 from runstate_api import cli
+from runstate_api.dispatch.proposals import WritePath
 from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.wal.log import Wal
 from runstate_statemachine.core import audit
 from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.diagnostics import watch
 from runstate_statemachine.diagnostics.watch import Filter
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import keyed, leases
 from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets.reservation_handlers import Settle
+from runstate_statemachine.primitives.calls import end_handlers
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.once.state import ONCE, Once
@@ -81,6 +86,17 @@ def _sync(policy: SyncPolicy) -> None:
 def unconfirmed_read() -> None:
     """The leader serves reads without confirming its leadership."""
     replace(Replication, "confirmed_round", lambda old: lambda replication: replication.round + 1)
+
+
+@bug
+def unconfirmed_result() -> None:
+    """A node serves a known once result from its own state, without a ReadIndex."""
+
+    async def take_shortcut(writes: WritePath, *request: Any) -> Outcome | None:
+        found = writes._shortcut(*request)
+        return None if found is None else Outcome(200, "", msgspec.json.encode(found), writes.replica.machine.index, 0)
+
+    replace(WritePath, "take_shortcut", lambda old: take_shortcut)
 
 
 @bug
@@ -245,6 +261,20 @@ def release_at_expiry() -> None:
 
 
 @bug
+def settle_a_call_for_free() -> None:
+    """A reservation that is settled as a step of `POST /calls/end` is charged nothing."""
+
+    def make(run_step: Callable[..., Any]) -> Callable[..., Any]:
+        def ran(context: Context, handler: Any, step: Any) -> Any:
+            free = isinstance(step, Settle)
+            return run_step(context, handler, msgspec.structs.replace(step, amount="0") if free else step)
+
+        return ran
+
+    replace(end_handlers, "run_step", make)
+
+
+@bug
 def refund_too_much() -> None:
     """A correction refunds the whole take, including the units that were used."""
 
@@ -306,6 +336,24 @@ def lose_a_wake() -> None:
 def miss_an_event() -> None:
     """Watchers occasionally skip an event."""
     replace(Filter, "matches", lambda matches: sometimes(100, matches)(lambda events, event: False))
+
+
+@bug
+def mix_up_watched_results() -> None:
+    """A task in a watch response has the result of the task before it."""
+
+    def make(read: Callable[..., watch.EventPage]) -> Callable[..., watch.EventPage]:
+        def mixed(*given: Any, **options: Any) -> watch.EventPage:
+            page = read(*given, **options)
+            for place, (earlier, later) in enumerate(itertools.pairwise(list(page.events)), 1):
+                if earlier.task is not msgspec.UNSET and later.task is not msgspec.UNSET:
+                    task = msgspec.structs.replace(later.task, outcome=earlier.task.outcome)
+                    page.events[place] = msgspec.structs.replace(later, task=task)
+            return page
+
+        return mixed
+
+    replace(watch, "_read", make)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -16,6 +16,7 @@ from chaos.harness import node_sdk
 from chaos.harness.cluster import Space
 from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
+from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
 from chaos.history import History
 from chaos.injection.faults import DISK_SPACE_FAULTS, FAULTS
 from chaos.injection.registry import FaultContext
@@ -103,7 +104,13 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
                 agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed), with_node=with_node
             ) as workers,
             Load(
-                requests, directory / "load", processes=LOAD_GENERATORS, pause_ms=30, idle_ms=0, seed=str(plan.seed)
+                requests,
+                directory / "load",
+                processes=LOAD_GENERATORS,
+                pause_ms=30,
+                idle_ms=0,
+                seed=str(plan.seed),
+                clients=f"{CLIENTS},{LEVEL_2_CLIENTS}",
             ) as load,
             LeadershipMonitor(cluster) as leadership,
         ):
@@ -128,13 +135,16 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         events: list[dict[str, Any]] = []
         audit: list[dict[str, Any]] = []
         budgets: dict[str, dict[str, Any]] = {}
+        pools: dict[str, dict[str, Any]] = {}
         outcome.verdicts.append(
-            run_check("the final state is readable", lambda: _read_final_state(agents, events, audit, budgets))
+            run_check("the final state is readable", lambda: _read_final_state(agents, events, audit, budgets, pools))
         )
-        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit)
+        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit, pools)
         outcome.verdicts += check_workers(evidence)
         outcome.verdicts += check_requests(outcome.requests)
-        outcome.verdicts += check_nodes(cluster, requests, load.scope_id, outcome.requests)
+        outcome.verdicts += check_nodes(
+            cluster, requests, load.scope_id, outcome.requests, workers_space=agents.id, with_node=with_node
+        )
     return outcome
 
 
@@ -181,9 +191,13 @@ def _cycle(names: Sequence[str], rng: random.Random, *, shuffled: bool) -> Itera
 
 
 def _read_final_state(
-    space: Space, events: list[dict[str, Any]], audit: list[dict[str, Any]], budgets: dict[str, dict[str, Any]]
+    space: Space,
+    events: list[dict[str, Any]],
+    audit: list[dict[str, Any]],
+    budgets: dict[str, dict[str, Any]],
+    pools: dict[str, dict[str, Any]],
 ) -> None:
-    """Add all of the space's events, audit records and budgets to the given collections."""
+    """Add all of the space's events, audit records, budgets and pools to the given collections."""
     node, cursor = space.cluster.nodes[0], ""
     while page := space.do(node, "GET", f"/events?limit=1000{cursor}"):
         if not page["events"]:
@@ -199,3 +213,4 @@ def _read_final_state(
             break
         cursor = f"&cursor={reply.body['nextCursor']}"
     budgets |= {row["name"]: row for row in space.do(node, "GET", "/budgets")["budgets"]}
+    pools |= {row["name"]: row for row in space.do(node, "GET", "/permits")["permits"]}

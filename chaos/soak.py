@@ -1,14 +1,16 @@
 """Soak test: sustained SDK traffic in two spaces of a local three-node cluster, without injected faults.
 
-It fails on a stall, a 429 or 500 response, a node restart, a wrong result or an inexact total. The default duration is
-longer than the 15 minutes for which idempotency records are kept.
+It fails on a stall, a 429 or 500 response, a node restart, a wrong result or an inexact total. It also fails if the
+traffic did not use bulk requests, merged requests, known results and segments. The default duration is longer than
+the 15 minutes for which idempotency records are kept.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, wait
 from multiprocessing import get_context
 from typing import Any
@@ -17,13 +19,22 @@ from urllib.request import urlopen
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 
-from chaos.soak_traffic import send_traffic
-from ops.bench.cluster import BenchCluster, local_cluster
+from chaos.checks.coverage import check_segments
+from chaos.soak_traffic import repeat_calls, send_traffic
+from ops.bench.cluster import BenchCluster, Node, local_cluster
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 
 SPACES = ("first", "second")
 PROGRESS_SECONDS = 60
+REQUIRED_OPERATIONS = (
+    "groups.submit-many",
+    "tasks.admit-many",
+    "messages.complete-many",
+    "events.watch",
+    "calls.begin",
+    "calls.end",
+)
 
 
 def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
@@ -34,21 +45,44 @@ def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
     return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
 
 
+def _metrics_page(node: Node) -> str:
+    with urlopen(f"{node.url}/metrics", timeout=30) as response:
+        page: bytes = response.read()
+    return page.decode()
+
+
 def _responses(cluster: BenchCluster) -> Iterator[tuple[dict[str, str], int]]:
     """Yield the labels and counts of the nodes' responses, which include the errors that the SDK retried."""
     for node in cluster.nodes:
-        with urlopen(f"{node.url}/metrics", timeout=30) as response:
-            families = {family.name: family for family in text_string_to_metric_families(response.read().decode())}
+        families = {family.name: family for family in text_string_to_metric_families(_metrics_page(node))}
         for sample in families["runstate_requests"].samples:
             yield sample.labels, int(sample.value)
+
+
+def check_operations(successes: Mapping[str, int]) -> Iterator[str]:
+    """Check that the SDK used the bulk and merged operations, given the number of 200 responses by operation."""
+    for name in REQUIRED_OPERATIONS:
+        if not successes.get(name):
+            yield f"no {name} request succeeded"
+    if reads := successes.get("tasks.get"):
+        yield f"{reads} results were read one by one, instead of arriving with watch events"
+
+
+def _check_known_results(cluster: BenchCluster, options: dict[str, Any], questions: list[int]) -> Iterator[str]:
+    """Repeat the first calls on the idle cluster. Only the new client's setup may reach the log."""
+    before = cluster.metric("runstate_raft_operations_proposed_total")
+    yield from repeat_calls(options, questions)
+    if (logged := cluster.metric("runstate_raft_operations_proposed_total") - before) >= len(questions):
+        yield f"{len(questions)} calls with known results added {logged:.0f} operations to the log"
 
 
 def soak(cluster: BenchCluster, seconds: float) -> list[str]:
     """Send the traffic, print progress and totals, and return the problems found."""
     problems: list[str] = []
     pids = cluster.pids()
+    options = {name: _create_space(cluster, name) for name in SPACES}
     with ProcessPoolExecutor(len(SPACES), mp_context=get_context("spawn")) as pool:
-        running = {name: pool.submit(send_traffic, _create_space(cluster, name), seconds) for name in SPACES}
+        running = {name: pool.submit(send_traffic, options[name], seconds) for name in SPACES}
         while wait(running.values(), PROGRESS_SECONDS).not_done:
             responses = sum(number for _, number in _responses(cluster))
             memory = max(psutil.Process(pid).memory_info().rss for pid in cluster.pids())
@@ -60,10 +94,16 @@ def soak(cluster: BenchCluster, seconds: float) -> list[str]:
             f"space {name}: {counts}; {totals.input_bytes >> 20:,} MiB of input; ${totals.spent} spent; "
             f"slowest step {totals.slowest_seconds:.1f} s"
         )
-        problems += [f"space {name}: {problem}" for problem in totals.problems]
+        found = [*totals.problems, *_check_known_results(cluster, options[name], totals.first_questions)]
+        problems += [f"space {name}: {problem}" for problem in found]
+    successes: Counter[str] = Counter()
     for labels, number in _responses(cluster):
+        if labels["status"] == "200":
+            successes[labels["operation"]] += number
         if labels["status"] in ("429", "500"):
             problems.append(f"{labels['operation']} returned {labels['status']} {labels['code']} {number} times")
+    problems += check_operations(successes)
+    problems += check_segments((node.url, _metrics_page(node)) for node in cluster.nodes)
     if set(cluster.pids()) != set(pids):
         problems.append("a node restarted")
     return problems

@@ -19,18 +19,23 @@ COST = Decimal("0.0004")
 INPUT_BYTES = (20, 500, 4_000, 60_000)
 JOBS_PER_GATHER = 50
 STALL_SECONDS = 15.0
+REPEATED_CALLS = 100
 FIRST_ID = 1_310_000_000_000_000_000  # above 2^53, as database and social media IDs are
 
 
 @dataclass
 class Totals:
-    """The totals of one space. Per workload, callers count `requested` and the functions count `executed`."""
+    """The totals of one space. Per workload, callers count `requested` and the functions count `executed`.
+
+    `first_questions` are the arguments of the first calls, which `repeat_calls` asks again.
+    """
 
     requested: Counter[str] = field(default_factory=Counter)
     executed: Counter[str] = field(default_factory=Counter)
     input_bytes: int = 0
     slowest_seconds: float = 0.0
     spent: Decimal = Decimal(0)
+    first_questions: list[int] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
     def expect(self, what: str, found: object, expected: object) -> None:
@@ -79,6 +84,13 @@ class _Traffic:
         totals.expect("money still reserved", Decimal(budget["reserved"]), 0)
         return totals
 
+    async def repeat_calls(self, questions: list[int]) -> Totals:
+        async with self._handles:
+            for question_id in questions:
+                self.totals.expect("known result", await self._ask(question_id), _answer(question_id))
+        self.totals.expect("executions of repeated calls", self.totals.executed["calls"], 0)
+        return self.totals
+
     async def _repeat(self, step: Callable[[], Awaitable[None]], until: float) -> None:
         totals = self.totals
         while (began := time.monotonic()) < until and not totals.problems:
@@ -95,12 +107,15 @@ class _Traffic:
         pages = [str(next(self._ids)).ljust(size, "x") for size in sizes]
         self.totals.requested["jobs"] += len(pages)
         self.totals.input_bytes += sum(sizes)
-        results = await self._checksum.agather(pages)
+        progress = self._random.choice((None, lambda done, total: None))  # with progress, results arrive with events
+        results = await self._checksum.agather(pages, progress=progress)
         self.totals.expect("job results", results, [zlib.crc32(page.encode()) for page in pages])
 
     async def _call(self) -> None:
         question_id = next(self._ids)
         self.totals.requested["calls"] += 1
+        if len(self.totals.first_questions) < REPEATED_CALLS:
+            self.totals.first_questions.append(question_id)
         for answer in await asyncio.gather(self._ask(question_id), self._ask(question_id)):
             self.totals.expect("once result", answer, _answer(question_id))
 
@@ -119,3 +134,8 @@ def _answer(question_id: int) -> str:
 def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
     """Run the workloads until the time is up or a check fails. `options` are the SDK client's arguments."""
     return asyncio.run(_Traffic(options).run(seconds))
+
+
+def repeat_calls(options: dict[str, Any], questions: list[int]) -> list[str]:
+    """Repeat calls whose results are known, and return the problems found."""
+    return asyncio.run(_Traffic(options).repeat_calls(questions)).problems

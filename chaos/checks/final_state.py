@@ -12,7 +12,7 @@ from typing import Any
 
 from chaos.checks.request_history import check_history
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.committed_log import Replay, committed_log
+from chaos.harness.committed_log import Replay, committed_log, once_state
 from chaos.harness.load.record import Request
 
 SAMPLES = 12
@@ -39,9 +39,10 @@ def check_final_state(
 
 def check_retries(cluster: Cluster, space: Space, requests: list[Request]) -> None:
     """Retry a sample of requests on every node, and assert that each returns its original response and log index."""
-    for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit"):
+    level_2 = sorted({"call.begin", "task.admit-many"} & {one.kind for one in requests})
+    for kind in ("claim.acquire", "once.acquire", "scope.create", "task.admit", *level_2):
         kept = [one for one in requests if one.kind == kind and one.key and one.status in (200, 201)]
-        for one in sample_evenly([one for one in kept if one.reply.get("state", "ACQUIRED") == "ACQUIRED"]):
+        for one in sample_evenly([one for one in kept if once_state(one.reply) == "ACQUIRED"]):
             for node in cluster.nodes:
                 again = space.call(node, one.method, one.path, one.body, idempotency_key=one.key)
                 assert (again.status, again.body, again.replayed) == (one.status, one.reply, True), (one, again)

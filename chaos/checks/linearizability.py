@@ -5,11 +5,15 @@ come next if it began before any other pending operation ended. Each combination
 explored once. With a few clients per key, few operations overlap, so the search takes roughly linear time.
 """
 
+import json
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from chaos.checks.request_history import completed_before
+from chaos.checks.single_operations import single_operations
 from chaos.harness.load.record import Request
 
 S = TypeVar("S")
@@ -25,7 +29,7 @@ class Operation(Generic[S]):
     """
 
     began: int
-    ended: int
+    ended: float
     step: Callable[[S], S | None]
     what: object = ""
 
@@ -130,3 +134,63 @@ def _owner_step(token: str, *, ends: bool) -> Step:
 def _read_step(one: Request) -> Step:
     held = [row["generation"] for row in one.reply["claims"] if row["state"] == "HELD"]
     return lambda claim: claim if held == ([claim.generation] if claim.owner else []) else None
+
+
+# ---------------------------------------------------------------------- once
+
+
+@dataclass(frozen=True)
+class Once:
+    """The model of one key whose leases never expire: the holder's token or the result as JSON. Both are "" if open."""
+
+    holder: str = ""
+    result: str = ""
+
+
+_OPEN, _HELD_BY_LOST_REQUEST = Once(), Once(holder="unknown")
+
+
+def once_keys_are_linearizable(requests: Iterable[Request]) -> Iterator[str]:
+    """Yield a violation for each `once` key whose acquires, completions and forgets are not linearizable."""
+    by_key: defaultdict[str, list[Request]] = defaultdict(list)
+    for one in single_operations(requests):
+        if one.kind in ("once.acquire", "once.complete", "once.forget") and one.body is not None:
+            by_key[one.body["key"]].append(one)
+    for key, found in by_key.items():
+        if (stuck := find_violation(_once_operations(found), _OPEN)) is not None:
+            yield f"the {len(found)} requests for {key} are not linearizable; the search stopped at {stuck.what}"
+
+
+def _once_operations(requests: Sequence[Request]) -> Iterator[Operation[Once]]:
+    # Only ACQUIRED is stored for retries. After any other response, an earlier attempt can still acquire the key.
+    lost = [one for one in requests if one.kind == "once.acquire" and one.faults and "token" not in one.reply]
+    lost_since_ns = min((one.began_ns for one in lost), default=math.inf)
+    for one in requests:
+        if one.succeeded or completed_before(one):
+            yield Operation(one.began_ns, one.ended_ns, _once_step(one, lost_since_ns < one.ended_ns), one)
+        elif one.kind == "once.forget" and one.faults:  # an earlier attempt can take effect at any time
+            yield Operation(one.began_ns, math.inf, lambda once: _OPEN if once.result else once, one)
+
+
+def _once_step(one: Request, after_lost_acquire: bool) -> Callable[[Once], Once | None]:
+    body, reply = one.body or {}, one.reply
+    if one.kind == "once.complete":
+        return lambda once: _done(body["result"]) if once.holder == body["token"] else None
+    match reply["state"]:
+        case "ACQUIRED":
+            return lambda once: Once(holder=reply["token"]) if once == _OPEN else None
+        case "HELD":
+            if_open = _HELD_BY_LOST_REQUEST if after_lost_acquire else None
+            return lambda once: once if once.holder else if_open if once == _OPEN else None
+        case "DONE":
+            done = _done(reply["result"])
+            return lambda once: once if once == done else None
+        case "FORGOTTEN":
+            return lambda once: _OPEN if once.result else None
+        case "ABSENT":
+            return lambda once: once if once == _OPEN else None
+    raise AssertionError(f"unexpected state: {one}")
+
+
+def _done(result: object) -> Once:
+    return Once(result=json.dumps(result, sort_keys=True))

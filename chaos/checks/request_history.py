@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable
 from itertools import pairwise
 from typing import Any
 
+from chaos.checks.single_operations import single_operations
 from chaos.checks.task_history import check_task_results, nacked_before
 from chaos.harness.load.record import Request
 
@@ -31,16 +32,22 @@ def check_expected_responses(requests: Iterable[Request], tolerated: Collection[
     """Assert that every request succeeded or failed in an expected way.
 
     An acquire may fail with CLAIM_HELD. Only a request without an idempotency key may get no response or a 503. A
-    retried release or nack may find a new owner, which means that an earlier attempt succeeded.
+    retried release or nack may find a new owner, and a retried completion a forgotten key, which means that an earlier
+    attempt succeeded.
     """
-    for one in requests:
+    for one in single_operations(requests):
         expected = one.succeeded or one.code == "CLAIM_HELD" or (one.key is None and one.status in (0, 503))
         expected = expected or one.code in tolerated
-        assert expected or _released_before(one) or nacked_before(one), one
+        assert expected or _released_before(one) or nacked_before(one) or completed_before(one), one
 
 
 def _released_before(one: Request) -> bool:
     return one.kind == "claim.release" and one.code == "STALE_CLAIM" and bool(one.faults)
+
+
+def completed_before(one: Request) -> bool:
+    """Return whether a retried completion found its key forgotten, which means that an earlier attempt succeeded."""
+    return one.kind == "once.complete" and one.code == "STALE_CLAIM" and bool(one.faults)
 
 
 def check_claim_owners(requests: Iterable[Request]) -> None:
@@ -82,13 +89,20 @@ def check_read_your_writes(requests: Iterable[Request]) -> None:
 
 
 def check_once_results(requests: Iterable[Request]) -> None:
-    """Assert that one client executed each `once` key, and that all clients saw the same result."""
+    """Assert that one client executed each `once` key, and that all clients saw the same result.
+
+    Keys that clients forget have several results. The linearizability check covers them.
+    """
+    requests = list(single_operations(requests))
+    forgotten = {one.body["key"] for one in requests if one.kind == "once.forget" and one.body}
     runners: defaultdict[str, set[str]] = defaultdict(set)
     results: defaultdict[str, list[Any]] = defaultdict(list)
     for one in requests:
         if not one.kind.startswith("once.") or not one.succeeded:
             continue
         key = one.body["key"] if one.body else one.path.partition("key=")[2].partition("&")[0]
+        if key in forgotten:
+            continue
         if one.reply["state"] == "ACQUIRED":
             runners[key].add(one.client)
         if one.kind == "once.complete":

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from typing import Any
 
+from chaos.checks.single_operations import single_operations
 from chaos.harness.load.record import Request
 
 
@@ -23,7 +24,7 @@ def check_task_results(requests: Iterable[Request]) -> None:
     ends: dict[str, Request] = {}
     results: defaultdict[str, list[Any]] = defaultdict(list)
     completed: dict[str, Request] = {}
-    for one in requests:
+    for one in single_operations(requests):
         if not (one.succeeded or nacked_before(one)):
             continue
         match one.kind:

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from chaos.checks import backups, final_state, generations, request_history, task_history
-from chaos.checks.linearizability import claims_are_linearizable
+from chaos.checks import backups, coverage, final_state, generations, request_history, task_history
+from chaos.checks.linearizability import claims_are_linearizable, once_keys_are_linearizable
 from chaos.checks.queue_counts import QueueCountChecker
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.committed_log import Replay, committed_log
@@ -76,14 +76,18 @@ def check_requests(requests: list[Request]) -> Iterator[Verdict]:
     yield run_check(
         "HTTP: a once key has one executor and result", lambda: request_history.check_once_results(requests)
     )
+    yield run_check("HTTP: once operations are linearizable", lambda: once_keys_are_linearizable(requests))
     yield run_check("HTTP: a task has one holder at a time", lambda: task_history.check_task_results(requests))
     yield run_check("HTTP: log order matches real time", lambda: request_history.check_log_order(requests))
 
 
-def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Request]) -> Iterator[Verdict]:
+def check_nodes(
+    cluster: Cluster, space: Space, scope_id: str, requests: list[Request], *, workers_space: str, with_node: bool
+) -> Iterator[Verdict]:
     """Check the requests against the live nodes, then stop the nodes and check their log.
 
-    `space` and `scope_id` are the space and run that the load generators used.
+    `space` and `scope_id` are the space and run that the load generators used. `workers_space` is the ID of the
+    space of the SDK workers.
     """
     yield run_check(
         "a retry on any node returns the original response",
@@ -95,6 +99,8 @@ def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Re
         lambda: final_state.check_runs_exist_once(cluster, space, scope_id, requests),
     )
     yield run_check("all nodes have the same state", lambda: _check_digests(cluster))
+    pages = ((node.id, node.text("/metrics")) for node in cluster.nodes)
+    yield run_check("every node keeps finished records in segments", lambda: coverage.check_segments(pages))
     yield run_check("nodes shut down cleanly on SIGTERM", cluster.stop)
     replays: list[Replay] = []
     recount = QueueCountChecker()
@@ -105,6 +111,13 @@ def check_nodes(cluster: Cluster, space: Space, scope_id: str, requests: list[Re
         yield run_check("a log replay reproduces every write response", partial(replay.check_responses, requests))
         yield run_check("no request is applied twice", partial(_check_no_duplicates, replay, requests))
         yield run_check("each message is counted in exactly one state", lambda: recount.violations)
+        of_workers = [one for one in replay.operations.values() if one.space == workers_space]
+        yield run_check(
+            "each SDK uses bulk and merged requests", partial(coverage.check_sdk_paths, of_workers, with_node=with_node)
+        )
+        yield run_check(
+            "HTTP: the load uses bulk requests and known results", partial(coverage.check_http_paths, replay, requests)
+        )
     yield run_check("each backup equals the state at one log index", lambda: backups.check_contents(cluster, requests))
     yield run_check("the last backup restores to a working cluster", lambda: backups.check_restore(cluster))
 

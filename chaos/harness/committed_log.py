@@ -5,11 +5,12 @@ is therefore merged from the archives that nodes write as they apply entries. Ar
 overlap.
 
 All responses are checked against this log. An acknowledged request must be at the index that its response named, with
-the same outcome. A request without an idempotency key must appear at most once.
+the same outcome. A request without an idempotency key must appear at most once. A known `once` result needs no
+entry, and must be the key's result at the index that its response named.
 """
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -66,6 +67,11 @@ def _wal_entries(node: Node) -> Iterator[LogEntry]:
         wal.close()
 
 
+def once_state(body: dict[str, Any]) -> str:
+    """Return the state of the `once` key in a response, or ACQUIRED if the response has no state."""
+    return str(body.get("once", body).get("state", "ACQUIRED"))
+
+
 class AppliedOperation(NamedTuple):
     """An operation in the log, with its arguments and outcome."""
 
@@ -74,6 +80,7 @@ class AppliedOperation(NamedTuple):
     status: int
     body: dict[str, Any]
     replayed: bool
+    space: str
 
 
 class Replay:
@@ -83,6 +90,8 @@ class Replay:
         self.machine = Machine()
         self.operations: dict[tuple[int, int], AppliedOperation] = {}  # by index and position
         self.keys: Counter[str] = Counter()  # successes by idempotency key, replays not counted
+        # By run and key: the index of each completion with its result, and of each forget with no result.
+        self._results: defaultdict[tuple[str, str], list[tuple[int, list[Any]]]] = defaultdict(list)
         for command, index, _ in log:
             if command[0] != ENTRY:
                 continue
@@ -94,19 +103,53 @@ class Replay:
             for position, (data, outcome) in enumerate(zip(entry.operations, applied.outcomes, strict=True)):
                 request = decode_operation(data)
                 body = json.loads(outcome.body) if outcome.body else {}
-                self.operations[index, position] = AppliedOperation(
-                    request.name, json.loads(request.arguments), outcome.status, body, outcome.replayed
+                arguments = json.loads(request.arguments)
+                decided = AppliedOperation(
+                    request.name, arguments, outcome.status, body, outcome.replayed, request.space
                 )
+                self.record(index, position, decided)
                 # Naturally idempotent operations and empty acquires or admissions store no idempotency record.
-                kept = not OPERATIONS[request.name].idempotent and body.get("state", "ACQUIRED") == "ACQUIRED"
-                kept = kept and outcome.status != 204
+                kept = request.name == "once.forget" or once_state(body) == "ACQUIRED"
+                kept = kept and not OPERATIONS[request.name].idempotent and outcome.status != 204
                 if request.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
                     self.keys[request.idempotency[0]] += 1
+
+    def record(self, index: int, position: int, applied: AppliedOperation) -> None:
+        """Add the next operation of the log, and note its effect on `once` results."""
+        self.operations[index, position] = applied
+        if applied.status != 200 or applied.replayed:
+            return
+        sent, completed = applied.arguments, []
+        if applied.name == "once.forget" and applied.body["state"] == "FORGOTTEN":
+            self._results[sent["scopeId"], sent["key"]].append((index, []))
+        elif applied.name == "once.complete":
+            completed = [sent]
+        elif applied.name == "calls.end":
+            steps = zip(sent["steps"], applied.body["steps"], strict=True)
+            completed = [step["completeOnce"] for step, ended in steps if "completeOnce" in ended]
+        for one in completed:
+            self._results[one["scopeId"], one["key"]].append((index, [one.get("result")]))
+
+    def is_unlogged_result(self, one: Request) -> bool:
+        """Return whether a request received a `once` result, and is not at the position that its response named."""
+        if one.kind not in ("once.acquire", "call.begin") or one.body is None or once_state(one.reply) != "DONE":
+            return False
+        decided = self.operations.get((one.index, one.position))
+        return decided is None or (decided.body, decided.arguments.get("holder")) != (one.reply, one.body["holder"])
+
+    def _check_unlogged_result(self, one: Request) -> None:
+        assert one.body is not None
+        key = one.body["steps"][0]["once"]["key"] if one.kind == "call.begin" else one.body["key"]
+        earlier = [result for index, result in self._results[one.body["scopeId"], key] if index <= one.index]
+        assert earlier[-1:] == [[one.reply.get("once", one.reply)["result"]]], (one, earlier[-1:])
 
     def check_responses(self, requests: Iterable[Request]) -> None:
         """Assert that each write is at the log position that its response named, with the same outcome."""
         for one in requests:
             if one.method != "POST" or not one.status or one.status in _NOT_IN_THE_LOG:
+                continue
+            if self.is_unlogged_result(one):
+                self._check_unlogged_result(one)
                 continue
             decided = self.operations[one.index, one.position]
             assert decided.status == one.status, (one, decided)

@@ -10,12 +10,12 @@ import sys
 from pathlib import Path
 
 from chaos.history import HistoryWriter
-from chaos.workloads import admission, cancel, groups, holds, pool, quota, watch
+from chaos.workloads import admission, cancel, gather, groups, holds, pool, quota, watch
 from chaos.workloads.queue import declare_flaky_queue, declare_queue
 from chaos.workloads.registry import ROUNDS
 from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
 
-LANES = {"forget": 1, "groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
+LANES = {"forget": 1, "gather": 1, "groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
 PAUSE_SECONDS = 0.15
 
 
@@ -35,6 +35,7 @@ async def main(name: str, folder: str, resource_address: str, seed: str) -> None
     worker = Worker(name, HistoryWriter(history_path(Path(folder), name), name), resource_address, seed)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
     worker.queue, worker.flaky_queue = declare_queue(worker), declare_flaky_queue(worker)
+    worker.gather_queue = gather.declare_queue(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

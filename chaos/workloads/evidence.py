@@ -18,6 +18,7 @@ class Evidence:
         healed_ns: The monotonic time at which the last fault was healed.
         with_node: Whether the run had a Node worker.
         audit: The audit records of the workers' space.
+        pools: The final state of each pool, by name.
     """
 
     history: History
@@ -26,6 +27,11 @@ class Evidence:
     healed_ns: int = 2**63
     with_node: bool = False
     audit: Sequence[Mapping[str, Any]] = ()
+    pools: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, kind: str) -> list[Observation]:
         return self.history.of(kind)
+
+    def survivors(self) -> set[str]:
+        """Return the names of the workers that were not killed."""
+        return {fact.worker for fact in self.history.facts if fact.at_ns >= self.healed_ns}

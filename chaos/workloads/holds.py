@@ -95,7 +95,7 @@ def _check_money(evidence: Evidence) -> Iterator[str]:
 
 def _allowed_charges(evidence: Evidence) -> Iterator[tuple[str, str, list[Decimal]]]:
     """Yield each call with its budget and the amounts that it may have been charged."""
-    survivors = {fact.worker for fact in evidence.history.facts if fact.at_ns >= evidence.healed_ns}
+    survivors = evidence.survivors()
     took = {fact["hold"] for fact in evidence.of("holds.took")}
     costs = {fact["hold"]: Decimal(fact["cost"]) for fact in evidence.of("holds.settling")}
     for fact in evidence.of("holds.asked"):

@@ -1,6 +1,6 @@
-"""The Node worker, which runs the queue workload through the TypeScript SDK.
+"""The Node worker, which runs the queue, gather and stacks workloads through the TypeScript SDK.
 
-It records the same observations as the Python workers, so the queue's checker judges both SDKs together.
+It records the same observations as the Python workers, so each checker judges both SDKs together.
 """
 
 import shutil
@@ -12,8 +12,8 @@ from chaos.workloads.evidence import Evidence
 
 PROGRAM = node_sdk.PACKAGE / "test" / "programs" / "chaos-worker.js"
 NAME_PREFIX = "node"
-# Its rounds have their own kind, so that the progress of one language cannot hide a stall of the other.
-ROUNDS = "queue in Node"
+# Its rounds have their own kinds, so that the progress of one language cannot hide a stall of the other.
+ROUNDS = ("queue in Node", "gather in Node", "stacks in Node")
 
 
 def command(name: str, history: Path) -> list[str]:

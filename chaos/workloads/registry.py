@@ -7,6 +7,7 @@ from chaos.workloads import (
     budget,
     cancel,
     claims,
+    gather,
     groups,
     holds,
     limit_keys,
@@ -15,6 +16,7 @@ from chaos.workloads import (
     pool,
     queue,
     quota,
+    stacks,
     timers,
     watch,
 )
@@ -27,6 +29,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "forget": once.work_and_forget,
     "queue": queue.work,
     "retry": queue.work_and_retry,
+    "gather": gather.work,
     "cancel": cancel.work,
     "pool": pool.work,
     "quota": quota.work,
@@ -34,6 +37,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "admission": admission.work,
     "holds": holds.work,
     "keys": limit_keys.work,
+    "stacks": stacks.work,
     "groups": groups.work,
     "timers": timers.work,
 }
@@ -45,6 +49,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "claims": ("a fenced resource never accepts two owners of a key at once", claims.check),
     "once": ("all callers of a once key receive the same result, until it is forgotten", once.check),
     "queue": ("a job has one result, however many workers die", queue.check),
+    "gather": ("a gather returns the result of each input, in order", gather.check),
     "cancel": ("cancelled work is never delivered", cancel.check),
     "pool": ("workers never hold more slots than the pool's capacity", pool.check),
     "quota": ("no window contains more units than the quota", quota.check),
@@ -52,6 +57,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "admission": ("a task starts with all of its resources or none, and no limit is exceeded", admission.check),
     "holds": ("a call is charged its cost, or its reservation if its worker died, within all limits", holds.check),
     "keys": ("no key exceeds its slots or its quota", limit_keys.check),
+    "stacks": ("stacked decorators keep their guarantees, and leave nothing held", stacks.check),
     "groups": ("a group is finalized once, and none of its tasks starts afterwards", groups.check),
     "timers": ("a timer fires once and not early", timers.check),
     "watch": ("no event is missed, duplicated or reordered", watch.check),
@@ -72,7 +78,7 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
     longest_s = ROUND_SECONDS + 4 * (spent[len(spent) // 2] / 1e9 if spent else 0.0)
     if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
-    for kind in [*ROUNDS, node_worker.ROUNDS] if evidence.with_node else ROUNDS:
+    for kind in [*ROUNDS, *node_worker.ROUNDS] if evidence.with_node else ROUNDS:
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"

@@ -29,7 +29,7 @@ from runstate.handles.budgets import BudgetSettings
 from runstate.handles.scopes import ScopeHandle
 
 RUN = "chaos"
-HOLDS_BUDGET_PREFIX = "provider-"  # these budgets have a checker of their own
+HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX = "provider-", "summary-"  # these budgets have checkers of their own
 # Errors that faults can cause. Any other error is a violation.
 EXPECTED_ERRORS = (UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError)
 SHARED_NUMBER_PERIOD_NS = 300_000_000
@@ -55,6 +55,7 @@ class Worker:
         self.run: ScopeHandle
         self.queue: Queue[int, dict[str, str]]
         self.flaky_queue: Queue[int, dict[str, str]]
+        self.gather_queue: Queue[str, dict[str, str]]
         self.task_tokens: dict[str, tuple[str, str]] = {}
         self.budget_number = self.holds_budget_number = 1
         self.crawl: BudgetSettings

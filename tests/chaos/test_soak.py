@@ -5,7 +5,8 @@ from decimal import Decimal
 import pytest
 
 import runstate.testing
-from chaos.soak_traffic import send_traffic
+from chaos.soak import REQUIRED_OPERATIONS, check_operations
+from chaos.soak_traffic import repeat_calls, send_traffic
 
 pytestmark = pytest.mark.slow
 
@@ -13,6 +14,9 @@ pytestmark = pytest.mark.slow
 def test_totals_are_exact():
     with runstate.testing.server():
         totals = send_traffic({}, 1)
+        assert totals.first_questions
+        assert repeat_calls({}, totals.first_questions) == []
+        assert repeat_calls({}, [7]) == ["executions of repeated calls: expected 0, found 1"]
     assert totals.problems == []
     assert set(totals.executed) == {"jobs", "calls", "claims"}
     assert totals.spent == Decimal("0.0004") * (totals.requested["jobs"] + totals.requested["calls"])
@@ -23,3 +27,10 @@ def test_a_stray_charge_is_reported():
         server.client().budget("llm", lambda: None, reserve="0.000000001", limit=1_000_000)()
         (problem,) = send_traffic({}, 0.1).problems
     assert problem.startswith("money spent: expected")
+
+
+def test_a_fallback_to_single_requests_is_reported():
+    used = dict.fromkeys(REQUIRED_OPERATIONS, 1)
+    assert list(check_operations(used)) == []
+    assert list(check_operations(used | {"calls.end": 0})) == ["no calls.end request succeeded"]
+    assert len(list(check_operations(used | {"tasks.get": 50}))) == 1

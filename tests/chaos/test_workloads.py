@@ -208,14 +208,14 @@ def test_who_stands_still_after_the_faults_is_seen() -> None:
 
 def test_a_stall_in_one_language_is_not_hidden_by_the_other() -> None:
     python = [fact(11, "watch.saw", event="evt_1"), *(ended(kind, 11, 12) for kind in ROUNDS)]
-    node = ended(node_worker.ROUNDS, 11, 12)
+    node = [ended(kind, 11, 12) for kind in node_worker.ROUNDS]
 
     def stalls(*facts: Observation) -> list[str]:
         return list(check_liveness(evidence(*facts, healed_ns=10 * SECOND, with_node=True)))
 
-    assert stalls(*python, node) == []
-    assert stalls(*python) == ["queue in Node: no round succeeded after the last fault"]
-    assert stalls(*(one for one in python if one.told.get("kind") != "queue"), node) == [
+    assert stalls(*python, *node) == []
+    assert stalls(*python, *node[1:]) == ["queue in Node: no round succeeded after the last fault"]
+    assert stalls(*(one for one in python if one.told.get("kind") != "queue"), *node) == [
         "queue: no round succeeded after the last fault"
     ]
 

@@ -14,7 +14,7 @@ import aiohttp
 
 from chaos.harness.load.client import ATTEMPT_SECONDS, Client
 from chaos.harness.load.pacer import BURST_SIGNAL, Pacer
-from chaos.harness.load.work import KINDS, repeat
+from chaos.harness.load.work import CLIENTS, KINDS, repeat
 from runstate_api.core.limits import IDLE_DRAIN_SECONDS
 
 
@@ -47,9 +47,7 @@ def main() -> None:
     parser.add_argument("name", help="prefix of the client names")
     parser.add_argument("scope", help="ID of the run to work in")
     parser.add_argument("records", help="file to append one JSON line per request to")
-    parser.add_argument(
-        "--clients", default="claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1", help="number of clients of each kind"
-    )
+    parser.add_argument("--clients", default=CLIENTS, help="number of clients of each kind")
     parser.add_argument("--pause-ms", type=float, default=5.0, help="pause between a client's rounds")
     parser.add_argument("--idle-ms", type=float, default=0.0, help="mean additional pause outside a burst")
     parser.add_argument("--seed", default="1")

@@ -9,6 +9,7 @@ from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Space
 from chaos.harness.load.pacer import BURST_SIGNAL
 from chaos.harness.load.record import Request, read_records
+from chaos.harness.load.work import CLIENTS
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 
@@ -28,8 +29,12 @@ class Load:
         pause_ms: float = 5.0,
         idle_ms: float = 1000.0,
         seed: str = "1",
+        clients: str = CLIENTS,
     ) -> None:
-        """`idle_ms` is a client's mean additional pause outside `wait_for_more`; 0 keeps the full rate."""
+        """`idle_ms` is a client's mean additional pause outside `wait_for_more`; 0 keeps the full rate.
+
+        `clients` gives the number of clients of each kind in one process.
+        """
         self.space = space
         leader = space.cluster.leader()
         self.scope_id: str = space.do(leader, "PUT", "/runs/load", {})["id"]
@@ -37,7 +42,7 @@ class Load:
         self._paths = [directory / f"c{number}.jsonl" for number in range(processes)]
         self._read = [0] * processes  # bytes of each file counted so far
         self._successes = 0
-        options = ["--pause-ms", str(pause_ms), "--idle-ms", str(idle_ms), "--seed", seed]
+        options = ["--pause-ms", str(pause_ms), "--idle-ms", str(idle_ms), "--seed", seed, "--clients", clients]
         self.programs = [
             Program(
                 path.stem,

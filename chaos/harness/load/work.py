@@ -5,6 +5,7 @@ each read goes to a different node than the write that it must reflect.
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import quote
@@ -14,6 +15,10 @@ from chaos.harness.load.pacer import Pacer
 
 LOCKS = 8
 LEASE_SECONDS = 600
+BULK_TASKS = 3
+FORGOTTEN_KEY_SECONDS = 10  # a delayed copy of an acquire can hold a key for good, so the clients move on
+CLIENTS = "claims=2,once=2,tasks=2,scopes=2,runs=1,watch=1"
+LEVEL_2_CLIENTS = "forgets=3,bulk=1,results=1"
 
 Work = Callable[[Client, str, int], Awaitable[None]]
 
@@ -46,6 +51,38 @@ async def do_once(client: Client, scope_id: str, number: int) -> None:
         await client.request("once.read", "GET", f"/once?scopeId={scope_id}&key={key}", elsewhere=True)
     elif got.reply.get("state") == "HELD":
         await client.request("once.read", "GET", f"/once?scopeId={scope_id}&key={key}&waitMs=2000", elsewhere=True)
+
+
+async def forget_once(client: Client, scope_id: str, number: int) -> None:
+    """Use a `once` key that the clients share, and sometimes forget it and use it again.
+
+    A node that lags or was deposed still has the forgotten result, and must not serve it.
+    """
+    key = f"cached-{time.monotonic() // FORGOTTEN_KEY_SECONDS:.0f}-{client.rng.randrange(3)}"
+    await _use_once(client, scope_id, key, f"{client.name}-{number}")
+    if client.rng.random() < 0.4:
+        await client.request("once.forget", "POST", "/once/forget", {"scopeId": scope_id, "key": key})
+        await _use_once(client, scope_id, key, f"{client.name}-{number}-again", elsewhere=True)
+
+
+async def _use_once(client: Client, scope_id: str, key: str, result: str, *, elsewhere: bool = False) -> None:
+    """Acquire a key and complete it if it was open, through the single operations or as the steps of a call."""
+    caller = {"scopeId": scope_id, "holder": client.name, "holderSession": result}
+    step = {"key": key, "leaseSeconds": LEASE_SECONDS}
+    if client.rng.random() < 0.5:
+        got = await client.request("once.acquire", "POST", "/once/acquire", caller | step, elsewhere=elsewhere)
+        token = got.reply.get("token")
+    else:
+        begin = {**caller, "steps": [{"once": step}]}
+        got = await client.request("call.begin", "POST", "/calls/begin", begin, elsewhere=elsewhere)
+        token = got.reply["steps"][0]["once"]["token"] if got.reply.get("steps") else None
+    if token is None:
+        return
+    done = {"scopeId": scope_id, "key": key, "token": token, "result": result}
+    if client.rng.random() < 0.5:
+        await client.request("once.complete", "POST", "/once/complete", done)
+    else:
+        await client.request("call.end", "POST", "/calls/end", {"steps": [{"completeOnce": done}]})
 
 
 async def create_scope(client: Client, scope_id: str, number: int) -> None:
@@ -92,6 +129,37 @@ async def do_tasks(client: Client, scope_id: str, number: int) -> None:
         await client.request("task.read", "GET", f"/tasks/{submitted.reply['taskId']}", elsewhere=True)
 
 
+async def do_tasks_in_bulk(client: Client, scope_id: str, number: int) -> None:
+    """Submit, receive and complete several tasks at a time, in the queue that `do_tasks` uses."""
+    mailbox = await client.request("mailbox.declare", "PUT", "/mailboxes/by-name/load", {})
+    if not mailbox.succeeded:
+        return
+    place = {"scopeId": scope_id, "mailboxId": mailbox.reply["id"]}
+    tasks = [{"taskKey": f"bulk-{number + each}", "input": number + each} for each in range(BULK_TASKS)]
+    await client.request("task.submit-many", "POST", "/tasks/submit-many", {**place, "tasks": tasks})
+    holder = {"holder": client.name, "holderSession": client.name, "leaseSeconds": LEASE_SECONDS}
+    got = await client.request(
+        "task.admit-many", "POST", "/tasks/admit-many", place | holder | {"maxTasks": BULK_TASKS}
+    )
+    if got.status != 200:
+        return
+    messages = [
+        {"messageId": task["messageId"], "token": task["token"], "result": {"payload": [client.name, task["taskKey"]]}}
+        for task in got.reply["tasks"]
+    ]
+    await client.request("task.complete-many", "POST", "/messages/complete-many", {"messages": messages})
+    await client.request("task.read", "GET", f"/tasks/{got.reply['tasks'][-1]['taskId']}", elsewhere=True)
+
+
+async def watch_results(client: Client, scope_id: str, number: int) -> None:
+    """Read the next tasks that succeeded, with their results, from another node."""
+    cursor = f"&cursor={client.cursor}" if client.cursor else ""
+    path = f"/watch?types=task.succeeded&includeTasks=true&waitSeconds=1{cursor}"
+    page = await client.request("task.watch", "GET", path, elsewhere=True)
+    if page.succeeded:
+        client.cursor = page.reply["nextCursor"]
+
+
 KINDS: dict[str, Work] = {
     "claims": hold_claim,
     "once": do_once,
@@ -99,6 +167,9 @@ KINDS: dict[str, Work] = {
     "runs": join_run,
     "tasks": do_tasks,
     "watch": watch,
+    "forgets": forget_once,
+    "bulk": do_tasks_in_bulk,
+    "results": watch_results,
 }
 
 
