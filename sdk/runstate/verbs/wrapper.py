@@ -26,7 +26,6 @@ from runstate.verbs.runs import Run
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_CALLS = "_runstate_calls"  # the attribute of a wrapper that holds its `_Calls`
 _COLLECT = "collect the items and return them, such as in a list"
 
 
@@ -64,12 +63,10 @@ def wrap_function(run: Run, function: F, layer: Layer) -> F:
         wrapper = _async_wrapper(calls)
     else:
         wrapper = _plain_wrapper(calls)
-    # Only its code identifies an inner wrapper, because `functools.wraps` copies attributes to other decorators.
+    # Only the code and closure of an inner wrapper are reliable: `functools.wraps` copies attributes from and onto it.
     if type(function) is FunctionType and function.__code__ == wrapper.__code__:
-        calls.stack_on(getattr(function, _CALLS))
-    functools.update_wrapper(wrapper, function)
-    setattr(wrapper, _CALLS, calls)
-    return cast(F, call_tracking.mark_wrapper(wrapper))
+        calls.stack_on(inspect.getclosurevars(function).nonlocals["calls"])
+    return cast(F, call_tracking.mark_wrapper(functools.wraps(function)(wrapper)))
 
 
 class _Calls:

@@ -105,6 +105,19 @@ def test_a_foreign_decorator_separates_two_stacks(writes):
         assert sent(writes, function, "acme") == ["once/acquire", *MERGED, *MERGED, "once/complete"]
 
 
+def test_a_foreign_decorator_that_uses_a_verb_is_not_skipped():
+    def audited(function):
+        @functools.wraps(function)  # copies the attributes of `function` onto the wrapper of `slots`
+        @w.rs.slots("x", max=1)
+        def call(topic):
+            return {"result": function(topic), "held": w.state()["held"]}
+
+        return call
+
+    with world(("limit", "budget")) as w:
+        assert w.rs.once(audited(w.function), name="other")("acme") == {"result": {"pages": 7}, "held": 1}
+
+
 def test_decorators_of_different_clients_are_not_merged(writes):
     with world() as w:
         function = w.rival.limit("x", max=50, per="day")(w.decorate(("slots",)))
