@@ -26,17 +26,25 @@ Call = Callable[[], Coroutine[Any, Any, object]]
 
 
 async def create_or_undo(
-    space: Space, path: str, body: Mapping[str, Any], undo: Callable[[Reply], Coroutine[Any, Any, None]]
+    space: Space,
+    path: str,
+    body: Mapping[str, Any],
+    undo: Callable[[Reply], Coroutine[Any, Any, None]],
+    *,
+    reversible: bool = True,
 ) -> Reply:
     """POST a request that creates something.
 
     If the caller is cancelled or the outcome is unknown, a background task resends the request with the same
-    idempotency key and passes the response to `undo`.
+    idempotency key and passes the response to `undo`. If `undo` cannot reverse all of it, set `reversible` to False.
+    The key is then withdrawn first, so that resending a request that never arrived has no effect.
     """
     key = space.new_key()
 
     async def replay_and_undo() -> None:
         try:
+            if not reversible:
+                await space.request("POST", "/messages/withdraw", {"idempotencyKey": key})
             created = await space.request("POST", path, body, idempotency_key=key)  # replays the missed response
         except UnavailableError:
             raise

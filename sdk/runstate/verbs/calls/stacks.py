@@ -11,6 +11,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo
@@ -116,8 +117,11 @@ class Stack(Scheduler):
         if len(steps) < 2:
             return await first.begin()
         body = {"scopeId": run.id, "holder": space.session.holder, "holderSession": space.session.id, "steps": steps}
+        reversible = not any("quota" in step for step in steps)  # consumed units cannot be returned
         try:
-            reply = await create_or_undo(space, "/calls/begin", body, lambda missed: _undo(space, group, missed))
+            reply = await create_or_undo(
+                space, "/calls/begin", body, partial(_undo, space, group), reversible=reversible
+            )
         except UnavailableError:
             raise
         except RunstateError as error:

@@ -91,6 +91,19 @@ def test_an_unknown_outcome_of_the_begin_is_undone(order, monkeypatch):
         assert assert_released(w, "acme")["spent"] == "0.0004"
 
 
+def test_a_begin_that_never_arrived_takes_no_units(monkeypatch):
+    async def lose_request(real):
+        real.close()
+        await lose_response(asyncio.sleep(0))
+
+    with world() as w:
+        before = w.state()
+        intercept(monkeypatch, "/calls/begin", lose_request)
+        with pytest.raises(runstate.UnavailableError):
+            w.call()
+        assert assert_released(w, "acme") == before
+
+
 def test_an_unknown_outcome_of_the_end_charges_once(monkeypatch):
     monkeypatch.setattr(stacks, "LINGER_SECONDS", 60)
     with world() as w:
