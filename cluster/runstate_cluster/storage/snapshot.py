@@ -116,6 +116,7 @@ class Snapshot:
             for place, locator in (outdated or {}).items():
                 content.remove(layout.remove_from_segment(record_name(*place), locator))
             dirty = frozen.dirty
+            layout.expect_changes(dirty)
             while dirty:
                 # Insert in key order, so that new records fill pages sequentially.
                 batch = [dirty.popitem() for _ in range(min(len(dirty), SORT_BATCH_RECORDS))]
@@ -123,7 +124,7 @@ class Snapshot:
                 for name, table, record in sorted(named, key=_name):
                     self._points.reach(RECORD)
                     if record is None:
-                        old = layout.delete(table, name)
+                        old = transaction.pop(name)
                     else:
                         hashed, stored = seal(name, encode_record(record))
                         old = layout.put(table, name, stored, record, gather=gather)

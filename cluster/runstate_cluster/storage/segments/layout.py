@@ -6,7 +6,7 @@ is not marked as removed. Moving a record changes neither its bytes nor the snap
 
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -61,12 +61,6 @@ class _Batch:
     unwritten: set[bytes] = field(default_factory=set)
     size: int = 0
 
-    def discard(self, name: bytes) -> None:
-        candidate = self.candidates.pop(name, None)
-        if candidate is not None:
-            self.size -= len(candidate.stored)
-            self.unwritten.discard(name)
-
 
 class Layout:
     """The segments of one file, and the work that is left to do on them. It is unusable after a failed transaction.
@@ -106,23 +100,26 @@ class Layout:
 
     # ------------------------------------------------------------------ changing records
 
+    def expect_changes(self, places: Container[tuple[str, Any]]) -> None:
+        """Announce the (table, key) of all records that this transaction will change or delete.
+
+        Their old versions stop being candidates. Any `put` can fill a segment, which must not take them in.
+        """
+        for table, batch in self._batches.items():
+            for name, candidate in list(batch.candidates.items()):
+                if (table, batch.table.key(candidate.record)) in places:
+                    del batch.candidates[name]
+                    batch.size -= len(candidate.stored)
+
     def put(self, table: str, name: bytes, stored: bytes, record: Record, *, gather: bool) -> bytes | None:
         """Store a record, and return the loose value that it replaces. `gather` admits a finished one to segments."""
-        if (batch := self._batches.get(table)) is not None:
-            batch.discard(name)
-            if batch.settled(record):
-                if gather:
-                    old = self._transaction.pop(name)
-                    self._gather(batch, name, stored, record, written=False)
-                    return old
-                self._scan_again(table)
+        if (batch := self._batches.get(table)) is not None and batch.settled(record):
+            if gather:
+                old = self._transaction.pop(name)
+                self._gather(batch, name, stored, record, written=False)
+                return old
+            self._scan_again(table)
         return self._transaction.replace(name, stored)
-
-    def delete(self, table: str, name: bytes) -> bytes | None:
-        """Delete a loose record, and return its value if it existed."""
-        if (batch := self._batches.get(table)) is not None:
-            batch.discard(name)
-        return self._transaction.pop(name)
 
     def remove_from_segment(self, name: bytes, locator: int) -> bytes:
         """Mark the record at a locator as removed, and return its hash."""

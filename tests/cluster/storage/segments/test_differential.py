@@ -47,7 +47,11 @@ def apply(store: Store, changes: list[Change], kept: int) -> list[Any]:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_random_changes_give_the_same_records_and_indexes(tmp_path: Path, seed: int) -> None:
+def test_random_changes_give_the_same_records_and_indexes(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if seed % 2:
+        monkeypatch.setattr(layout, "SEGMENT_BYTES", 5000)  # segments then fill up in the middle of transactions
     random, plain = Random(seed), new_machine().store
     node = SegmentedNode(tmp_path, reorganize_bytes=4000)
     node.settle()

@@ -109,6 +109,24 @@ def test_a_rolled_back_change_returns_the_record_to_its_segment(node: SegmentedN
     assert [head.removed for head in node.heads()] == [b""]
 
 
+@pytest.mark.parametrize("change", ["delete", "update", "reopen"])
+def test_a_waiting_record_changes_in_the_write_that_fills_its_segment(node: SegmentedNode, change: str) -> None:
+    last = 9000  # its name sorts after those that fill the segment
+    node.change([task(last)])
+    node.write()
+    assert node.heads() == []
+    node.change(map(task, range(1, SLOTS + 1)))
+    if change == "delete":
+        node.change(delete=[last])
+    else:
+        node.change([task(last, result=b'"new"') if change == "update" else task(last, READY)])
+    expected = in_memory(node.machine.store)
+    node.settle()
+    assert_equal(node.machine.store, expected)
+    node.restart()
+    assert_equal(node.machine.store, expected)
+
+
 def test_sparse_segments_are_merged_and_empty_ones_deleted(node: SegmentedNode) -> None:
     numbers = range(1, 8 * SLOTS + 1)
     node.change(map(task, numbers))
