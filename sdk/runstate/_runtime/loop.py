@@ -20,6 +20,7 @@ import logging
 import os
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -85,7 +86,7 @@ class PrivateLoop:
     def post(self, callback: Callable[[], object]) -> None:
         """Run a callback on this loop before any later `run_async` or `run_sync`, unless it is closed. Thread-safe."""
         with suppress(RuntimeError):
-            self.inbox.put(callback)
+            self.inbox.put(partial(copy_context().run, callback))
 
     def spawn(self, call: Call[Any]) -> asyncio.Task[Any]:
         """Run `call` in the background and log a failure. Shutdown waits for it. Call this on the private loop."""

@@ -1,10 +1,12 @@
 """Batched wake-ups between threads."""
 
 import asyncio
+from contextvars import ContextVar, copy_context
 from functools import partial
 
 import pytest
 
+from runstate._runtime.loop import private_loop, run_sync
 from runstate._runtime.wakeups import Inbox
 
 
@@ -19,3 +21,19 @@ def test_callbacks_share_a_wakeup_and_survive_one_that_raises(monkeypatch: pytes
     loop.close()
     assert ran == [0, 1, 2, 3]
     assert len(wakeups) == 2
+
+
+def test_a_posted_callback_runs_in_the_context_of_its_caller() -> None:
+    trace, seen, private = ContextVar[str]("trace"), list[str](), private_loop()
+
+    def post(name: str) -> None:
+        trace.set(name)
+        private.post(lambda: seen.append(trace.get()))
+
+    async def post_both() -> None:  # on the private loop, so that they share a wake-up
+        for name in ("first", "second"):
+            copy_context().run(post, name)
+
+    run_sync(post_both())
+    run_sync(asyncio.sleep(0))
+    assert seen == ["first", "second"]
