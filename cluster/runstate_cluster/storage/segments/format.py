@@ -7,6 +7,7 @@
 Only the head ever changes. The keys of all three sort before the names of loose records.
 """
 
+import secrets
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
@@ -27,20 +28,25 @@ SLOTS = 256  # a record's locator is `segment number * SLOTS + slot`
 
 HEAD, BODY, COLUMNS = b"\x00sh", b"\x00sb", b"\x00sc"
 
+_BUILD_BYTES = 8
 _HEADS_READ_BYTES = 64 << 10
 _BOUNDS = struct.Struct(">II")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def _fingerprint_build() -> bytes:
-    """Hash the source of the state machine. Any change to it could define an index differently."""
-    digest = blake2b(release().encode(), digest_size=8)
-    for path in sorted(Path(runstate_statemachine.__file__).parent.rglob("*.py")):
+def fingerprint_source(package: Path) -> bytes:
+    """Hash the source of a package. Without source files, return a value that matches no other process."""
+    paths = sorted(package.rglob("*.py"))
+    if not paths:
+        return secrets.token_bytes(_BUILD_BYTES)
+    digest = blake2b(release().encode(), digest_size=_BUILD_BYTES)
+    for path in paths:
         digest.update(path.read_bytes())
     return digest.digest()
 
 
-BUILD = _fingerprint_build()
+# Any change to the state machine could define an index differently.
+BUILD = fingerprint_source(Path(runstate_statemachine.__file__).parent)
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True, gc=False):

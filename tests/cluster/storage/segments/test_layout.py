@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from runstate_cluster.storage import snapshot_loader
 from runstate_cluster.storage.segments import layout
-from runstate_cluster.storage.segments.format import SLOTS, read_columns
+from runstate_cluster.storage.segments.format import SLOTS, fingerprint_source, read_columns
 from runstate_cluster.storage.segments.layout import RECORDS_PER_SEGMENT, SEGMENT, SEGMENT_BYTES
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING, Snapshot
 from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
@@ -198,6 +198,16 @@ def test_columns_of_another_build_are_ignored_and_then_replaced(
     forbid_decoding(monkeypatch)
     node.restart()
     assert_equal(node.machine.store, expected)
+
+
+def test_builds_are_alike_only_if_their_source_is_present_and_equal(tmp_path: Path) -> None:
+    (tmp_path / "tables.pyc").write_bytes(b"compiled")
+    assert fingerprint_source(tmp_path) != fingerprint_source(tmp_path)
+    (tmp_path / "tables.py").write_text("one index")
+    first = fingerprint_source(tmp_path)
+    assert fingerprint_source(tmp_path) == first
+    (tmp_path / "tables.py").write_text("another index")
+    assert fingerprint_source(tmp_path) != first
 
 
 # ---------------------------------------------------------------------- loose finished records
