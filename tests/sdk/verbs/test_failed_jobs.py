@@ -90,6 +90,12 @@ def test_gather_returns_failures_in_place(invert):
         invert.gather([1], need=1, return_exceptions=True)
 
 
+def test_a_gather_that_cannot_reach_need_shows_the_traceback_of_the_failure(invert):
+    with pytest.raises(TaskFailedError) as caught:
+        invert.gather([0, 1], need=2)
+    assert "in invert" in caught.value.__cause__.traceback
+
+
 def test_gather_reports_the_failures_that_it_omits(invert, caplog):
     assert invert.gather([1, 0, 2]) == [-1, -2]
     assert "1 of 3 inputs failed" in caplog.text

@@ -58,6 +58,7 @@ class Group:
         self._cursor: str | None = None  # of the last event received
         self._finalized = False
         self._max_single_reads = MAX_SINGLE_READS  # raised to the number of pages in a large group
+        self._saw_failure = False
         self._reading_details = asyncio.Semaphore(MAX_SINGLE_READS)
 
     async def submit(self, tasks: Sequence[Mapping[str, Any]], need: int | None) -> list[str]:
@@ -107,8 +108,12 @@ class Group:
         while True:
             rows = [row for row in await self._wait() if row["state"] in TERMINAL_STATES]
             if rows:
-                self.pending.difference_update(row["id"] for row in rows)
-                return rows
+                break
+        failed = [index for index, row in enumerate(rows) if row["state"] == "FAILED"]
+        if failed and not self._saw_failure:  # the first becomes the cause of the call's error, with its traceback
+            rows[failed[0]], self._saw_failure = dict(await self.with_details(rows[failed[0]])), True
+        self.pending.difference_update(row["id"] for row in rows)
+        return rows
 
     async def with_details(self, job: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a failed job with its input and traceback, which a list of tasks omits."""
