@@ -59,6 +59,9 @@ export function sendCharge(space: Space, failure: string, call: () => Promise<un
  *
  * If the caller aborts or the outcome is unknown, a background task resends the request with the same idempotency key,
  * which replays the missed response, and passes that to `undo`.
+ *
+ * @param reversible False if `undo` cannot reverse all of it. The key is then withdrawn first, so that resending a
+ *   request that never arrived has no effect.
  */
 export async function createOrUndo<R extends Route>(
   space: Space,
@@ -66,11 +69,16 @@ export async function createOrUndo<R extends Route>(
   parts: RequestParts<R>,
   undo: (created: ResponseOf<R>) => Promise<unknown>,
   signal: AbortSignal | undefined,
+  reversible = true,
 ): Promise<ResponseOf<R>> {
   signal?.throwIfAborted();
   const [request, idempotencyKey] = [operation(route, parts), space.newKey()];
+  const replay = async (): Promise<{ body: ResponseOf<R> }> => {
+    if (!reversible) await space.send(operation('POST /messages/withdraw', { body: { idempotencyKey } }));
+    return space.send<ResponseOf<R>>(request, { idempotencyKey });
+  };
   const replayAndUndo = async (): Promise<void> => {
-    const created = await space.send<ResponseOf<R>>(request, { idempotencyKey }).catch((error: unknown) => {
+    const created = await replay().catch((error: unknown) => {
       if (!(error instanceof RunstateError) || error instanceof UnavailableError) throw error;
       debug('%s created nothing to undo: %s', route, error.message);
     });

@@ -160,9 +160,11 @@ export class Stack {
 /** Sends the steps. If the request is rejected, none is granted. If its outcome is unknown, it is undone. */
 function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise<Wire<'CallBegun'>> {
   const body = { scopeId, ...space.identity, steps: steps.map(({ request }) => request) };
+  const reversible = !body.steps.some(({ quota }) => quota); // consumed units cannot be returned
+  const undoAll = (begun: Wire<'CallBegun'>): Promise<void> => undo(steps, begun.steps, 0);
   const request = async (signal: AbortSignal | undefined): Promise<Wire<'CallBegun'>> => {
     try {
-      return await createOrUndo(space, 'POST /calls/begin', { body }, (begun) => undo(steps, begun.steps, 0), signal);
+      return await createOrUndo(space, 'POST /calls/begin', { body }, undoAll, signal, reversible);
     } catch (error) {
       signal?.throwIfAborted();
       const rejected = error instanceof RunstateError && !(error instanceof UnavailableError);

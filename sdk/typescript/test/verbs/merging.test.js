@@ -111,6 +111,15 @@ describe('a merged request that gets no response', { concurrency: true }, () => 
     });
   }
 
+  it('to begin takes no units if it never arrived', async (t) => {
+    const { wrapper, proxy, run } = await startStack(t, FOUR, () => RESULT, { retries: 0 });
+    proxy.fault = nextRequest('/calls/begin', 'reset');
+    await assert.rejects(wrapper('acme'), { name: 'UnavailableError' });
+    await eventually(() => operations(proxy).filter((route) => route === BEGIN).length === 2);
+    await wrapper('acme');
+    assert.equal((await run.quota('search').status()).remaining, 98);
+  });
+
   it('to begin ends with the timeout of an outermost slots wrapper', async (t) => {
     const { wrapper, proxy } = await startStack(t, ['slots', 'budget'], assert.fail);
     proxy.fault = nextRequest('/calls/begin', 'hang');
