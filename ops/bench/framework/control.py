@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from ops.bench.framework.paths import scratch_directory
 
-# An idle virtual machine varies by about a quarter. One that has lost a core to a neighbor varies by a factor of two.
-MAX_DRIFT = 1.5
+# An idle virtual machine on a shared host can alternate between two speeds that differ by a factor of 1.7.
+MAX_DRIFT = 2.0
 
 _BATCHES = 5
 _STEPS = 15

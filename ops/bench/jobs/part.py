@@ -15,7 +15,7 @@ from ops.bench.peers.programs import MissingProgram, program_version
 
 _SIZES = Sizes(warm_up=100, gather=1_000, serial_gather=300, large_gather=10_000, calls=30)
 _QUICK_SIZES = Sizes(warm_up=5, gather=20, serial_gather=20, large_gather=200, calls=3)
-_ROUNDS = 3
+_ROUNDS = 5
 
 # Distribution names, by published name.
 _PACKAGES = {
