@@ -32,6 +32,8 @@ GROUPS = {
     "grants": "Pools",
     "work-limits": "Work limits",
     "budgets": "Budgets",
+    "holds": "Holds",
+    "calls": "Stacked calls",
     "barriers": "Barriers",
     "timers": "Timers",
     "events": "Events",
@@ -85,12 +87,15 @@ def reference() -> str:
         for operation, method, path in members:
             lines += _endpoint(operation, method, path, spec["components"]["schemas"])
     lines += ["## Types", "", "The requests and responses above use these types.", ""]
-    for name, schema in _linked_types(spec, "\n".join(lines)):
+    in_requests = _reachable(spec, _references([operation.get("requestBody") for operation, _, _ in calls]))
+    for name in sorted(_reachable(spec, re.findall(r"\[(\w+)\]\(#", "\n".join(lines)))):
+        schema = spec["components"]["schemas"][name]
         lines += [f"### {name}", ""]
         if "enum" in schema:
             lines += [f"{_type(schema)}.", ""]
         else:
-            lines += [*_fields(schema["properties"], schema.get("required", []), "Field"), ""]
+            required = schema.get("required", []) if name in in_requests else []
+            lines += [*_fields(schema["properties"], required, "Field"), ""]
     return "\n".join(lines)
 
 
@@ -134,7 +139,7 @@ def _fields(properties: Json, required: list[str], heading: str) -> list[str]:
     """Return a table of fields. It has a description column only if a field has a description."""
     rows = []
     for name, schema in properties.items():
-        mark = " (required)" if name in required and heading != "Field" else ""
+        mark = " (required)" if name in required else ""
         rows.append((f"`{name}`{mark}", _type(schema), sentence(_text(schema.get("description", "")))))
     columns = 3 if any(description for *_, description in rows) else 2
     return table((heading, "Type", "Description")[:columns], [row[:columns] for row in rows])
@@ -168,16 +173,20 @@ def _link(schema: Json) -> str:
     return f" ([{found[1]}](#{found[1].lower()}))" if found else ""
 
 
-def _linked_types(spec: Json, text: str) -> Iterator[tuple[str, Json]]:
-    """Yield the types that `text` links to, and the types that those refer to."""
+def _references(value: object) -> list[str]:
+    return re.findall(r"#/components/schemas/(\w+)", json.dumps(value))
+
+
+def _reachable(spec: Json, names: list[str]) -> set[str]:
+    """Return the named types, and the types that those refer to."""
     schemas = spec["components"]["schemas"]
-    wanted, seen = re.findall(r"\[(\w+)\]\(#", text), set()
+    wanted, seen = list(names), set()
     while wanted:
         name = wanted.pop()
         if name not in seen and name in schemas:
             seen.add(name)
-            wanted += re.findall(r"#/components/schemas/(\w+)", json.dumps(schemas[name]))
-    return ((name, schemas[name]) for name in sorted(seen))
+            wanted += _references(schemas[name])
+    return seen
 
 
 def _schema(content: Json | None) -> Json | None:

@@ -70,7 +70,7 @@ def _decoder(kind: bytes) -> tuple[Table[Any], Any]:
 
 
 def load_machine(source: Source) -> tuple[Machine, BackupHeader]:
-    """Load a backup into a new state machine, which takes as much memory as a node. Raises BackupError."""
+    """Load a backup into a new state machine, which holds all records in memory. Raises BackupError."""
     loader, reader = Loader(), Reader(source)
     try:
         for name, data in reader:
