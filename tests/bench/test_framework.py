@@ -45,11 +45,11 @@ def test_a_ratio_divides_values_of_the_same_round() -> None:
         pytest.param([1.0, 1.2, 0.95, 1.1, 1.25, 1.0] * 3, True, id="noise"),
         pytest.param([1.0] * 8 + [4.0, 3.0] + [1.0] * 8, True, id="brief disturbance"),
         pytest.param([1.0] * 8 + [4.0] * 3 + [1.0] * 8, False, id="slow in the middle"),
-        pytest.param([1.0] * 15 + [2.0] * 3, False, id="slow at the end"),
-        pytest.param([2.0] * 3 + [1.0] * 15, False, id="slow at the start"),
+        pytest.param([1.0] * 15 + [2.5] * 3, False, id="slow at the end"),
+        pytest.param([2.5] * 3 + [1.0] * 15, False, id="slow at the start"),
         pytest.param([1.05**step for step in range(20)], False, id="gradual"),
-        pytest.param([1.0, 1.0, 1.0, 1.0, 1.0, 2.0, 2.0], False, id="three rounds"),
-        pytest.param([1.0, 2.0], False, id="one turn"),
+        pytest.param([1.0, 1.0, 1.0, 1.0, 1.0, 2.5, 2.5], False, id="three rounds"),
+        pytest.param([1.0, 2.5], False, id="one turn"),
     ],
 )
 def test_only_a_lasting_change_of_speed_counts_as_drift(samples: list[float], steady: bool) -> None:

@@ -109,6 +109,10 @@ async def test_null_is_absent_where_a_field_is_optional(api: Api, declared: Oper
     nulls = {f.name: None for f in specimen.fields if not f.required and f.name not in specimen.in_path}
     if "amountMinor" in nulls:  # either it or `amount` is required
         nulls["amount"] = "0.0004"
+    if declared.name == "calls.begin":  # a step needs exactly one field
+        nulls["steps"] = [{"once": {"key": "k", "fingerprint": None}, "pool": None}]
+    if declared.name == "calls.end":
+        nulls["steps"] = [{"releaseGrant": {"grantId": "g", "token": "t"}, "failOnce": None}]
     reply = await ask(api, declared, specimen.path(), json.dumps({**specimen.fitting(), **nulls}).encode())
     assert reply.code != "VALIDATION_FAILED", reply
     assert reply.code != "INTERNAL", reply
