@@ -72,7 +72,8 @@ def _part_section(part: str) -> list[str]:
     if result is None:
         return [_NOT_MEASURED]
     versions = ", ".join(f"{name} {version}" for name, version in result.versions.items())
-    notes = [_circumstances(result.about), f"Control drift: {result.drift:.2f}."]
+    control = f"Control: {statistics.median(result.control_ms):.1f} ms, with a drift of {result.drift:.2f}."
+    notes = [_circumstances(result.about), control]
     notes += [f"Versions: {versions}."] if versions else []
     table = markdown.table(tables.HEADER, tables.rows(result.figures))
     return [*table, "", _wrap(" ".join([*notes, f"[Data](figures/{part}.json)."]))]

@@ -47,7 +47,7 @@ def test_a_table_shows_ranges_and_marks_missed_targets() -> None:
 def test_each_part_states_its_own_date_commit_drift_and_versions() -> None:
     claims = " ".join(section("Claims").split())
     assert "2026-12-01 at `abc1234`" in claims
-    assert "Control drift: 1.10. Versions: etcd 3.4.23." in claims
+    assert "Control: 1.1 ms, with a drift of 1.10. Versions: etcd 3.4.23." in claims
     assert "2026-12-09 at `def5678`" in section("Failover")
 
 
