@@ -84,6 +84,12 @@ class Node:
             page: bytes = response.read()
         return page.decode()
 
+    def metric(self, name: str) -> float:
+        """Return the value of a metric without labels."""
+        values = [line.split()[1] for line in self.text("/metrics").splitlines() if line.startswith(f"{name} ")]
+        assert values, f"{self.id} has no metric {name}"
+        return float(values[0])
+
     def operator_call(self, method: str, path: str, body: object = None) -> Reply:
         """Call the operator API."""
         return self.call(method, f"/admin/v1{path}", body, key=OPERATOR_KEY)
@@ -270,6 +276,25 @@ class Cluster:
         digests = eventually(poll, within_seconds=within_seconds, what=lambda: f"a common applied index: {seen}")
         assert digests is not None
         return digests
+
+    def wait_for_compaction(self, within_seconds: float = 60.0) -> None:
+        """Wait until the running nodes have compacted their current entries, so that a stopped one needs a snapshot.
+
+        The cluster must be receiving writes, and have `log_kept_entries = 0`.
+        """
+        running = [node for node in self.nodes if node.alive]
+        last = max(_success(node.operator_call("GET", "/cluster"))["last"] for node in running)
+
+        def snapshot_after(node: Node, index: float) -> float:
+            return eventually(
+                lambda: found if (found := node.metric("runstate_raft_image_index")) > index else 0,
+                within_seconds=within_seconds,
+                what=f"a snapshot of {node.id} after index {index:.0f}",
+            )
+
+        # A node compacts its log only up to the snapshot before its latest one.
+        for node, index in [(node, snapshot_after(node, last)) for node in running]:
+            snapshot_after(node, index)
 
     def logs(self) -> list[tuple[str, str]]:
         """Return the name and log tail of each process, for the report of a failed test."""

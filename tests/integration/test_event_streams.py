@@ -13,7 +13,7 @@ from chaos.harness.committed_log import count_snapshot_installs
 from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from tests.integration.event_reader import EventReader
-from tests.integration.test_kill import SHORT_LOG, wait_for_images
+from tests.integration.test_kill import SHORT_LOG
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -34,7 +34,7 @@ def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, t
             victim = cluster.followers()[0] if number % 2 else cluster.leader()
             victim.program.kill()
             load.wait_for_more(60)
-            wait_for_images(cluster.leader(), 3)
+            cluster.wait_for_compaction()
             cluster.restart([victim])
             slow.go_on()
         load.wait_for_more(60)

@@ -5,7 +5,6 @@ acknowledged write is lost.
 """
 
 import contextlib
-import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -38,12 +37,6 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
             yield cluster.start()
         finally:
             cluster.close()
-
-
-def gauge(node: Node, name: str) -> float:
-    found = re.search(rf"^runstate_raft_{name} (\S+)$", node.text("/metrics"), re.MULTILINE)
-    assert found, name
-    return float(found[1])
 
 
 def claim(scope: str, key: str, seconds: int = 60) -> dict[str, Any]:
@@ -79,8 +72,10 @@ def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(clu
     eventually(  # the leader proposes this without a client request
         lambda: held_by_all(space, scope, "lapses") == {("LAPSED", 1)}, within_seconds=WITHIN_S, what="due work goes on"
     )
-    assert gauge(leader, "disk_exhausted") == 1
-    assert gauge(leader, "disk_free_bytes") < LOW * MIB == gauge(leader, "disk_low_mark_bytes")
+    assert leader.metric("runstate_raft_disk_exhausted") == 1
+    assert (
+        leader.metric("runstate_raft_disk_free_bytes") < LOW * MIB == leader.metric("runstate_raft_disk_low_mark_bytes")
+    )
     for node in cluster.nodes:  # each node reports all disks
         view = node.operator_call("GET", "/cluster").body
         assert f"{leader.id} has" in view["refusesNewWork"]

@@ -81,17 +81,12 @@ async def ask_all(space: Space, requests: list[Ask]) -> list[tuple[int, dict[str
 
 def waiting(node: Node) -> int:
     """Return the number of long polls waiting on the node, from its metrics."""
-    return round(metric(node, "runstate_long_polls"))
-
-
-def metric(node: Node, name: str) -> float:
-    lines = node.text("/metrics").splitlines()
-    return next(float(line.split()[1]) for line in lines if line.startswith(name + " "))
+    return round(node.metric("runstate_long_polls"))
 
 
 def busy_seconds(node: Node) -> float:
     """Return the node's CPU time so far."""
-    return metric(node, "process_cpu_seconds_total")
+    return node.metric("process_cpu_seconds_total")
 
 
 def applied(cluster: Cluster) -> int:

@@ -71,24 +71,13 @@ def test_nothing_acknowledged_is_lost(
             if len(victims) == 1:
                 load.wait_for_more(60)
             if choices == [stale_follower]:
-                wait_for_images(cluster.leader(), 3)
+                cluster.wait_for_compaction()
             cluster.restart(victims)
         load.wait_for_more(60)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
     if choices == [stale_follower]:
         assert count_snapshot_installs(cluster) >= times / 2, "inconclusive: too few nodes needed a snapshot"
-
-
-def wait_for_images(node: Node, count: int) -> None:
-    """Wait until the node has written this many snapshots, and so has compacted its earlier log."""
-    seen: set[int] = set()
-
-    def written() -> bool:
-        seen.update(file.stat().st_mtime_ns for file in node.data.glob("image/*/data.mdb"))
-        return len(seen) > count
-
-    eventually(written, within_seconds=20, what=f"{count} images of {node.id}")
 
 
 DEATHS = 15

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from chaos.harness.builds import cli_module
 from chaos.harness.cluster import Cluster, Node, Space
@@ -49,13 +48,8 @@ def check_results(space: Space, node: Node, task_ids: list[str]) -> None:
         assert result_of(number) in str(reply.body)
 
 
-def metric(node: Node, name: str) -> float:
-    families = text_string_to_metric_families(node.text("/metrics"))
-    return next(one.value for family in families for one in family.samples if one.name == f"runstate_raft_{name}")
-
-
 def in_segments(node: Node) -> float:
-    return metric(node, "image_segment_records")
+    return node.metric("runstate_raft_image_segment_records")
 
 
 def wait_for_segments(node: Node) -> None:
@@ -109,17 +103,17 @@ def test_a_transfer_a_backup_and_a_restore_carry_the_records_of_segments(
     late.program.kill()
     task_ids = finish_tasks(space, leader)
     wait_for_segments(leader)
-    written = metric(leader, "images_total")
+    written = leader.metric("runstate_raft_images_total")
 
     def is_compacted() -> bool:
         space.do(leader, "POST", "/scopes", {"name": "later"})
-        return metric(leader, "images_total") >= written + 3
+        return leader.metric("runstate_raft_images_total") >= written + 3
 
     eventually(is_compacted, within_seconds=60, what="three more snapshots")
     cluster.restart([late])
     assert in_segments(late) >= 0.75 * TASKS
     check_results(space, late, task_ids)
-    assert metric(late, "installs_total") == 1
+    assert late.metric("runstate_raft_installs_total") == 1
 
     back_up(cluster, late, tmp_path / "backup")
     with Cluster(tmp_path / "restored", count=1) as other:

@@ -19,7 +19,7 @@ from runstate_cluster.wal.log import Wal
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import decode_entry
 from tests.cluster.support.snapshots import loaded
-from tests.integration.test_kill import SHORT_LOG, wait_for_images
+from tests.integration.test_kill import SHORT_LOG
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -62,7 +62,7 @@ def test_killed_at_every_step_of_an_install_it_catches_up_and_loses_nothing(
         late = cluster.followers()[0]
         for point in STEPS_OF_AN_INSTALL:
             late.program.kill()
-            wait_for_images(cluster.leader(), 3)
+            cluster.wait_for_compaction()
             cluster.configure(late, failpoints=[f"{point}=kill"])
             late.start()
             die(late)
