@@ -2,10 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +13,6 @@ from chaos.harness.waiting import eventually
 pytestmark = pytest.mark.slow
 
 PROMPT_S = 2.0  # allows for two busy cores and an election
-HOUR_S = 3_600
 
 
 def at(text: str) -> float:
@@ -135,90 +131,76 @@ def test_a_timer_that_recurs_misses_no_beat_over_leaders_that_die(cluster: Clust
     settled(cluster)
 
 
-@contextmanager
-def before_a_minute(directory: Path, seconds: float, **options: Any) -> Iterator[Cluster]:
-    """Start a cluster whose wall time is shortly before a full minute, so that a cron timer is due soon."""
-    ahead_ms = round((60 - seconds - time.time() % 60) * 1000)
-    with Cluster(directory, options={"clock_skew_ms": ahead_ms, **options}) as cluster:
-        yield cluster.start()
+def every_minute_later() -> str:
+    """Return a cron expression for every minute of two hours that begin more than an hour from now."""
+    hour = time.gmtime().tm_hour
+    return f"* {(hour + 2) % 24},{(hour + 3) % 24} * * *"
+
+
+def skew_to(wall_s: float) -> int:
+    """Return the `clock_skew_ms` with which a node's wall time is now `wall_s`."""
+    return round((wall_s - time.time()) * 1000)
 
 
 @pytest.mark.timeout(600)
-def test_a_leader_that_dies_between_a_firing_and_the_next_time(tmp_path: Path) -> None:
+def test_a_leader_that_dies_between_a_firing_and_the_next_time(cluster: Cluster, space: Space) -> None:
     """Each leader with the failpoint crashes when it proposes the next firing time, until one without it leads."""
-    with before_a_minute(tmp_path / "cluster", 12) as cluster:
-        for node in cluster.nodes:
-            cluster.configure(node, failpoints=["leader.schedule=kill"])
-        cluster.stop()
-        cluster.restart(cluster.nodes)
-        space = cluster.space()
-        made = arm(space, cluster.nodes[0], cron="* * * * *", missed="CATCH_UP")
-        assert at(made["fireAt"]) % 60 == 0
-        first = eventually(
-            lambda: next((node for node in cluster.nodes if not node.alive), None),
-            within_seconds=30,
-            what="the leader dies when it says the next time",
-        )
-        assert first is not None
-        assert first.program.status == -9
-        second = eventually(
-            lambda: next((node for node in cluster.nodes if not node.alive and node is not first), None),
-            within_seconds=30,
-            what="and so does the next one",
-        )
-        assert second is not None
-        for node in (first, second):
-            cluster.configure(node)
-            node.start()
-        cluster.wait_ready([first, second])  # the third node also crashes if it becomes the leader
-        eventually(lambda: "nextFireAt" in timer(space, first, made["id"]), within_seconds=20, what="the next time")
-        assert at(timer(space, second, made["id"])["nextFireAt"]) == at(made["fireAt"]) + 60
-        for node in cluster.nodes:
-            if not node.alive:
-                cluster.configure(node)
-                cluster.restart([node])
-        assert [one[1] for one in events(space, cluster.nodes[0], "timer.fired")] == [made["fireAt"]]
-        settled(cluster)
+    made = arm(space, cluster.nodes[0], cron=every_minute_later(), missed="CATCH_UP")
+    assert at(made["fireAt"]) % 60 == 0
+    cluster.stop()
+    skew_ms = skew_to(at(made["fireAt"]))
+    for node in cluster.nodes:
+        cluster.configure(node, clock_skew_ms=skew_ms, failpoints=["leader.schedule=kill"])
+        node.start()
+    eventually(lambda: sum(not node.alive for node in cluster.nodes) == 2, within_seconds=45, what="two leaders die")
+    first, second = (node for node in cluster.nodes if not node.alive)
+    for node in (first, second):
+        assert node.program.status == -9
+        cluster.configure(node, clock_skew_ms=skew_ms)
+        node.start()
+    cluster.wait_ready([first, second])  # the third node also crashes if it becomes the leader
+    eventually(lambda: "nextFireAt" in timer(space, first, made["id"]), within_seconds=20, what="the next time")
+    assert at(timer(space, second, made["id"])["nextFireAt"]) == at(made["fireAt"]) + 60
+    for node in cluster.nodes:
+        if not node.alive:
+            cluster.configure(node, clock_skew_ms=skew_ms)
+            cluster.restart([node])
+    assert [one[1] for one in events(space, cluster.nodes[0], "timer.fired")] == [made["fireAt"]]
+    settled(cluster)
 
 
 @pytest.mark.timeout(600)
-def test_an_hour_without_a_cluster(tmp_path: Path) -> None:
+def test_an_hour_without_a_cluster(cluster: Cluster, space: Space) -> None:
     """CATCH_UP fires for every missed time and SKIP fires once. All timers then continue on schedule."""
-    with before_a_minute(tmp_path / "cluster", 20) as cluster:
-        space = cluster.space()
-        node = cluster.nodes[0]
-        crons = {missed: arm(space, node, cron="* * * * *", missed=missed) for missed in ("CATCH_UP", "SKIP")}
-        seconds = arm(space, node, everySeconds=60, missed="CATCH_UP", at=crons["SKIP"]["fireAt"])
-        first = at(crons["SKIP"]["fireAt"])
-        cluster.stop()
-        skew_ms = cluster._options["clock_skew_ms"]
-        assert isinstance(skew_ms, int)
-        for node in cluster.nodes:
-            cluster.configure(node, clock_skew_ms=skew_ms + HOUR_S * 1000)
-        cluster.restart(cluster.nodes)
+    node, cron = cluster.nodes[0], every_minute_later()
+    crons = {missed: arm(space, node, cron=cron, missed=missed) for missed in ("CATCH_UP", "SKIP")}
+    seconds = arm(space, node, everySeconds=60, missed="CATCH_UP", at=crons["SKIP"]["fireAt"])
+    first = at(crons["SKIP"]["fireAt"])
+    expected = [first + 60 * number for number in range(59)]
+    cluster.stop()
+    skew_ms = skew_to(expected[-1])
+    for node in cluster.nodes:
+        cluster.configure(node, clock_skew_ms=skew_ms)
+    cluster.restart(cluster.nodes)
 
-        def fired(timer_id: str) -> list[float]:
-            return [
-                at(fire_at) for one, fire_at, _ in events(space, cluster.nodes[1], "timer.fired") if one == timer_id
-            ]
+    def fired(timer_id: str) -> list[float]:
+        return [at(fire_at) for one, fire_at, _ in events(space, cluster.nodes[1], "timer.fired") if one == timer_id]
 
-        # Restart an hour later, about twenty seconds away from a full minute.
-        expected = [first + 60 * number for number in range(59)]
-        for one in (crons["CATCH_UP"], seconds):
-            eventually(lambda: len(fired(one["id"])) >= 59, within_seconds=20, what="all that was missed fires")  # noqa: B023
-            assert fired(one["id"])[:59] == expected
-        assert fired(crons["SKIP"]["id"]) == [first]
-        found = timer(space, cluster.nodes[2], crons["SKIP"]["id"])
-        acked = space.do(node, "POST", f"/timers/{found['id']}/ack", {"token": found["token"]})
-        assert acked["state"] == "ARMED"
-        went_on = eventually(
-            lambda: (lambda seen: seen if at(seen["fireAt"]) > at(seen["now"]) else None)(
-                timer(space, cluster.nodes[2], found["id"])
-            ),
-            within_seconds=10,
-            what="the leader has said the next time",
-        )
-        assert went_on is not None
-        assert at(went_on["fireAt"]) % 60 == 0
-        assert 0 < at(went_on["fireAt"]) - at(went_on["now"]) <= 60
-        settled(cluster)
+    for one in (crons["CATCH_UP"], seconds):
+        eventually(lambda: len(fired(one["id"])) >= 59, within_seconds=20, what="all that was missed fires")  # noqa: B023
+        assert fired(one["id"])[:59] == expected
+    assert fired(crons["SKIP"]["id"]) == [first]
+    found = timer(space, cluster.nodes[2], crons["SKIP"]["id"])
+    acked = space.do(node, "POST", f"/timers/{found['id']}/ack", {"token": found["token"]})
+    assert acked["state"] == "ARMED"
+    went_on = eventually(
+        lambda: (lambda seen: seen if at(seen["fireAt"]) > at(seen["now"]) else None)(
+            timer(space, cluster.nodes[2], found["id"])
+        ),
+        within_seconds=10,
+        what="the leader has said the next time",
+    )
+    assert went_on is not None
+    assert at(went_on["fireAt"]) % 60 == 0
+    assert 0 < at(went_on["fireAt"]) - at(went_on["now"]) <= 60
+    settled(cluster)
