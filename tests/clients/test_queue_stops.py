@@ -77,8 +77,9 @@ def test_what_runs_at_the_end_of_its_run_is_still_recorded(
     may_end = tmp_path / "may end"
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         worker = _serve(crowd, first, name)
-        jobs = [{"number": number, "until": [str(may_end)]} for number in range(2)]
+        jobs = [{"number": number, "until": [str(may_end)], "persists": True} for number in range(2)]
         producer = crowd.start("0.3.0", "queue_send.py", second, name, "send", json.dumps(jobs), "{}")
+        producer.wait_for("sent")
         worker.wait_for("began")
         with ClientProgram(
             "0.3.0", "run_stop.py", shared_space, third, tmp_path, "finish", RUNSTATE_RUN=name

@@ -4,6 +4,7 @@ A job's input has these fields:
     number: Identifies the job within a test.
     ms: How long to work on it.
     until: Files to wait for, one per attempt. The last one applies to all later attempts.
+    persists: Keep working after the context's signal is set.
     good: Fail every attempt before this one.
     dies: Crash the process on every attempt up to this one.
     bytes: The size of the result as JSON.
@@ -37,7 +38,7 @@ def work(job: dict) -> Iterator[float]:
     say(hold=f"{number}/{attempt}", units=1, asked=took, took=took)
     end, until = time.monotonic() + job.get("ms", 0) / 1000, ["/", *job.get("until", [])]
     while time.monotonic() < end or not os.path.exists(until[min(attempt, len(until) - 1)]):
-        if context.signal.is_set():
+        if context.signal.is_set() and not job.get("persists"):
             say(lost=number, attempt=attempt, reason=type(context.signal.reason).__name__)
             raise RuntimeError("the hold was lost")
         yield 0.01
