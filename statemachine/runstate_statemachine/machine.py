@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
-from operator import gt
 from typing import Any
 
 import msgspec
@@ -226,8 +225,7 @@ class Machine:
         request = self._decode(command, declared)
         new_work = not declared.urgent and command.actor != SYSTEM
         exempt = declared.when_full and context.feature_level >= 2
-        full = spaces.full_error(context) if new_work and not exempt else None
-        usage_before = None if full is None else spaces.current_usage(context)
+        guard = spaces.guard_if_full(context) if new_work and not exempt else None
         response = declared.apply(context, request)
         if context.error is not None:
             return error_outcome(context.error, context.index, context.position)
@@ -237,12 +235,8 @@ class Machine:
         if changed:
             # Checked last, so that an ended run or a stale token is reported first. A request that adds no data
             # succeeds even in a full space.
-            if (
-                full is not None
-                and usage_before is not None
-                and any(map(gt, spaces.current_usage(context), usage_before))
-            ):
-                raise full
+            if guard is not None:
+                guard.check()
             if new_work and context.keyed is not None and response is not None:
                 idempotency.ensure_capacity(context)
             if declared.audited:

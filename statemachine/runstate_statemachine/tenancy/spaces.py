@@ -129,10 +129,27 @@ def full_error(view: View) -> ApiError | None:
     return None
 
 
-def current_usage(view: View) -> tuple[int, int]:
-    """Return the records and bytes that the request's space holds."""
-    usage = view.store.usage.get(view.space, _NOTHING)
-    return usage.records, usage.bytes
+class GrowthGuard:
+    """Rejects a change that adds records or bytes to a full space. Create it before the change."""
+
+    __slots__ = ("_bytes", "_error", "_records", "_view")
+
+    def __init__(self, view: View, error: ApiError) -> None:
+        usage = view.store.usage.get(view.space, _NOTHING)
+        self._view, self._error = view, error
+        self._records, self._bytes = usage.records, usage.bytes
+
+    def check(self) -> None:
+        """Raise the full space's error if it has grown."""
+        usage = self._view.store.usage.get(self._view.space, _NOTHING)
+        if usage.records > self._records or usage.bytes > self._bytes:
+            raise self._error
+
+
+def guard_if_full(view: View) -> GrowthGuard | None:
+    """Return a guard for the next change if the request's space is full, otherwise None."""
+    error = full_error(view)
+    return None if error is None else GrowthGuard(view, error)
 
 
 def note_usage(context: Context) -> None:

@@ -6,7 +6,6 @@ Like write(2), a bulk operation can handle only a prefix of what was asked. The 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from operator import gt
 from typing import TypeVar
 
 from runstate_statemachine.core import steps
@@ -27,13 +26,10 @@ def run_until_rejected(
     """
 
     def handle_if_it_fits(context: Context, item: ItemT) -> ResponseT:
-        full = spaces.full_error(context)
-        if full is None:
-            return handler(context, item)
-        before = spaces.current_usage(context)
+        guard = spaces.guard_if_full(context)
         response = handler(context, item)
-        if any(map(gt, spaces.current_usage(context), before)):
-            raise full
+        if guard is not None:
+            guard.check()
         return response
 
     for position, item in enumerate(steps.bounded(context, items)):
