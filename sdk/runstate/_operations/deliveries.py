@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.background_retry import send_with_retries
+from runstate._operations.background_retry import Call, send_with_retries
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import user_frames
 from runstate._session.lease import Lease
@@ -208,10 +208,7 @@ class LeasedMessage:
         if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
             fields["traceback"] = format_traceback(error)
         how, fields = ("take-back", {}) if self._interrupted else ("nack", fields)
-        returning = send_with_retries(
-            lambda: self._finish_unless_lost(how, **fields),
-            f"failed to return {self.lease.label} to its queue, so its lease will expire",
-        )
+        returning = self._return_with_retries(lambda: self._finish_unless_lost(how, **fields))
         if lost:
             private_loop().spawn(returning)  # another worker may already have it
         else:
@@ -230,9 +227,10 @@ class LeasedMessage:
             with suppress(LeaseLostError):
                 await self._send("take-back", {"token": self._token})
 
-        await send_with_retries(
-            take_back, f"failed to return {self.lease.label} to its queue, so its lease will expire"
-        )
+        await self._return_with_retries(take_back)
+
+    async def _return_with_retries(self, send: Call) -> None:
+        await send_with_retries(send, f"failed to return {self.lease.label} to its queue, so its lease will expire")
 
     def _end(self, lost: LeaseLostError | None = None) -> None:
         if lost is not None:
@@ -285,7 +283,17 @@ def waiting_for_queue(queue_id: str) -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Source:
-    """What to receive, and how. The attributes are the arguments of `receive`."""
+    """What to receive, and how.
+
+    Attributes:
+        space: The pinned space.
+        scope_id: The ID of the run.
+        queue_id: The ID of the queue.
+        admission: Receive only a task whose requirements are all available, and acquire them with it.
+        lease_seconds: The lease duration.
+        wait_ms: How long to wait, up to `WAIT_MS_MAX`.
+        descendants: Also receive from descendant runs.
+    """
 
     space: Space
     scope_id: str
@@ -296,35 +304,8 @@ class Source:
     descendants: bool
 
 
-async def receive(
-    space: Space,
-    scope_id: str,
-    mailbox: str,
-    *,
-    admission: bool,
-    lease_seconds: int,
-    wait_ms: float,
-    descendants: bool,
-) -> LeasedMessage | None:
-    """Receive the next message or task of a run. Its lease is not renewed until `start_renewing`.
-
-    Args:
-        space: The space.
-        scope_id: The ID of the run.
-        mailbox: The ID of the queue.
-        admission: Receive only a task whose requirements are all available, and acquire them with it.
-        lease_seconds: The lease duration.
-        wait_ms: How long to wait, up to `WAIT_MS_MAX`.
-        descendants: Also receive from descendant runs.
-
-    Returns:
-        The message, or None if there was none in time.
-    """
-    return await receive_from(Source(space.pin(), scope_id, mailbox, admission, lease_seconds, wait_ms, descendants))
-
-
-async def receive_from(source: Source) -> LeasedMessage | None:
-    """Like `receive`. The space must be pinned."""
+async def receive(source: Source) -> LeasedMessage | None:
+    """Receive the next message or task, or None if none comes in time. Renewal begins with `start_renewing`."""
     path = "/tasks/admit" if source.admission else f"/mailboxes/{quote_segment(source.queue_id)}/recv"
     key = source.space.new_key()
     reply = await _poll(source, path, key)
@@ -333,7 +314,7 @@ async def receive_from(source: Source) -> LeasedMessage | None:
 
 
 async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], bool]:
-    """Admit up to `count` tasks from a pinned space at feature level 2. Also return whether more could start."""
+    """Admit up to `count` tasks, at feature level 2. Also return whether more could start."""
     key = source.space.new_key()
     reply = await _poll(source, "/tasks/admit-many", key, maxTasks=count)
     if reply.status == 204:

@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.deliveries import LeasedMessage, Source, mailbox_id, receive_from
+from runstate._operations.deliveries import LeasedMessage, Source, mailbox_id, receive
 from runstate._operations.lease_guard import is_async
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync
@@ -85,7 +85,7 @@ class _Mailbox:
     async def _receive(
         self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool
     ) -> LeasedMessage | None:
-        return await receive_from(await self._locate(admission, lease_seconds, wait_ms, descendants))
+        return await receive(await self._locate(admission, lease_seconds, wait_ms, descendants))
 
     async def _locate(self, admission: bool, lease_seconds: int, wait_ms: float, descendants: bool) -> Source:
         queue_id = await self._resolve_id()

@@ -174,8 +174,8 @@ class Agent:
         """Lease the next task or message and keep renewing it. A `Delivery` is renewed only inside a `with` block."""
 
         async def receive() -> deliveries.LeasedMessage | None:
-            received = await deliveries.receive(
-                self.space,
+            source = deliveries.Source(
+                self.space.pin(),
                 run.id,
                 queue_id,
                 admission=False,
@@ -183,6 +183,7 @@ class Agent:
                 wait_ms=wait_seconds * 1000,
                 descendants=False,
             )
+            received = await deliveries.receive(source)
             if received is not None:
                 await received.start_renewing()
             return received

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from runstate._operations.consuming.completions import Completions
-from runstate._operations.deliveries import LeasedMessage, Source, admit_many, receive_from, withdraw_all
+from runstate._operations.deliveries import LeasedMessage, Source, admit_many, receive, withdraw_all
 from runstate._operations.long_poll import retry_transient
 from runstate._runtime.reporting import report
 from runstate._session.session import Space
@@ -126,7 +126,7 @@ async def _receive_each(source: Source, count: int) -> list[LeasedMessage]:
     batch: list[LeasedMessage] = []
 
     async def receive_one() -> None:
-        if (received := await receive_from(source)) is not None:
+        if (received := await receive(source)) is not None:
             batch.append(received)
 
     if count == 1:
