@@ -69,18 +69,9 @@ async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monk
 @served
 async def test_what_was_handed_out_to_one_who_has_gone_is_taken_back(api: Api, wait_ms: int, payload: bytes) -> None:
     box = await Box.made(api, maxAttempts=1)
-    answer = asyncio.Event()
-    real = api.replica.propose
-
-    async def slow(operation: bytes, **options: Any) -> Any:
-        outcome = await real(operation, **options)
-        if decode_operation(operation).name == "messages.receive":
-            await answer.wait()
-        return outcome
-
+    answer = api.replica.hold_outcomes("messages.receive")
     if not wait_ms:
         await box.send(payload)
-    api.replica.propose = slow  # type: ignore[method-assign]
     (first,) = [asyncio.create_task(box.receive(wait_ms))]
     if wait_ms:
         await eventually(lambda: box.parked == 1)
@@ -128,16 +119,7 @@ async def test_a_task_that_was_taken_back_gives_up_what_it_took(api: Api) -> Non
     box = await Box.made(api)
     needs = {"pools": [{"name": "pool", "units": 1}], "budgets": [{"name": "money", "reserveMinor": "10"}]}
     await box.submit("t", requirements=needs)
-    taken = asyncio.Event()
-    real = api.replica.propose
-
-    async def slow(operation: bytes, **options: Any) -> Any:
-        outcome = await real(operation, **options)
-        if decode_operation(operation).name == "tasks.admit":
-            await taken.wait()
-        return outcome
-
-    api.replica.propose = slow  # type: ignore[method-assign]
+    taken = api.replica.hold_outcomes("tasks.admit")
     admission = asyncio.create_task(box.admit())
     await eventually(lambda: box.written("tasks.admit") == 1)
     assert (await api.call("GET", f"/budgets/{money}"))["availableMinor"] == "0"

@@ -10,7 +10,6 @@ import pytest
 import uvloop
 
 from runstate_statemachine.schema import log_entry
-from runstate_statemachine.schema.log_entry import decode_operation
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import ME, WAIT_MS, Box, settled
 from tests.api.support.server import Api, Reply, served, serving
@@ -118,16 +117,7 @@ async def test_a_retry_replays_a_share(api: Api) -> None:
 async def test_every_task_of_a_disconnected_worker_is_rolled_back(api: Api) -> None:
     box = await Box.made(api, maxAttempts=1)
     await box.submit_many(tasks(5))
-    respond = asyncio.Event()
-    real = api.replica.propose
-
-    async def slow(operation: bytes, **options: Any) -> Any:
-        outcome = await real(operation, **options)
-        if decode_operation(operation).name == "tasks.admit-many":
-            await respond.wait()
-        return outcome
-
-    api.replica.propose = slow  # type: ignore[method-assign]
+    respond = api.replica.hold_outcomes("tasks.admit-many")
     admission = asyncio.create_task(box.admit_many(8))
     await eventually(lambda: box.written("tasks.admit-many") == 1)
     (connection,) = [one for one in api.server._http if not one.idle]

@@ -12,6 +12,7 @@ from dataclasses import replace
 from runstate_api.core.replica import DiskExhausted, OutcomeUnknown, Unavailable
 from runstate_api.testing.replica import NODE, Clocks, MemoryMember, MemoryReplica, MemoryStatus
 from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.log_entry import decode_operation
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 
@@ -45,6 +46,7 @@ class LocalReplica(MemoryReplica):
         self._jumped: list[Callable[[int], None]] = []
         self.exhausted: str | None = None
         self.losing = False
+        self._held: dict[str, asyncio.Event] = {}
         self._led = asyncio.Event()
         self._led.set()
         super().__init__(url, ManualClocks(), {NODE: 7, "n2": 8})
@@ -63,7 +65,14 @@ class LocalReplica(MemoryReplica):
         if self.losing:
             await asyncio.sleep(deadline - asyncio.get_running_loop().time())
             raise OutcomeUnknown("the deadline passed while the operation was in flight")
+        if self._held and (released := self._held.get(decode_operation(operation).name)):
+            await released.wait()
         return outcome
+
+    def hold_outcomes(self, name: str) -> asyncio.Event:
+        """Apply operations with this name, but return their outcomes only once the returned event is set."""
+        self._held[name] = asyncio.Event()
+        return self._held[name]
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
         await self._leader(deadline)
