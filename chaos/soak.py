@@ -14,14 +14,12 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, wait
 from multiprocessing import get_context
 from typing import Any
-from urllib.request import urlopen
 
 import psutil
-from prometheus_client.parser import text_string_to_metric_families
 
 from chaos.checks.coverage import check_segments
 from chaos.soak_traffic import repeat_calls, send_traffic
-from ops.bench.cluster import BenchCluster, Node, local_cluster
+from ops.bench.cluster import BenchCluster, local_cluster
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 
@@ -45,17 +43,10 @@ def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
     return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
 
 
-def _metrics_page(node: Node) -> str:
-    with urlopen(f"{node.url}/metrics", timeout=30) as response:
-        page: bytes = response.read()
-    return page.decode()
-
-
 def _responses(cluster: BenchCluster) -> Iterator[tuple[dict[str, str], int]]:
     """Yield the labels and counts of the nodes' responses, which include the errors that the SDK retried."""
     for node in cluster.nodes:
-        families = {family.name: family for family in text_string_to_metric_families(_metrics_page(node))}
-        for sample in families["runstate_requests"].samples:
+        for sample in node.samples("runstate_requests_total"):
             yield sample.labels, int(sample.value)
 
 
@@ -103,7 +94,7 @@ def soak(cluster: BenchCluster, seconds: float) -> list[str]:
         if labels["status"] in ("429", "500"):
             problems.append(f"{labels['operation']} returned {labels['status']} {labels['code']} {number} times")
     problems += check_operations(successes)
-    problems += check_segments((node.url, _metrics_page(node)) for node in cluster.nodes)
+    problems += check_segments((node.url, node.metrics_page()) for node in cluster.nodes)
     if set(cluster.pids()) != set(pids):
         problems.append("a node restarted")
     return problems

@@ -11,11 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any
-from urllib.request import urlopen
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.fork_server import ForkServer, fork_server_for
-from chaos.harness.http import NO_RESPONSE, Reply, call
+from chaos.harness.http import NO_RESPONSE, Reply, call, read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock, free_addresses
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -79,10 +78,7 @@ class Node:
         return call(self.url, method, path, body, **options)
 
     def text(self, path: str) -> str:
-        """Fetch a page that is not JSON, such as `/metrics`."""
-        with urlopen(self.url + path, timeout=_READ_TIMEOUT_SECONDS) as response:
-            page: bytes = response.read()
-        return page.decode()
+        return read_text(self.url + path, _READ_TIMEOUT_SECONDS)
 
     def metric(self, name: str) -> float:
         """Return the value of a metric without labels."""
@@ -95,12 +91,7 @@ class Node:
         return self.call(method, f"/admin/v1{path}", body, key=OPERATOR_KEY)
 
     def readiness(self) -> dict[str, Any]:
-        """Return the body of `/readyz` with a "ready" key added, or {} if the node does not respond."""
-        try:
-            reply = self.call("GET", "/readyz", within_seconds=_READINESS_TIMEOUT_SECONDS)
-        except NO_RESPONSE:
-            return {}
-        return {**reply.body, "ready": reply.status == 200}
+        return read_readiness(self.url, _READINESS_TIMEOUT_SECONDS)
 
     @property
     def ready(self) -> bool:

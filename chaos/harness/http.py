@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 # A node without a leader holds a request for up to 8 s.
 RESPONSE_TIMEOUT_SECONDS = 12.0
@@ -87,6 +88,22 @@ def call(
         return _read(connection)
     finally:
         connection.close()
+
+
+def read_text(url: str, within_seconds: float) -> str:
+    """Fetch a page that is not JSON, such as `/metrics`."""
+    with urlopen(url, timeout=within_seconds) as response:
+        page: bytes = response.read()
+    return page.decode()
+
+
+def read_readiness(url: str, within_seconds: float) -> dict[str, Any]:
+    """Return the body of a node's `/readyz` with a "ready" key added, or {} if the node does not respond."""
+    try:
+        reply = call(url, "GET", "/readyz", within_seconds=within_seconds)
+    except NO_RESPONSE:
+        return {}
+    return {**reply.body, "ready": reply.status == 200}
 
 
 def _connection(url: str, within_seconds: float) -> http.client.HTTPConnection:

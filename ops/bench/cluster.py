@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.request import urlopen
 
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
 from chaos.harness.builds import ROOT, cli_module, tree_environ
-from chaos.harness.http import NO_RESPONSE, call
+from chaos.harness.http import read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock
 from ops.bench.framework.paths import scratch_directory
 from runstate_api.cli.client.env_file import API_KEY, SPACE_ID, read_environment_file
@@ -37,20 +37,15 @@ class Node:
         return f"http://{self.host}:{self.port}"
 
     def readiness(self) -> dict[str, Any]:
-        """Return the body of `/readyz` with a "ready" key added, or {} if the node does not respond."""
-        try:
-            reply = call(self.url, "GET", "/readyz", within_seconds=2)
-        except NO_RESPONSE:
-            return {}
-        return {**reply.body, "ready": reply.status == 200}
+        return read_readiness(self.url, within_seconds=2)
 
+    def metrics_page(self) -> str:
+        return read_text(f"{self.url}/metrics", within_seconds=30)
 
-def _read_metric(url: str, name: str, **labels: str) -> float:
-    """Return the sum of a node's Prometheus samples with this name and these labels."""
-    with urlopen(f"{url}/metrics", timeout=30) as response:
-        families = text_string_to_metric_families(response.read().decode())
-    samples = (sample for family in families for sample in family.samples if sample.name == name)
-    return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
+    def samples(self, name: str) -> list[Sample]:
+        """Return the node's Prometheus samples with this name."""
+        families = text_string_to_metric_families(self.metrics_page())
+        return [sample for family in families for sample in family.samples if sample.name == name]
 
 
 class BenchCluster:
@@ -94,7 +89,8 @@ class BenchCluster:
 
     def metric(self, name: str, nodes: Sequence[Node] | None = None, **labels: str) -> float:
         """Return the sum of a Prometheus sample over the nodes, by default over all."""
-        return sum(_read_metric(node.url, name, **labels) for node in nodes or self.nodes)
+        samples = (sample for node in nodes or self.nodes for sample in node.samples(name))
+        return sum(sample.value for sample in samples if labels.items() <= sample.labels.items())
 
     def _all_ready(self) -> bool:
         states = [node.readiness() for node in self.nodes]

@@ -39,8 +39,7 @@ def process_of(holder: str) -> int:
 
 def waiting(nodes: Iterable[Node]) -> int:
     """Return the number of long polls waiting on these nodes, from their metrics."""
-    lines = [line for node in nodes for line in node.text("/metrics").splitlines()]
-    return sum(int(float(line.split()[1])) for line in lines if line.startswith("runstate_long_polls "))
+    return sum(round(node.metric("runstate_long_polls")) for node in nodes)
 
 
 def named(name: str) -> str:

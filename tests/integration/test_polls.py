@@ -90,7 +90,4 @@ def _waiting(space: Space, node: Node, scope: str) -> int:
 
 def _polls(node: Node) -> int:
     """How many long polls the node has, by its metrics."""
-    for line in node.text("/metrics").splitlines():
-        if line.startswith("runstate_long_polls "):
-            return round(float(line.split()[1]))
-    raise AssertionError("no runstate_long_polls in the metrics")
+    return round(node.metric("runstate_long_polls"))
