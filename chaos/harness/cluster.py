@@ -206,6 +206,15 @@ class Cluster:
             node.start()
         self.wait_ready()
 
+    def rejoin(self, node: Node) -> None:
+        """Start a node that has lost its disk, and wait until it serves requests as a learner."""
+        node.start()
+        eventually(
+            lambda: node.readiness().get("learner"),
+            within_seconds=READY_SECONDS,
+            what=lambda: f"{node.id} is a learner: {node.readiness()}\n{node.program.log_tail()}",
+        )
+
     def heal(self) -> None:
         """Resume paused nodes, start stopped ones, and wait until all are ready."""
         for node in self.nodes:

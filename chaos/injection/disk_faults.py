@@ -62,9 +62,10 @@ def disk_nearly_full(context: FaultContext) -> Iterator[None]:
 def _replace(cluster: ProxiedCluster, node: Node) -> None:
     """Restart a stopped node with an empty disk, and admit it with `runstate node admit`."""
     cluster.wipe(node)
-    cluster.restart([node])
+    cluster.rejoin(node)
     admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert admitted.status == 0, admitted
+    cluster.wait_ready()
 
 
 def _becomes_ready(node: Node) -> bool:

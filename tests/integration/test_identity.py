@@ -49,7 +49,7 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
     leader, (replaced, other) = cluster.leader(), cluster.followers()
     replaced.program.kill()
     shutil.rmtree(replaced.data)
-    cluster.restart([replaced])
+    cluster.rejoin(replaced)
     says(replaced, f"cannot vote until it is admitted with `runstate node admit {replaced.id}`")
     other.program.kill()
     # Two nodes run, but only one is a voter. The leader steps down and no new one is elected.
@@ -62,7 +62,7 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
             assert not node.ready
             assert node.readiness()["term"] == term
     other.start()
-    cluster.wait_ready()
+    cluster.wait_ready([leader, other])
     assert space.do(other, "PUT", "/runs/after", {})
 
 
@@ -90,7 +90,7 @@ def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
 
     # As with a lost disk, the node recovers with an empty one.
     shutil.rmtree(old.data)
-    cluster.restart([old])
+    cluster.rejoin(old)
     admitted = run(tmp_path, "node", "admit", old.id, *operator_flags(cluster))
     assert (admitted.status, admitted.err) == (0, "")
     assert len(set(cluster.digests().values())) == 1
@@ -113,8 +113,7 @@ def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
     node.start()
     assert f"{node.data} is permanently disabled: " in ends(node)
     shutil.rmtree(node.data)
-    node.start()
-    cluster.wait_ready()
+    cluster.rejoin(node)
     admitted = run(tmp_path, "node", "admit", node.id, *operator_flags(cluster))
     assert (admitted.status, admitted.err) == (0, "")
     assert len(set(cluster.digests().values())) == 1

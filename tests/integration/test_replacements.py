@@ -49,7 +49,7 @@ def damage_journal(cluster: Cluster, node: Node) -> None:
     node.start()
     assert "start the node with an empty one and run `runstate node admit`" in ends(node)
     shutil.move(node.data, cluster.directory / "data of before")
-    cluster.restart([node])
+    cluster.rejoin(node)
     admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert admitted.status == 0, admitted
 

@@ -1,4 +1,8 @@
-"""Liveness and readiness probes for load balancers and supervisors. They need no API key."""
+"""Liveness and readiness probes for load balancers and supervisors. They need no API key.
+
+Only a voter is ready. Rolling restarts and disruption budgets count ready nodes to decide whether another one may stop,
+and a learner does not keep the quorum alive. A learner still serves the requests that reach it.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from runstate_api.core.replica import Replica
+from runstate_api.core.replica import Replica, Status
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page, with_request_id
@@ -26,6 +30,7 @@ class Readiness(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
     Attributes:
         leaderPid: The leader's process ID. Present only if all members run on one machine.
         reason: Why the node is not ready. Absent if it is ready.
+        learner: True if the node serves requests, and is not ready only because it does not vote. Absent otherwise.
     """
 
     node: str
@@ -37,6 +42,7 @@ class Readiness(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True)
     commit: int
     leader_pid: int | UnsetType = UNSET
     reason: str | UnsetType = UNSET
+    learner: bool = False
 
 
 class ProbeEndpoints:
@@ -56,7 +62,8 @@ class ProbeEndpoints:
                 "GET",
                 "/readyz",
                 None,
-                "Check that the node is ready. Returns its view of the cluster, with 200, or 503 and a reason.",
+                "Check that the node serves requests and votes. Returns its view of the cluster, with 200, or 503 and "
+                "a reason.",
                 self.ready,
                 response=Readiness,
                 errors=(UNAVAILABLE,),
@@ -68,7 +75,16 @@ class ProbeEndpoints:
 
     async def ready(self, call: Call) -> Page:
         status = self._replica.status()
-        reason = self._reason()
+        reason = self._why_not_serving(status)
+        own = next((member for member in status.members if member.id == status.node_id), None)
+        is_learner = not reason and own is not None and not own.counts
+        if is_learner:
+            reason = (
+                "the node is a learner and does not vote; if it has lost its disk, run "
+                f"`runstate node admit {status.node_id}`"
+            )
+        elif not reason and own is None:
+            reason = "the node is not a member of the cluster"
         body = msgspec.json.encode(
             Readiness(
                 node=status.node_id,
@@ -80,6 +96,7 @@ class ProbeEndpoints:
                 commit=status.commit_index,
                 leader_pid=UNSET if status.leader_pid is None else status.leader_pid,
                 reason=reason or UNSET,
+                learner=is_learner,
             )
         )
         if not reason:
@@ -87,7 +104,7 @@ class ProbeEndpoints:
         error = with_request_id(error_outcome(ApiError(UNAVAILABLE, reason), 0, 0).body, call.id)
         return Page(503, JSON, body[:-1] + b"," + error[1:])
 
-    def _reason(self) -> str:
+    def _why_not_serving(self, status: Status) -> str:
         replica = self._replica
         if self._draining() or replica.draining:
             return "the node is shutting down"
@@ -95,4 +112,4 @@ class ProbeEndpoints:
             return ""
         if not replica.machine.cluster_id:
             return "the node is waiting for `runstate bootstrap`, or is still replaying its log"
-        return "there is no leader" if replica.status().leader_id is None else "the node is catching up with the leader"
+        return "there is no leader" if status.leader_id is None else "the node is catching up with the leader"

@@ -61,6 +61,11 @@ class NodeCollector(Collector):
         yield from self._members()
 
     def _members(self) -> Iterator[Metric]:
+        connected = GaugeMetricFamily(
+            "runstate_member_connected",
+            "1 if a member is this node or is connected to it, 0 otherwise. Every voter and learner has a series.",
+            labels=("node",),
+        )
         counts = GaugeMetricFamily(
             "runstate_member_counts",
             "1 if a connected member is a voter with its current disk, 0 if it is a learner.",
@@ -72,10 +77,12 @@ class NodeCollector(Collector):
             labels=("node",),
         )
         for member in self._replica.status().members:
+            connected.add_metric((member.id,), member.connected)
             if member.counts is not None:
                 counts.add_metric((member.id,), member.counts)
             if member.certificate_ends_at is not None:
                 ends.add_metric((member.id,), member.certificate_ends_at)
+        yield connected
         yield counts
         yield ends
 

@@ -128,7 +128,7 @@ def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDe
     # follower's view is slightly stale and does not say whether new work is rejected.
     leader = next((found for found in _in_latest_term(probes) if found.body.get("role") == "leader"), None)
     at_leader = leader is not None and leader.endpoint in connection.endpoints
-    ready = tuple(found.endpoint for found in probes if not found.problem and found.endpoint in connection.endpoints)
+    ready = tuple(found.endpoint for found in probes if found.is_serving and found.endpoint in connection.endpoints)
     asked = (leader.endpoint,) if leader is not None and at_leader else ready or connection.endpoints
     try:
         view = operator_call(msgspec.structs.replace(connection, endpoints=asked), "GET", "/admin/v1/cluster")
@@ -174,7 +174,7 @@ def _unprobed_leader(probes: Sequence[Probe]) -> list[str]:
 def _has_leader(probes: Sequence[Probe]) -> bool:
     """Return whether a leader responded, or a ready node follows a leader that is unreachable from here."""
     return any(
-        found.body.get("role") == "leader" or (not found.problem and found.body.get("leader") is not None)
+        found.body.get("role") == "leader" or (found.is_serving and found.body.get("leader") is not None)
         for found in _in_latest_term(probes)
     )
 
@@ -183,6 +183,8 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
     body, ends_at = found.body, found.certificate_expires_at
     # Until the leader hears from a node, it reports a match index of 0, so the lag is meaningless.
     is_known = found.reachable or member.get("match") != 0
+    # A learner of an earlier release reports that it is ready.
+    is_learner = found.is_learner or (not found.problem and member.get("counts") is False)
     return Row(
         node=body.get("node") or member.get("id"),
         role=body.get("role"),
@@ -193,8 +195,8 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
         free_bytes=member.get("freeBytes"),
         clock_offset_ms=member.get("clockOffsetMs"),
         address=found.endpoint,
-        problem=found.problem or (LEARNER_PROBLEM if member.get("counts") is False else ""),
-        counts=member.get("counts"),
+        problem=LEARNER_PROBLEM if is_learner else found.problem,
+        counts=False if is_learner else member.get("counts"),
         certificate_expires_at=member.get("certificateExpiresAt"),
         https_certificate_expires_at=None if ends_at is None else time_text(int(ends_at * 1000)),
     )

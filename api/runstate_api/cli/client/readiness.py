@@ -25,6 +25,16 @@ class Probe(msgspec.Struct, frozen=True):
     body: dict[str, Any]
     certificate_expires_at: float | None = None
 
+    @property
+    def is_learner(self) -> bool:
+        """Whether the node is not ready only because it does not vote."""
+        return bool(self.body.get("learner"))
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the node follows a leader and serves requests, as a voter or a learner."""
+        return not self.problem or self.is_learner
+
 
 def probe(endpoint: str) -> Probe:
     """Check whether a node is ready. An unreachable node is reported in the result, not as an exception."""

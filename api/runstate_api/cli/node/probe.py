@@ -34,7 +34,7 @@ def register(actions: "Commands") -> None:
         description="Check whether the node with this configuration is running. Run it on the node's machine, for "
         "example as a container health check. Exit status: 0 healthy, 1 unhealthy.",
     )
-    probe.add_argument("--ready", action="store_true", help="also require that the node is ready to serve requests")
+    probe.add_argument("--ready", action="store_true", help="also require that the node serves requests and is a voter")
     probe.add_argument(
         "--wait",
         type=whole_seconds,

@@ -19,9 +19,17 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
         replaced, other = cluster.followers()
         replaced.program.kill()
         shutil.rmtree(replaced.data)
-        replaced.start()
-        cluster.wait_ready()
+        cluster.rejoin(replaced)
         assert space.do(replaced, "PUT", "/runs/seen-by-the-new-disk", {})
+
+        # A rolling restart or a drain that saw a ready node here would stop a voter, and with it the cluster.
+        probe = ("node", "probe", "--config", str(replaced.config_path))
+        assert replaced.call("GET", "/readyz").status == 503
+        assert run(tmp_path, *probe).status == 0
+        unready = run(tmp_path, *probe, "--ready")
+        assert unready.status == 1
+        assert f"does not vote; if it has lost its disk, run `runstate node admit {replaced.id}`" in unready.err
+
         shown = run(tmp_path, "status", *operator_flags(cluster))
         assert shown.status == 1
         assert "  learner\n" in shown.out
@@ -38,6 +46,7 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
             within_seconds=20,
             what="all is well again",
         )
+        assert run(tmp_path, *probe, "--ready", "--wait", "60").status == 0
 
         # With the third node down, the other two form a quorum only because the new incarnation is a voter.
         other.program.kill()
