@@ -59,6 +59,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         endpoints: str | Iterable[str] | None = None,
         ca_file: str | None = None,
         payload_store: str | os.PathLike[str] | None = None,
+        proxy: str | None = None,
     ) -> None:
         super().__init__(
             Options.given(
@@ -74,6 +75,7 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
                 endpoints=endpoints,
                 ca_file=ca_file,
                 payload_store=payload_store,
+                proxy=proxy,
             )
         )
 

@@ -5,6 +5,7 @@
     RUNSTATE_ENDPOINTS      comma-separated URLs of all nodes; takes precedence over RUNSTATE_BASE_URL
     RUNSTATE_BASE_URL       the URL of one node or a load balancer
     RUNSTATE_CA_FILE        a private CA certificate to trust in addition to the system's
+    RUNSTATE_PROXY          the URL of a forward proxy, or `env` for the standard proxy variables
     RUNSTATE_RUN            the name of the run to join
     RUNSTATE_PAYLOAD_STORE  an fsspec URL or a directory for large inputs and results
 
@@ -26,7 +27,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from runstate import _env_file
+from runstate import _env_file, _proxy
 from runstate.errors import ConfigError
 from runstate.units import Duration, check_count, parse_duration
 
@@ -61,6 +62,9 @@ class Options:
         payload_store: Where to keep inputs and results that are too large for the cluster: an fsspec URL such as
             `"s3://bucket/prefix"`, or the path of a directory. Every process of the run must be able to read and write
             it. Defaults to `RUNSTATE_PAYLOAD_STORE`, then to no store.
+        proxy: The forward proxy for requests to the cluster: a URL such as `"http://user:password@proxy:3128"`, `"env"`
+            to follow `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, or `"none"` to connect directly. Defaults
+            to `RUNSTATE_PROXY`, then to `"none"`.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -75,6 +79,7 @@ class Options:
     request_timeout_ms: int | None = None
     retries: int | None = None
     payload_store: str | os.PathLike[str] | None = None
+    proxy: str | None = field(default=None, repr=False)
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
@@ -110,6 +115,7 @@ class Config:
         retries: The maximum number of retries of one request, or None if only `timeout` limits them.
         ca_file: The path of an additional CA certificate, or None.
         payload_store: The fsspec URL or absolute path of the store for large inputs and results, or None.
+        proxies: The forward proxy of each endpoint that has one.
     """
 
     api_key: str = field(repr=False)
@@ -123,6 +129,7 @@ class Config:
     retries: int | None
     ca_file: str | None = None
     payload_store: str | None = None
+    proxies: Mapping[str, _proxy.Proxy] = field(default_factory=dict, hash=False)
 
     @property
     def base_url(self) -> str:
@@ -156,6 +163,7 @@ def resolve(options: Options) -> Config:
         local = _local_cluster(api_key, space_id, endpoints)
         api_key, space_id = local.api_key, local.space_id
         endpoints, ca_file = endpoints or local.endpoints, ca_file or local.ca_file
+    endpoints = endpoints or (DEFAULT_ENDPOINT,)
     run = options.run if options.run is not None else _environ("RUNSTATE_RUN") or DEFAULT_RUN
     holder = options.worker if options.worker is not None else options.holder
     timeout = DEFAULT_TIMEOUT_SECONDS if options.timeout is None else parse_duration(options.timeout, "timeout")
@@ -169,7 +177,7 @@ def resolve(options: Options) -> Config:
     return Config(
         api_key=api_key,
         space_id=space_id,
-        endpoints=endpoints or (DEFAULT_ENDPOINT,),
+        endpoints=endpoints,
         run=_name(run, "run"),
         holder=_name(process_holder() if holder is None else holder, "holder" if options.worker is None else "worker"),
         default_holder=holder is None,
@@ -178,6 +186,7 @@ def resolve(options: Options) -> Config:
         retries=None if options.retries is None else check_count(options.retries, "retries", 0),
         ca_file=_check_ca_file(ca_file),
         payload_store=_payload_store(options.payload_store),
+        proxies=_proxy.choose(options.proxy, endpoints),
     )
 
 

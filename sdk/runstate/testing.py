@@ -98,6 +98,7 @@ class Server:
             "RUNSTATE_SPACE_ID": self.space_id,
             "RUNSTATE_ENDPOINTS": self.url,
             "RUNSTATE_BASE_URL": self.url,
+            "RUNSTATE_PROXY": "none",
         }
 
     def advance(self, seconds: Duration) -> None:
@@ -114,7 +115,7 @@ class Server:
             run_sync(session.resync())
 
     def _options(self) -> dict[str, Any]:
-        return {"api_key": self.api_key, "space_id": self.space_id, "endpoints": self.url}
+        return {"api_key": self.api_key, "space_id": self.space_id, "endpoints": self.url, "proxy": "none"}
 
     @contextmanager
     def _as_default(self) -> Iterator[None]:

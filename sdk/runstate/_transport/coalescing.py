@@ -11,6 +11,7 @@ batch endpoint, coalescing is turned off after the first try.
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -125,7 +126,7 @@ class Coalescer:
         finally:
             for _, future in pending:
                 if not future.done():
-                    future.set_exception(type(failure)(str(failure)))
+                    future.set_exception(copy.copy(failure))
 
     def _split(self, batch: Response, count: int) -> Sequence[Response | None]:
         if batch.status >= 500:

@@ -6,12 +6,17 @@ After a failure, what matters is whether the request may have been sent, so ther
 A URL may point to a load balancer, and then any idle connection may lead to a node that has just died. An attempt that
 gets no response therefore retires the URL's connection pool: later attempts open new connections, and the old pool is
 closed when its last request ends.
+
+Through a forward proxy, an `https` URL is reached by a CONNECT tunnel, and any failure to open it is `NotSent`. For an
+`http` URL the proxy relays the request, so an error page of its own says nothing about the outcome and is `NoResponse`.
+The exception is a demand for credentials, which comes before the relay.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import json
 import os
 import socket
 import ssl
@@ -24,16 +29,42 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
+from runstate._proxy import Proxy
 from runstate._runtime import clock
 
 CONNECT_SECONDS = 1.5
+# Opening a tunnel must time out before the attempt does, which would leave the outcome unknown.
+TUNNEL_SHARE = 0.9
+TUNNEL_SECONDS_MAX = 10.0
 # A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 IDLE_SECONDS = 30.0
 # A connection is dead if sent data stays unacknowledged for this long.
 TCP_USER_TIMEOUT_MS = 20_000
 
+_TRUST_REMEDY = (
+    "Set ca_file= or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate "
+    "lists."
+)
+_PROXY_REMEDY = "Check proxy= or RUNSTATE_PROXY, and that the proxy is running and allows and can reach that URL."
+_CREDENTIALS_REMEDY = "Put a valid user name and password in the proxy's URL, as in http://USER:PASSWORD@HOST:PORT."
+_CREDENTIALS_STATUSES = (401, 407)  # tinyproxy answers a wrong password with 401
 
-class NotSent(Exception):
+
+class AttemptError(Exception):
+    """An attempt got no response from a node.
+
+    Attributes:
+        remedy: What the user should do, if the cause suggests more than a check of the cluster.
+        permanent: Whether retries at this URL will fail in the same way until a setting changes.
+    """
+
+    def __init__(self, message: str, remedy: str | None = None, *, permanent: bool = False) -> None:
+        super().__init__(message)
+        self.remedy = remedy
+        self.permanent = permanent
+
+
+class NotSent(AttemptError):
     """The connection could not be established, so nothing was sent."""
 
     @property
@@ -42,7 +73,7 @@ class NotSent(Exception):
         return getattr(self.__cause__, "errno", None) == errno.ECONNREFUSED
 
 
-class NoResponse(Exception):
+class NoResponse(AttemptError):
     """The request may have been sent, but no complete response arrived."""
 
 
@@ -60,14 +91,16 @@ class _Pool:
     """The connections to one URL, and the number of requests in flight on them."""
 
     session: aiohttp.ClientSession
+    proxy: Proxy | None
     requests: int = 0
 
 
 class HttpClient:
     """The connections of one client, opened on demand. Use it only on the private loop."""
 
-    def __init__(self, ca_file: str | None = None) -> None:
-        """`ca_file` is a CA certificate to trust in addition to the system's."""
+    def __init__(self, ca_file: str | None = None, proxies: Mapping[str, Proxy] | None = None) -> None:
+        """`ca_file` is a CA certificate to trust in addition to the system's. `proxies` are by node URL."""
+        self._proxies = proxies or {}
         self._ca_file = ca_file
         self._tls: ssl.SSLContext | None = None
         self._current: dict[str, _Pool] = {}  # by URL
@@ -96,7 +129,7 @@ class HttpClient:
         pool = self._current.get(url) or self._open(url)
         pool.requests += 1
         try:
-            return await self._request(pool.session, method, url + target, headers, data, within_seconds)
+            return await self._request(pool, method, url + target, headers, data, within_seconds)
         except NoResponse:
             if self._current.get(url) is pool:
                 del self._current[url]
@@ -108,33 +141,50 @@ class HttpClient:
 
     async def _request(
         self,
-        session: aiohttp.ClientSession,
+        pool: _Pool,
         method: str,
         url: str,
         headers: Mapping[str, str],
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        timeout = aiohttp.ClientTimeout(total=within_seconds, sock_connect=min(CONNECT_SECONDS, within_seconds))
+        address, proxy = URL(url, encoded=True), pool.proxy
+        tunnel = proxy is not None and address.scheme == "https"
+        credentials = {"Proxy-Authorization": proxy.authorization} if proxy and proxy.authorization else None
+        if credentials and not tunnel:
+            headers = {**headers, **credentials}
+        timeout = aiohttp.ClientTimeout(
+            total=within_seconds,
+            connect=min(within_seconds * TUNNEL_SHARE, TUNNEL_SECONDS_MAX) if tunnel else None,
+            sock_connect=min(CONNECT_SECONDS, within_seconds),
+        )
+        watch = _ResendWatch()
         try:
-            async with session.request(
+            async with pool.session.request(
                 method,
-                URL(url, encoded=True),
+                address,
                 headers=headers,
                 data=data,
                 timeout=timeout,
                 allow_redirects=False,
+                proxy=proxy and proxy.url,
+                proxy_headers=credentials if tunnel else None,
+                middlewares=(watch,) if method in ("PUT", "DELETE") else None,
             ) as response:
+                if proxy and not tunnel and response.status >= 300 and not _is_api_error(await response.read()):
+                    raise _proxy_refusal(proxy, response.status, relayed=True)
                 self.last_date = response.headers.get("Date") or formatdate(usegmt=True), clock.now()
                 if response.status < 300:
                     self.feature_level = int(response.headers.get("X-Feature-Level", 1))
                 return Response(response.status, response.headers, await response.read())
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError, ssl.SSLError) as error:
-            raise NotSent(_describe(error)) from error
-        except (asyncio.TimeoutError, TimeoutError) as error:
-            raise NoResponse(f"no response within {within_seconds:.2g} s") from error
-        except (aiohttp.ClientError, OSError) as error:
-            raise NoResponse(_describe(error)) from error
+        except AttemptError as error:
+            failure = error
+        except (aiohttp.ClientError, OSError, asyncio.TimeoutError) as error:
+            failure = _classify(error, proxy, within_seconds)
+        # Raised out here to keep aiohttp's error out of `__context__`: its repr can show the proxy's credentials.
+        if watch.sends > 1 and isinstance(failure, NotSent):
+            raise NoResponse(f"the connection was lost, then: {failure}", failure.remedy, permanent=failure.permanent)
+        raise failure
 
     def _open(self, url: str) -> _Pool:
         if self._ca_file is not None and self._tls is None:
@@ -150,7 +200,7 @@ class HttpClient:
             auto_decompress=False,
             skip_auto_headers=("Accept-Encoding", "Accept", "Content-Type"),
         )
-        pool = self._current[url] = _Pool(session)
+        pool = self._current[url] = _Pool(session, self._proxies.get(url))
         self._pools.add(pool)
         return pool
 
@@ -193,5 +243,54 @@ class HttpClient:
         return kept
 
 
-def _describe(error: BaseException) -> str:
-    return str(error) or type(error).__name__
+class _ResendWatch:
+    """Counts the sends of one request.
+
+    aiohttp sends a PUT or DELETE again if the connection breaks. The first send may have been applied, even if the
+    second one cannot connect.
+    """
+
+    sends = 0
+
+    async def __call__(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+        self.sends += 1
+        return await send(request)
+
+
+def _classify(error: Exception, proxy: Proxy | None, within_seconds: float) -> AttemptError:
+    """Convert an error of aiohttp."""
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
+        return NotSent(f"its certificate is not trusted: {str(reason).rstrip('.')}", _TRUST_REMEDY, permanent=True)
+    unsent = isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError | ssl.SSLError)
+    kind, message = NotSent if unsent else NoResponse, str(error) or type(error).__name__
+    if not unsent and isinstance(error, asyncio.TimeoutError | TimeoutError):
+        message = f"no response within {within_seconds:.2g} s"
+    if proxy is None:
+        failure = kind(message)
+        failure.__cause__ = error
+        return failure
+    if isinstance(error, aiohttp.ClientHttpProxyError):
+        return _proxy_refusal(proxy, error.status, relayed=False)
+    if isinstance(error, aiohttp.ClientProxyConnectionError | aiohttp.ClientConnectorDNSError):
+        return NotSent(f"failed to connect to the proxy {proxy.url}: {error.strerror or message}", _PROXY_REMEDY)
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        message = "timed out while connecting"
+    return kind(f"{message} (through the proxy {proxy.url})", _PROXY_REMEDY)
+
+
+def _proxy_refusal(proxy: Proxy, status: int, *, relayed: bool) -> AttemptError:
+    """Describe a proxy's own response. `relayed` is whether the proxy had the request and may have passed it on."""
+    if status in _CREDENTIALS_STATUSES:
+        problem = "rejected the credentials" if proxy.authorization else "requires credentials"
+        return NotSent(f"the proxy {proxy.url} {problem} (HTTP {status})", _CREDENTIALS_REMEDY, permanent=True)
+    kind = NoResponse if relayed else NotSent
+    return kind(f"the proxy {proxy.url} responded with HTTP {status}", _PROXY_REMEDY, permanent=status == 403)
+
+
+def _is_api_error(body: bytes) -> bool:
+    """Return whether a body is an error response of a node."""
+    try:
+        return isinstance(json.loads(body)["error"]["code"], str)
+    except (ValueError, LookupError, TypeError):
+        return False

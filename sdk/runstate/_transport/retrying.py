@@ -3,7 +3,8 @@
 Every write carries an idempotency key that all its retries reuse, so it is applied at most once. The transport moves to
 the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a paused
 node still accepts connections; it doubles with each attempt. If the deadline passes and an attempt may have been
-applied, the error has `outcome_unknown` set.
+applied, the error has `outcome_unknown` set. A request fails at once when every node has failed in a way that retries
+cannot mend, such as an untrusted certificate.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from urllib.parse import quote, urlencode
 from runstate._runtime import clock
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
+from runstate._transport.http import AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate.codes import map_error
 from runstate.config import Config
@@ -69,7 +70,7 @@ class Transport:
         self._config = config
         self._endpoints = Endpoints(config.endpoints)
         self.keys = IdempotencyKeys()
-        self._http = HttpClient(config.ca_file)
+        self._http = HttpClient(config.ca_file, config.proxies)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
 
@@ -209,6 +210,7 @@ class _RetryLoop:
         deadline = self._time() + within_seconds + self._hold_seconds
         sent_at = clock.now()
         attempts, tried = 0, set[Endpoint]()
+        permanent: dict[Endpoint, AttemptError] = {}
         while True:
             endpoint = self._endpoints.pick(tried)
             if endpoint is None:
@@ -225,9 +227,14 @@ class _RetryLoop:
                 return _reply(response, sent_at, self._in_doubt)
             attempts += 1
             logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, response)
+            permanent.pop(endpoint, None)
+            if isinstance(response, AttemptError) and response.permanent:
+                permanent[endpoint] = response
             retries = self._config.retries
-            if self._http.closed or self._time() >= deadline or (retries is not None and attempts > retries):
-                raise self._unavailable(endpoint, response)
+            hopeless = self._http.closed or len(permanent) == len(self._endpoints.all)
+            if hopeless or self._time() >= deadline or (retries is not None and attempts > retries):
+                # A wrong setting is more useful to report than a node that happens to be down.
+                raise self._unavailable(*(permanent.popitem() if permanent else (endpoint, response)))
 
     async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
@@ -260,10 +267,13 @@ class _RetryLoop:
             status, message = 0, f"the client was closed during the request ({outcome})"
         else:
             status = last.status if isinstance(last, RunstateError) else 503
-            message = (
-                f"no node served the request in time ({outcome}); the last attempt went to {endpoint.url}: {last}. "
-                "Check that the cluster is running and reachable at that URL (`runstate up` starts a local one)."
-            )
+            problem = f"no node served the request in time ({outcome}); the last attempt went to {endpoint.url}"
+            remedy = "Check that the cluster is running and reachable at that URL (`runstate up` starts a local one)."
+            if isinstance(last, AttemptError):
+                remedy = last.remedy or remedy
+                if last.permanent:
+                    problem = f"failed to send the request to {endpoint.url} ({outcome})"
+            message = f"{problem}: {last}. {remedy}"
         error = UnavailableError(message, status=status, request_id=request_id)
         error.outcome_unknown = unknown
         error.__cause__ = last

@@ -68,6 +68,7 @@ class AsyncRunstate:
         ca_file: str | None = None,
         timeout: Duration | None = None,
         payload_store: str | os.PathLike[str] | None = None,
+        proxy: str | None = None,
     ) -> None:
         options = Options.given(
             api_key=api_key,
@@ -80,6 +81,7 @@ class AsyncRunstate:
             ca_file=ca_file,
             timeout=timeout,
             payload_store=payload_store,
+            proxy=proxy,
         )
         self._bind(Space(Session(options, random_holder)), owner=True)
 

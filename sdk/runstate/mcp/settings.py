@@ -46,6 +46,7 @@ class Settings:
                 space_id=file["RUNSTATE_SPACE_ID"],
                 endpoints=file.get("RUNSTATE_ENDPOINTS") or file.get("RUNSTATE_BASE_URL") or DEFAULT_ENDPOINT,
                 ca_file=file.get("RUNSTATE_CA_FILE"),
+                proxy=file.get("RUNSTATE_PROXY"),
             )
         try:
             config = resolve(options)
@@ -62,7 +63,7 @@ class Settings:
 
 
 def _read_env_file(path: Path) -> dict[str, str]:
-    file = _env_file.read(path, also=("RUNSTATE_RUN",))
+    file = _env_file.read(path, also=("RUNSTATE_RUN", "RUNSTATE_PROXY"))
     for name in ("RUNSTATE_API_KEY", "RUNSTATE_SPACE_ID"):
         if name not in file:
             cause = f"has no {name}" if path.exists() else "does not exist"
