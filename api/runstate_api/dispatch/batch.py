@@ -62,7 +62,7 @@ class BatchResult(msgspec.Struct, frozen=True, rename="camel"):
         index: The index of the log entry that decided the outcome.
         position: The operation's position in that entry.
         replayed: The equivalent of the Idempotency-Replayed header.
-        retryAfter: The equivalent of the Retry-After header, in seconds.
+        retryAfter: The exact wait of the Retry-After-Ms header, in seconds.
     """
 
     status: int

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from dataclasses import dataclass
 from email.utils import formatdate
 from http import HTTPStatus
@@ -45,7 +46,7 @@ class RenderedResponse(NamedTuple):
 class Responder:
     """Renders results.
 
-    The `X-Raft-Leader` and `Date` headers are cached for 0.1 s, except while there is no leader.
+    The `X-Raft-Leader` header and the dates are cached for 0.1 s, except while there is no leader.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -103,16 +104,18 @@ class Responder:
         return self._replica.status().leader_url
 
     def refresh(self) -> None:
-        """Update the cached `X-Raft-Leader` and `Date` headers."""
+        """Update the cached `X-Raft-Leader`, `Date` and `X-Cluster-Date` headers."""
         status = self._replica.status()
         leader = f"X-Raft-Leader: {status.leader_url}\r\n" if status.leader_url else ""
         wall_ms = self._replica.machine.read_wall_ms()  # 0 until this node has learned the cluster's time
-        self._tail = f"{leader}Date: {formatdate(wall_ms / 1000 or None, usegmt=True)}\r\n"
+        date = formatdate(wall_ms / 1000 or None, usegmt=True)
+        cluster_date = f"X-Cluster-Date: {date}\r\n" if wall_ms else ""  # a proxy replaces `Date` with its own time
+        self._tail = f"{leader}Date: {date}\r\n{cluster_date}"
         self._fresh_until = self._time() + _REFRESH_SECONDS if leader else 0.0
 
 
 def retry_after_seconds(status: int, wait_ms: int | None) -> float | None:
-    """Return the Retry-After value for a known wait, or the default for the status, or None."""
+    """Return the exact time before a retry: a known wait, or the default for the status, or None."""
     if wait_ms is None:
         wait_ms = RETRY_AFTER_DEFAULT_MS.get(status)
     if wait_ms is None:
@@ -122,9 +125,11 @@ def retry_after_seconds(status: int, wait_ms: int | None) -> float | None:
 
 
 def _retry_after(status: int, wait_ms: int | None) -> str:
-    """Return the Retry-After header line, or an empty string."""
+    """Return the header lines for the wait, or an empty string. HTTP allows only whole seconds in `Retry-After`."""
     seconds = retry_after_seconds(status, wait_ms)
-    return "" if seconds is None else f"Retry-After: {seconds:g}\r\n"
+    if seconds is None:
+        return ""
+    return f"Retry-After: {math.ceil(seconds)}\r\nRetry-After-Ms: {round(seconds * 1000)}\r\n"
 
 
 def with_request_id(error_body: bytes, request_id: str) -> bytes:

@@ -19,7 +19,13 @@ class StreamedResponse:
 
     def __init__(self, call: Call, content_type: str, headers: Mapping[str, str] | None = None) -> None:
         self._call = call
-        common = {"Content-Type": content_type, "Cache-Control": "no-store", "X-Request-Id": call.id, "Server": SERVER}
+        common = {
+            "Content-Type": content_type,
+            "Cache-Control": "no-store",
+            "X-Accel-Buffering": "no",  # nginx would hold back the parts until its buffer is full
+            "X-Request-Id": call.id,
+            "Server": SERVER,
+        }
         self.response = web.StreamResponse(headers={**common, **(headers or {})})
         self.response.force_close()
 

@@ -54,14 +54,16 @@ HEADERS = {
     "X-Raft-Index": "For a write, `index/position` of its log entry. For a read, `index/0` of the state that was read.",
     "X-Raft-Leader": "The URL of the leader.",
     "X-Feature-Level": "The cluster's feature level. If absent, the level is 1.",
-    "Date": "The cluster's time, or the node's own on a streamed response.",
-    "Retry-After": "How long to wait before retrying, from 0.05 to 30 seconds, if known.",
+    "Date": "The cluster's time, or the node's own on a streamed response. A proxy may replace it with its own.",
+    "X-Cluster-Date": "The cluster's time, in the format of Date. Absent from a streamed response.",
+    "Retry-After": "How long to wait before retrying, rounded up to whole seconds, from 1 to 30, if known.",
+    "Retry-After-Ms": "The exact wait of Retry-After, from 50 to 30,000 milliseconds.",
     "Idempotency-Replayed": "`true` if this is the stored response to an earlier request with the same key.",
     "WWW-Authenticate": "Always `Bearer`.",
     "ETag": "The version of the file, for If-None-Match.",
     "Location": "The relative URL to request instead.",
 }
-_COMMON_HEADERS = ("X-Request-Id", "X-Raft-Leader", "Date")
+_COMMON_HEADERS = ("X-Request-Id", "X-Raft-Leader", "Date", "X-Cluster-Date")
 _STATE_HEADERS = ("X-Raft-Index", "X-Feature-Level")
 # Other node endpoints send only the common headers.
 _NODE_HEADERS = {"batch": _STATE_HEADERS, "events.stream": ("X-Raft-Index",)}
@@ -136,7 +138,7 @@ def failures(endpoint: Endpoint, codes: Iterable[ErrorCode]) -> dict[str, Any]:
 def _failure(status: int, codes: list[ErrorCode]) -> dict[str, Any]:
     headers = ["X-Raft-Index"]
     if status in (409, 429, 503):
-        headers.append("Retry-After")
+        headers += ["Retry-After", "Retry-After-Ms"]
     if status == 401:
         headers.append("WWW-Authenticate")
     narrowed = {"properties": {"error": {"properties": {"code": {"enum": [code.code for code in codes]}}}}}

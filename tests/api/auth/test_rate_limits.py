@@ -41,7 +41,7 @@ def test_a_key_over_its_rate_waits_and_still_keeps_what_it_holds() -> None:
         refused = await until_refused(partial(api.call, "GET", "/scopes"))
         assert refused.code == "RATE_LIMITED"
         assert refused.error["message"].startswith("the API key exceeded its limit of 2 requests per second")
-        assert 0.05 <= float(refused.headers["Retry-After"]) <= 1
+        assert 50 <= int(refused.headers["Retry-After-Ms"]) <= 1_000
         for _ in range(2 * AT_ONCE):
             assert (await api.call("POST", "/claims/k/renew", {"token": token})).status == 200
         assert (await api.call("POST", "/claims/k/release", {"token": token})).status == 200
@@ -148,6 +148,6 @@ def test_bulk_submission_counts_once_per_task(batched: bool) -> None:
         assert (await api.call("POST", path, body)).status == 200
         refused = await api.call("GET", "/scopes")
         assert refused.code == "RATE_LIMITED"
-        assert float(refused.headers["Retry-After"]) > WINDOW_SECONDS
+        assert int(refused.headers["Retry-After-Ms"]) > 1_000 * WINDOW_SECONDS
 
     limited(ClientLimits(rate_of_key=2), scenario)

@@ -38,6 +38,7 @@ def test_an_outcome() -> None:
     outcome = Outcome(201, "", b'{"a":1}', 12, 3)
     status, headers, body = rendered(lambda responder: responder.render("req_1", outcome))
     assert (status, body) == ("HTTP/1.1 201 Created", b'{"a":1}')
+    assert headers.pop("X-Cluster-Date") == headers["Date"]
     date = parsedate_to_datetime(headers.pop("Date"))
     assert date.timestamp() == LocalReplica().machine.read_wall_ms() // 1000, "it is the cluster's time"
     assert headers == {
@@ -62,7 +63,7 @@ def test_a_refusal_gets_the_request_id_into_its_envelope() -> None:
     refused = ApiError(CLAIM_HELD, "held", retry_after_ms=2_500, holder="h")
     status, headers, body = rendered(lambda responder: responder.render_error("req_1", refused, 5))
     assert status == "HTTP/1.1 409 Conflict"
-    assert (headers["Retry-After"], headers["X-Raft-Index"]) == ("2.5", "5/0")
+    assert (headers["Retry-After"], headers["X-Raft-Index"]) == ("3", "5/0")
     assert json.loads(body) == {
         "error": {"code": "CLAIM_HELD", "message": "held", "details": {"holder": "h"}, "requestId": "req_1"}
     }
@@ -70,19 +71,20 @@ def test_a_refusal_gets_the_request_id_into_its_envelope() -> None:
 
 
 @pytest.mark.parametrize(
-    ("refused", "seconds"),
+    ("refused", "seconds", "ms"),
     [
-        (ApiError(RATE_LIMITED), "1"),
-        (ApiError(UNAVAILABLE), "0.5"),
-        (ApiError(RATE_LIMITED, retry_after_ms=0), "0.05"),
-        (ApiError(CLAIM_HELD, retry_after_ms=1_234), "1.234"),
-        (ApiError(CLAIM_HELD, retry_after_ms=3_600_000), "30"),
-        (ApiError(CLAIM_HELD), None),
-        (ApiError(STALE_CLAIM), None),
+        (ApiError(RATE_LIMITED), "1", "1000"),
+        (ApiError(UNAVAILABLE), "1", "500"),
+        (ApiError(RATE_LIMITED, retry_after_ms=0), "1", "50"),
+        (ApiError(CLAIM_HELD, retry_after_ms=1_234), "2", "1234"),
+        (ApiError(CLAIM_HELD, retry_after_ms=3_600_000), "30", "30000"),
+        (ApiError(CLAIM_HELD), None, None),
+        (ApiError(STALE_CLAIM), None, None),
     ],
 )
-def test_when_to_come_again(refused: ApiError, seconds: str | None) -> None:
-    assert rendered(lambda responder: responder.render_error("r", refused, 0))[1].get("Retry-After") == seconds
+def test_the_wait_is_given_in_whole_seconds_and_exactly(refused: ApiError, seconds: str | None, ms: str | None) -> None:
+    _, headers, _ = rendered(lambda responder: responder.render_error("r", refused, 0))
+    assert (headers.get("Retry-After"), headers.get("Retry-After-Ms")) == (seconds, ms)
 
 
 def test_headers_that_a_status_asks_for() -> None:

@@ -19,6 +19,7 @@ UNDOCUMENTED_HEADERS = {
     "referrer-policy",
     "server",
     "transfer-encoding",
+    "x-accel-buffering",
     "x-content-type-options",
 }
 
