@@ -56,3 +56,32 @@ async def test_only_who_may_ask_learns_that_there_is_nothing(api: Api) -> None:
     assert (await api.operate("GET", "/nothing", key=api.key)).status == 403
     assert (await api.operate("GET", "/nothing", key=None)).status == 401
     assert (await api.request("GET", "/v1/nothing", key="unknown")).status == 401
+
+
+@pytest.mark.parametrize("key", ["src/main.py", "x/release", "a/b/renew"])
+@served
+async def test_a_claim_is_renewed_and_released_after_a_proxy_has_decoded_its_key(api: Api, key: str) -> None:
+    owner = {"scopeId": await api.run(), "holder": "h", "holderSession": "1"}
+    token = {"token": (await api.call("POST", "/claims", {**owner, "key": key}))["token"]}
+    assert (await api.call("POST", f"/claims/{key}/renew", token, key="unknown")).status == 401
+    assert (await api.call("POST", f"/claims/{key}/renew", token))["generation"] == 1
+    assert (await api.call("POST", f"/claims/{key}/release", token))["released"]
+
+
+@served
+async def test_a_key_whose_slashes_were_merged_does_not_release_another_claim(api: Api) -> None:
+    owner = {"scopeId": await api.run(), "holder": "h", "holderSession": "1"}
+    double, single = [(await api.call("POST", "/claims", {**owner, "key": key}))["token"] for key in ("a//b", "a/b")]
+    reply = await api.call("POST", "/claims/a/b/release", {"token": double})
+    assert reply.code == "STALE_CLAIM"
+    assert "no proxy decodes the path" in reply.error["message"]
+    assert (await api.call("POST", "/claims/a%2Fb/verify", {"token": single}))["valid"]
+
+
+@served
+async def test_a_split_name_without_a_token_is_not_guessed(api: Api) -> None:
+    for method, path in (("PUT", "/runs/a/b"), ("PUT", "/permits/by-name/a/b/c"), ("POST", "/claims/a/b/revoke")):
+        reply = await api.call(method, path, {})
+        assert reply.status == 404
+        assert "no proxy decodes the path" in reply.error["message"]
+    assert "proxy" not in (await api.call("POST", "/tasks/a/b/cancel", {})).error["message"]
