@@ -7,8 +7,9 @@ import argparse
 import asyncio
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.backup_io import open_backup
-from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.client.backup_io import STDOUT, open_backup
+from runstate_api.cli.core.durations import whole_seconds
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
 
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
     from runstate_cluster.bootstrap.force_new_cluster import ReplicaSummary
     from runstate_cluster.config.node_config import NodeConfig
+
+WAIT_SECONDS = 30
+WAIT_SECONDS_MAX = 86_400
 
 
 def register(commands: "Commands") -> None:
@@ -29,18 +33,42 @@ def register(commands: "Commands") -> None:
         "made after the backup are lost. IDs and generations are never reused.",
     )
     parser.add_argument("file", metavar="FILE", help="backup file, or - for standard input")
+    parser.add_argument(
+        "--if-empty",
+        action="store_true",
+        help="restore only on the node with the lowest ID, and only if it is empty and all other nodes are running and "
+        "empty; exit with 0 and change nothing if a cluster exists. Safe to run before every start of every node",
+    )
+    parser.add_argument(
+        "--wait",
+        type=whole_seconds,
+        metavar="DURATION",
+        help=f"with --if-empty, how long to wait for FILE and the other nodes (default: {WAIT_SECONDS} seconds)",
+    )
     add_node_options(parser)
     parser.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    if arguments.wait is not None and not (arguments.if_empty and 0 <= arguments.wait <= WAIT_SECONDS_MAX):
+        raise CommandError(f"--wait needs --if-empty, and must be 0 to {WAIT_SECONDS_MAX} seconds", EXIT_USAGE)
+    if arguments.if_empty and arguments.file == STDOUT:
+        raise CommandError("--if-empty cannot read standard input: pass the path of the backup", EXIT_USAGE)
     config = node_config(arguments)
     log_to_stderr(config.log_level, config.log_format)
+    if arguments.if_empty:
+        from runstate_api.cli.node.restore_guard import reason_to_skip
+
+        if reason := reason_to_skip(arguments.file, config, WAIT_SECONDS if arguments.wait is None else arguments.wait):
+            print(f"Nothing to restore: {reason}.")
+            return 0
     restored = restore(arguments.file, config)
     print(
         f"Restored {restored.node_id} in {config.data} as the new cluster {restored.cluster_id}, entry "
         f"{restored.last_index}."
     )
+    if arguments.if_empty:
+        return 0
     print("Next steps:")
     print(f"  1. Start {restored.node_id} with the same configuration. It serves requests immediately.")
     if restored.others:
