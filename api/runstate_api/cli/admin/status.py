@@ -94,11 +94,13 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     connection = find_connection(arguments)
-    probes = _probe_all(connection.endpoints)
-    probes += _probe_all(_unprobed_leader(probes))
+    probes = _probe_all(connection, connection.endpoints)
+    probes += _probe_all(connection, _unprobed_leader(probes))
     details = _fetch_details(connection, probes)
     asked = {found.endpoint for found in probes}
-    probes += _probe_all([member["url"] for member in details.members if member["url"] and member["url"] not in asked])
+    probes += _probe_all(
+        connection, [member["url"] for member in details.members if member["url"] and member["url"] not in asked]
+    )
     rows = [_row(found, _find_member(found, probes, details.members)) for found in probes]
     verdict = _exit_status(rows, _has_leader(probes), details)
     if arguments.json:
@@ -114,9 +116,9 @@ def _run(arguments: argparse.Namespace) -> int:
     return verdict
 
 
-def _probe_all(endpoints: Sequence[str]) -> list[Probe]:
+def _probe_all(connection: Connection, endpoints: Sequence[str]) -> list[Probe]:
     with ThreadPoolExecutor(max_workers=max(1, len(endpoints))) as threads:
-        return list(threads.map(probe, endpoints))
+        return list(threads.map(lambda endpoint: probe(endpoint, connection.proxy), endpoints))
 
 
 def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDetails:

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 from urllib.parse import urlsplit
 
-from runstate_api.cli.client.http import connection_to
+from runstate_api.cli.client.connections import FAILURES, connection_to, describe_failure
+from runstate_api.cli.client.proxy import ProxyChoice
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 
@@ -92,7 +93,7 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     failures = []
     for endpoint in connection.endpoints:
         try:
-            return _download(endpoint, connection.operator_key, sink)
+            return _download(endpoint, connection.operator_key, connection.proxy, sink)
         except _DownloadError as error:
             failures.append(f"{endpoint}: {error}")
             if not sink.seekable():
@@ -102,18 +103,18 @@ def take_backup(connection: Connection, sink: BinaryIO) -> "BackupSummary":
     raise CommandError("\n  ".join(["failed to download a backup from any node:", *failures]))
 
 
-def _download(endpoint: str, key: str, sink: BinaryIO) -> "BackupSummary":
+def _download(endpoint: str, key: str, proxy: ProxyChoice, sink: BinaryIO) -> "BackupSummary":
     from runstate_cluster.backup.format import BackupError, Reader
     from runstate_cluster.backup.verify import verify_backup
 
-    connection = connection_to(endpoint, TIMEOUT_SECONDS)
+    connection = connection_to(endpoint, TIMEOUT_SECONDS, proxy)
     path = urlsplit(endpoint).path + "/admin/v1/backup"
     try:
         try:
             connection.request("GET", path, headers={"Authorization": f"Bearer {key}"})
             response = connection.getresponse()
-        except (OSError, http.client.HTTPException) as error:
-            raise _DownloadError(getattr(error, "strerror", None) or str(error) or type(error).__name__) from None
+        except FAILURES as error:
+            raise _DownloadError(describe_failure(error, TIMEOUT_SECONDS)) from None
         if response.status != http.HTTPStatus.OK:
             message = _error_message(response)
             if response.status in (401, 403):

@@ -1,4 +1,4 @@
-"""JSON-over-HTTP clients for the commands, built on `http.client` without proxies or redirects.
+"""JSON-over-HTTP clients for the commands, built on `http.client` without redirects.
 
 Commands must work while nodes are down, so calls fail over to the next endpoint, and errors name the endpoint and the
 cause. Writes carry an idempotency key, so a retry on another node is applied only once.
@@ -8,7 +8,6 @@ cause. Writes carry an idempotency key, so a retry on another node is applied on
 
 import http.client
 import json
-import socket
 import ssl
 import time
 import uuid
@@ -19,16 +18,14 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from runstate_api.cli.client.env_file import CA_FILE
+from runstate_api.cli.client.connections import FAILURES, connection_to, describe_failure, is_permanent
+from runstate_api.cli.client.proxy import ProxyChoice, direct
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.client.tls import tls_context
 from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.tls.contexts import peer_certificate
 
 # A node with no leader holds a request for up to 8 s, so the timeout must be longer than that.
 TIMEOUT_SECONDS = 12.0
-
-_UNKNOWN_CA_CODES = (18, 19, 20, 21)  # OpenSSL verification errors for an untrusted issuer
 
 
 class UnreachableError(Exception):
@@ -74,15 +71,6 @@ class NodeResponse(msgspec.Struct, frozen=True):
         return f"{error.get('code')}: {error.get('message')}"
 
 
-def connection_to(endpoint: str, timeout_seconds: float) -> http.client.HTTPConnection:
-    """Return an unopened connection. The timeout applies to each socket operation."""
-    url = urlsplit(endpoint)
-    host, port = url.hostname or "", url.port
-    if url.scheme == "https":
-        return http.client.HTTPSConnection(host, port, timeout=timeout_seconds, context=tls_context())
-    return http.client.HTTPConnection(host, port, timeout=timeout_seconds)
-
-
 def request(
     endpoint: str,
     method: str,
@@ -92,9 +80,10 @@ def request(
     key: str | None = None,
     idempotency_key: str | None = None,
     timeout_seconds: float = TIMEOUT_SECONDS,
+    proxy: ProxyChoice = direct,
 ) -> NodeResponse:
     """Send one request to one node. Raises Unreachable if no JSON response arrives in time."""
-    connection = connection_to(endpoint, timeout_seconds)
+    connection = connection_to(endpoint, timeout_seconds, proxy)
     headers = {"Accept": "application/json"}
     if key is not None:
         headers["Authorization"] = f"Bearer {key}"
@@ -109,17 +98,8 @@ def request(
         expires_at = peer_certificate(connection.sock).ends_at if isinstance(connection.sock, ssl.SSLSocket) else None
         response = connection.getresponse()
         text = response.read()
-    except TimeoutError:
-        raise UnreachableError(f"no answer within {timeout_seconds:g} s") from None
-    except ConnectionRefusedError:
-        raise UnreachableError("connection refused") from None
-    except socket.gaierror as error:
-        raise UnreachableError(f"no such host: {error.strerror}") from None
-    except ssl.SSLCertVerificationError as error:
-        hint = f"; {CA_FILE} names a private authority" if error.verify_code in _UNKNOWN_CA_CODES else ""
-        raise UnreachableError(f"its certificate is not accepted: {error.verify_message.rstrip('.')}{hint}") from None
-    except (OSError, UnicodeError, http.client.HTTPException) as error:
-        raise UnreachableError(str(error) or type(error).__name__) from None
+    except FAILURES as error:
+        raise UnreachableError(describe_failure(error, timeout_seconds)) from None
     finally:
         connection.close()
     try:
@@ -142,7 +122,8 @@ def operator_call(connection: Connection, method: str, path: str, body: object =
             "this command requires the operator key: pass --operator-key-file, set RUNSTATE_OPERATOR_KEY, or pass "
             "--data with the directory of a local cluster"
         )
-    return request_with_failover(connection.endpoints, method, path, key=connection.operator_key, body=body).body
+    key, proxy = connection.operator_key, connection.proxy
+    return request_with_failover(connection.endpoints, method, path, key=key, body=body, proxy=proxy).body
 
 
 def new_key(connection: Connection, path: str, body: dict[str, object]) -> dict[str, Any]:
@@ -161,7 +142,7 @@ def new_key(connection: Connection, path: str, body: dict[str, object]) -> dict[
 
 
 def request_with_failover(
-    endpoints: Sequence[str], method: str, path: str, *, key: str, body: object = None
+    endpoints: Sequence[str], method: str, path: str, *, key: str, proxy: ProxyChoice, body: object = None
 ) -> NodeResponse:
     """Send a request to each endpoint in turn and return the first successful response.
 
@@ -173,7 +154,7 @@ def request_with_failover(
     failures: list[str] = []
     for endpoint in endpoints:
         try:
-            reply = request(endpoint, method, path, body=body, key=key, idempotency_key=idempotency_key)
+            reply = request(endpoint, method, path, body=body, key=key, idempotency_key=idempotency_key, proxy=proxy)
         except UnreachableError as error:
             failures.append(f"{endpoint}: {error}")
             continue
@@ -211,8 +192,9 @@ RETRYABLE_STATUSES = (429, 502, 503, 504)
 class RetryingClient:
     """A client that reuses one connection and retries each call across the endpoints. `path` prefixes every call."""
 
-    def __init__(self, endpoints: tuple[str, ...], key: str, path: str) -> None:
-        self._endpoints = endpoints
+    def __init__(self, connection: Connection, key: str, path: str) -> None:
+        self._endpoints = connection.endpoints
+        self._proxy = connection.proxy
         self._headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
         self._path = path
         self._endpoint_index = 0
@@ -227,22 +209,29 @@ class RetryingClient:
 
         Raises:
             ApiResponseError: The cluster returned an error that is not retryable.
-            ClusterUnavailableError: The retries failed for a minute.
+            ClusterUnavailableError: The retries failed for a minute, or no retry can succeed with these settings.
         """
         key = uuid.uuid4().hex if of is None else sha256(msgspec.json.encode([method, path, of])).hexdigest()
         data = None if body is None else msgspec.json.encode(body)
         deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
+        permanent: dict[str, str] = {}
         while True:
+            endpoint = self._endpoints[self._endpoint_index % len(self._endpoints)]
+            permanent.pop(endpoint, None)
             try:
-                reply = self._send(method, path, data, key)
+                reply = self._send(endpoint, method, path, data, key)
                 failure = reply.error
                 if reply.status < 400:
                     return reply.body
                 if reply.status not in RETRYABLE_STATUSES:
                     raise ApiResponseError(reply)
-            except (OSError, http.client.HTTPException, ValueError) as error:
-                failure = str(error) or type(error).__name__
+            except (*FAILURES, ValueError) as error:
+                failure = describe_failure(error, TIMEOUT_SECONDS)
+                if is_permanent(error):
+                    permanent[endpoint] = f"{endpoint}: {failure}"
             self.close()
+            if permanent.keys() == set(self._endpoints):
+                raise ClusterUnavailableError(_unavailable_message(self._endpoints, list(permanent.values())))
             if time.monotonic() > deadline:
                 raise ClusterUnavailableError(
                     f"no node was available for {RETRY_TIMEOUT_SECONDS:.0f} s; last error: {failure}"
@@ -250,11 +239,11 @@ class RetryingClient:
             self._endpoint_index += 1
             time.sleep(RETRY_DELAY_SECONDS)
 
-    def _send(self, method: str, path: str, data: bytes | None, key: str) -> NodeResponse:
-        endpoint = self._endpoints[self._endpoint_index % len(self._endpoints)]
+    def _send(self, endpoint: str, method: str, path: str, data: bytes | None, key: str) -> NodeResponse:
         if self._connection is None:
-            self._connection = connection_to(endpoint, TIMEOUT_SECONDS)
-        self._connection.request(method, self._path + path, data, self._headers | {"Idempotency-Key": key})
+            self._connection = connection_to(endpoint, TIMEOUT_SECONDS, self._proxy)
+        target = urlsplit(endpoint).path + self._path + path
+        self._connection.request(method, target, data, self._headers | {"Idempotency-Key": key})
         response = self._connection.getresponse()
         text = response.read()
         return NodeResponse(endpoint, response.status, json.loads(text) if text else {})

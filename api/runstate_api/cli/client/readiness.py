@@ -5,6 +5,7 @@ from typing import Any
 import msgspec
 
 from runstate_api.cli.client.http import UnreachableError, request
+from runstate_api.cli.client.proxy import ProxyChoice, direct
 
 # A node serves /readyz from memory, so a slower response means that it is hung.
 PROBE_SECONDS = 2.0
@@ -36,10 +37,10 @@ class Probe(msgspec.Struct, frozen=True):
         return not self.problem or self.is_learner
 
 
-def probe(endpoint: str) -> Probe:
+def probe(endpoint: str, proxy: ProxyChoice = direct) -> Probe:
     """Check whether a node is ready. An unreachable node is reported in the result, not as an exception."""
     try:
-        response = request(endpoint, "GET", "/readyz", timeout_seconds=PROBE_SECONDS)
+        response = request(endpoint, "GET", "/readyz", timeout_seconds=PROBE_SECONDS, proxy=proxy)
     except UnreachableError as error:
         return Probe(endpoint, reachable=False, problem=str(error), body={})
     problem = "" if response.status == 200 else str(response.body.get("reason") or "not ready")

@@ -21,6 +21,7 @@ from runstate_api.cli.client.env_file import (
     SPACE_ID,
     read_environment_file,
 )
+from runstate_api.cli.client.proxy import PROXY, ProxyChoice, direct, find_proxy
 from runstate_api.cli.client.tls import trust
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_cluster.config.addresses import parse_url
@@ -29,12 +30,13 @@ DEFAULT_DIRECTORY = ".runstate"
 
 
 class Connection(msgspec.Struct, frozen=True):
-    """The endpoints, keys and space that a command uses. A field is None if it is not configured."""
+    """The endpoints, keys, space and proxy that a command uses. A key or space is None if it is not configured."""
 
     endpoints: tuple[str, ...]
     operator_key: str | None = None
     space_id: str | None = None
     api_key: str | None = None
+    proxy: ProxyChoice = direct
 
 
 def add_connection_options(parser: argparse.ArgumentParser, *, of_space: bool = False) -> None:
@@ -47,6 +49,9 @@ def add_connection_options(parser: argparse.ArgumentParser, *, of_space: bool = 
         group.add_argument(
             "--operator-key-file", metavar="PATH", help=f"file containing the operator key [{OPERATOR_KEY}]"
         )
+    group.add_argument(
+        "--proxy", metavar="URL", help=f"forward proxy: a URL, env for the standard variables, or none [{PROXY}]"
+    )
     group.add_argument(
         "--data",
         metavar="DIR",
@@ -64,7 +69,7 @@ def configure_operator_command(parser: argparse.ArgumentParser, run: object, **d
 
 def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> Connection:
     """Resolve the connection from flags, the environment and `DIR/env`. Raises CommandError without endpoints."""
-    for flag in ("endpoints", "operator_key_file", "api_key_file", "data", "space"):
+    for flag in ("endpoints", "operator_key_file", "api_key_file", "data", "space", "proxy"):
         if getattr(arguments, flag, None) == "":  # probably an unset shell variable: do not use a default
             raise CommandError(f"--{flag.replace('_', '-')} must not be empty", EXIT_USAGE)
     flags = {ENDPOINTS: arguments.endpoints or "", SPACE_ID: getattr(arguments, "space", None) or ""}
@@ -91,6 +96,7 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
         trusted.append(file)
     return Connection(
         endpoints=tuple(validate_endpoint(endpoint) for endpoint in endpoints),
+        proxy=find_proxy(arguments.proxy, environ),
         operator_key=_key(trusted, OPERATOR_KEY, "operator"),
         space_id=_first(trusted, SPACE_ID),
         api_key=_key(trusted, API_KEY, "API"),

@@ -39,6 +39,7 @@ class SpaceReader:
             )
         self.endpoints = connection.endpoints
         self.key = connection.api_key
+        self._proxy = connection.proxy
         self.now = datetime.now(UTC)
         self.feature_level = 1
         identity = self._request("GET", "/v1/whoami")
@@ -79,7 +80,7 @@ class SpaceReader:
 
     def _request(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         try:
-            response = request_with_failover(self.endpoints, method, path, key=self.key, body=body)
+            response = request_with_failover(self.endpoints, method, path, key=self.key, body=body, proxy=self._proxy)
         except ApiResponseError as error:
             if error.code == "FORBIDDEN":
                 error.args = (f"{error}; use another key, or create one with `runstate key create --permissions`",)

@@ -65,7 +65,7 @@ class Importer:
         space, done = self._begin(head, progress)
         keys = f"/admin/v1/spaces/{space}/keys"
         key = new_key(self._connection, keys, {"name": "import", "permissions": PERMISSIONS})
-        calls = RetryingClient(self._connection.endpoints, key["key"], f"/v1/spaces/{space}")
+        calls = RetryingClient(self._connection, key["key"], f"/v1/spaces/{space}")
         try:
             maker = LineImporter(calls, self._ids, feature_level)
             for position, (number, line) in islice(enumerate(read_lines(self._file), 1), done, None):
