@@ -23,7 +23,15 @@ from runstate_cluster.replica.status import MemberStatus, NodeStatus
 from runstate_cluster.resources import open_resources
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.fatal import Fatal, fatal
-from runstate_cluster.runtime.interfaces import Clocks, DiskPort, SyncPort, SystemClocks, TransportPort, WalPort
+from runstate_cluster.runtime.interfaces import (
+    Clocks,
+    DiskPort,
+    MemoryPort,
+    SyncPort,
+    SystemClocks,
+    TransportPort,
+    WalPort,
+)
 from runstate_cluster.runtime.log_throttle import InternalErrorLog
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.storage.crash_recovery import SnapshotResources, recover
@@ -55,7 +63,11 @@ class Resources(Protocol):
     @property
     def disk(self) -> DiskPort: ...
     @property
+    def memory(self) -> MemoryPort: ...
+    @property
     def incarnation(self) -> int: ...
+    @property
+    def joined_index(self) -> int: ...
     @property
     def syncer(self) -> SyncPort: ...
     async def close(self) -> None: ...
@@ -89,7 +101,8 @@ class Replica:
         self.machine = Machine()
         self.machine.on_internal_error = InternalErrorLog(log).report
         self.metrics = Metrics()
-        self.draining = False
+        self.removed = asyncio.Event()  # set when this node has been removed from the cluster, and should stop
+        self._stopping = False
         self._open_resources = resources
         self._clocks = clocks or SystemClocks(config.clock_skew_ms, Failpoints(config.failpoints))
         self._rng = rng or random.Random(secrets.randbits(128))
@@ -122,10 +135,12 @@ class Replica:
             wal=resources.wal,
             syncer=resources.syncer,
             disk=resources.disk,
+            memory=resources.memory,
             transport=resources.transport,
             snapshot_resources=resources.snapshots,
             snapshot=snapshot,
             incarnation=resources.incarnation,
+            joined_index=resources.joined_index,
             session=self._rng.getrandbits(63),
             clocks=self._clocks,
             rng=self._rng,
@@ -134,6 +149,7 @@ class Replica:
             subscribers=self._subscribers,
             snapshot_subscribers=self._snapshot_subscribers,
             archive=self._archive,
+            on_removed=self.removed.set,
         )
         self._raft = raft = RaftLoop(dependencies)
         self.machine.read_wall_ms = lambda: raft.wall_clock.now_ms(self._clocks.monotonic())
@@ -145,7 +161,7 @@ class Replica:
 
     async def stop(self, drain_seconds: float) -> None:
         """Transfer leadership, wait for requests in flight, and close. Takes little longer than `drain_seconds`."""
-        self.draining = True
+        self._stopping = True
         if self._backups is not None:
             self._backups.cancel()
             await asyncio.wait((self._backups,), timeout=1.0)  # the backup directory may hang
@@ -195,7 +211,7 @@ class Replica:
             deadline: Until this time, the operation is retried whenever it is known not to be in the log.
 
         Raises:
-            Unavailable: The operation was not applied. The subclass DiskExhausted means a lack of disk space.
+            Unavailable: The operation was not applied. DiskExhausted means a lack of disk space or memory.
             OutcomeUnknown: The operation may have been applied, or may still be.
             ValueError: The operation is larger than 2 MiB.
         """
@@ -239,7 +255,7 @@ class Replica:
         return back_up(raft.snapshots, self._resources.snapshots, index, self.node_id, self.machine.read_wall_ms())
 
     async def _wait_started(self, deadline: float) -> tuple[RaftLoop, float]:
-        """Wait for `start`. Returns the Raft loop, and the deadline converted to its clock."""
+        """Wait for `start`. Returns the Raft loop, and the deadline converted to its clock. Raises Unavailable."""
         seconds = deadline - asyncio.get_running_loop().time()
         if self._raft is None:
             try:
@@ -248,6 +264,8 @@ class Replica:
                 raise Unavailable("the node has not started") from None
             seconds = deadline - asyncio.get_running_loop().time()
         assert self._raft is not None
+        if self._raft.peer_set.is_leaving:
+            raise Unavailable(f"{self.node_id} was removed from the cluster; use another node")
         return self._raft, self._clocks.monotonic() + seconds
 
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
@@ -275,17 +293,27 @@ class Replica:
         return self.machine.cluster_id
 
     @property
+    def draining(self) -> bool:
+        """Whether this node is stopping, or is being removed from the cluster."""
+        return self._stopping or (self._raft is not None and self._raft.peer_set.is_leaving)
+
+    @property
     def ready(self) -> bool:
         """Whether this node can serve: it has a leader, has caught up since joining and is not draining."""
         return self._raft is not None and not self.draining and self._raft.is_ready()
 
     def set_peer_addresses(self, addresses: Mapping[str, str]) -> None:
-        """Replace the "host:port" addresses of all members, by node ID. Call only after `start`.
+        """Replace the `peers` option: "host:port" addresses by node ID. Call only after `start`.
 
         Raises TransportError, and then changes nothing.
         """
         assert self._resources is not None
         self._resources.transport.set_addresses(addresses)
+
+    def check_peer_address(self, node_id: str, address: str) -> None:
+        """Raise TransportError if this node could not connect to a new member at this address."""
+        assert self._resources is not None
+        self._resources.transport.check_address(node_id, address)
 
     def incarnation_of(self, node_id: str) -> int | None:
         """Return the incarnation of a connected voter or learner, or None if it is not connected."""

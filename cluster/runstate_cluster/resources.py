@@ -10,6 +10,7 @@ from functools import partial
 from runstate_cluster.bootstrap.genesis import await_genesis
 from runstate_cluster.bootstrap.protocol import BootstrapResponder
 from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.memory.gauge import MIB, MemoryGauge
 from runstate_cluster.replica.disk_monitor import DiskThresholds, LocalDisk, prepare_disk
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.failpoints import Failpoints
@@ -39,10 +40,15 @@ class NodeResources:
     transport: PeerTransport
     sync_watchdog: SyncWatchdog
     syncer: WalSyncer
+    memory: MemoryGauge
 
     @property
     def incarnation(self) -> int:
         return self.directory.incarnation
+
+    @property
+    def joined_index(self) -> int:
+        return self.directory.joined_index
 
     async def close(self) -> None:
         await self.transport.close()
@@ -92,24 +98,27 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         boot_ids,
         release=release(),
     )
-    transport = PeerTransport(
+    transport: PeerTransport = PeerTransport(
         me,
         config.peers,
         listen=config.peer_listen or config.peers[config.id],
         heartbeat_ms=config.heartbeat_ms,
         certificates=certificates,
         allow_plaintext=config.allow_plaintext_peers,
-        responder=BootstrapResponder(directory, config.peers.keys(), wal.genesis),
+        responder=BootstrapResponder(directory, config.peers.keys(), wal.genesis, lambda: transport.member_list()),
         boot_history=BootHistory(directory.path, lambda: wal.durable_term, directory.condemn),
         end=end,
     )
     settings = SnapshotSettings(kept_entries=config.log_kept_entries)
     has_room = partial(_has_room, disk, thresholds)
-    snapshots = SnapshotResources(folder, DiskThread(end), wal.identity, settings, points, directory.condemn, has_room)
+    memory = MemoryGauge(config.memory_limit_mib * MIB)
+    snapshots = SnapshotResources(
+        folder, DiskThread(end), wal.identity, settings, points, directory.condemn, has_room, memory.read
+    )
     sync_watchdog = SyncWatchdog(end)
     sync_watchdog.start()
     syncer = WalSyncer(wal, sync_watchdog, DiskThread(end, "WAL"), points)
-    return NodeResources(directory, disk, wal, snapshots, transport, sync_watchdog, syncer)
+    return NodeResources(directory, disk, wal, snapshots, transport, sync_watchdog, syncer, memory)
 
 
 def _has_room(disk: LocalDisk, thresholds: DiskThresholds) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from runstate_cluster.runtime.interfaces import InstallMark, LogRecord
+from runstate_cluster.runtime.interfaces import InstallMark, LogRecord, MemoryReading
 from runstate_cluster.transport.rollback_detection import SeenBoot
 
 
@@ -79,6 +79,16 @@ class Disk:
     @staticmethod
     def with_genesis(entry: bytes) -> Disk:
         return Disk([(b"\x20" + entry, 1, 1)], 1, None, 1)
+
+
+@dataclass
+class SimulatedMemory:
+    """Implements `MemoryPort`. Without a reading, the node resembles a build that reports no memory."""
+
+    reading: MemoryReading | None = None
+
+    def read(self) -> MemoryReading | None:
+        return self.reading
 
 
 @dataclass

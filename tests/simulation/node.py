@@ -17,7 +17,7 @@ from runstate_cluster.runtime.fatal import SYNC_TIMEOUT_S, Fatal, guarded
 from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.wal.records import WalIdentity
 from tests.simulation.clocks import SimulatedClocks
-from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
+from tests.simulation.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
 from tests.simulation.snapshots import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.transport import SimulatedBootHistory, SimulatedTransport
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
@@ -38,6 +38,7 @@ class SimulatedResources:
     incarnation: int
 
     syncer: SimulatedSyncs
+    memory: SimulatedMemory
 
     async def close(self) -> None:
         await self.transport.close()
@@ -150,6 +151,7 @@ class SimulatedNode:
         self.id = node_id
         self.incarnation = incarnation
         self.disk = disk
+        self.memory = SimulatedMemory()
         self.clocks = SimulatedClocks(cluster.loop)
         self.replica: Replica | None = None
         self.thread: SimulatedThread | None = None
@@ -235,11 +237,16 @@ class SimulatedNode:
         self.thread = SimulatedThread(end, rng, JOB_TAKES_S, lambda act: cluster.network.when_awake(self.id, act))
         owner = WalIdentity("simulated", self.id, self.incarnation)
         images = SnapshotResources(
-            SimulatedSnapshotStore(self.disk), self.thread, owner, cluster.limits, condemn=self.disk.condemn
+            SimulatedSnapshotStore(self.disk),
+            self.thread,
+            owner,
+            cluster.limits,
+            condemn=self.disk.condemn,
+            read_memory=self.memory.read,
         )
         journal, space = SimulatedWal(self.disk), SimulatedSpace(self.disk)
         self.syncs = syncs = SimulatedSyncs(self, journal)
-        return SimulatedResources(self, journal, space, images, transport, self.incarnation, syncs)
+        return SimulatedResources(self, journal, space, images, transport, self.incarnation, syncs, self.memory)
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:
         if self.ended is None and not self._hangs:

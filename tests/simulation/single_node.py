@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -33,7 +33,7 @@ from runstate_cluster.transport.rollback_detection import BootHistory
 from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_entry, encode_operation, genesis_entry
 from tests.simulation.cluster import ELECTION_TIMEOUT_MS, WALL_MS, SimulatedClocks
-from tests.simulation.disk import Disk, SimulatedSpace, SimulatedWal
+from tests.simulation.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
 from tests.simulation.snapshots import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
 
@@ -282,6 +282,7 @@ class _Resources:
     transport: ScriptedTransport
     incarnation: int
     syncer: "ScriptedSyncs"
+    memory: SimulatedMemory = field(default_factory=SimulatedMemory)
 
     async def close(self) -> None:
         pass

@@ -28,7 +28,12 @@ GAUGES = {
     "disk_ballast": "1 while the ballast file exists.",
     "backup_every_seconds": "The interval between scheduled backups, or 0 without a backup_directory.",
     "backup_seconds": "Unix time of the newest backup in backup_directory, or 0 if there is none.",
-    "disk_exhausted": "1 while this node is the leader and rejects new work for lack of disk space.",
+    "disk_exhausted": "1 while this node is the leader and rejects new work for lack of disk space or memory.",
+    "memory_used_bytes": "This node's memory, without the page cache and freed memory. 0 if it cannot be measured.",
+    "memory_limit_bytes": "This node's tightest memory limit, less what other processes use of it.",
+    "memory_high_mark_bytes": "The memory use from which new work is rejected.",
+    "memory_low": "1 while this node uses 80 % of its memory high mark or more.",
+    "memory_exhausted": "1 while this node is the leader and rejects new work because a voter lacks memory.",
 }
 
 # Help texts of the counters, histograms and per-member gauges.
@@ -39,7 +44,7 @@ _HELP = {
     "operations_proposed": "Operations that this node appended as leader.",
     "operations_applied": "Operations that this node applied.",
     "operations_refused": "Operations rejected because a proposal queue was full.",
-    "operations_exhausted": "Operations of this node's clients rejected for lack of disk space.",
+    "operations_exhausted": "Operations of this node's clients rejected for lack of disk space or memory.",
     "reads": "Linearizable reads.",
     "read_rounds": "ReadIndex rounds. One round can serve many reads.",
     "syncs": "WAL fsyncs.",

@@ -30,6 +30,7 @@ from runstate_cluster.config.options import (
     from_file,
     show,
 )
+from runstate_statemachine.core.cluster_record import MEMBERS_MAX
 
 _NODE_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 _ADDRESS = "must be host:port with a port from 1 to 65535 (an IPv6 host in brackets)"
@@ -38,6 +39,7 @@ _ADDRESS = "must be host:port with a port from 1 to 65535 (an IPv6 host in brack
 MIN_HEARTBEATS_PER_ELECTION = 4
 
 CLIENTS_MAX = 1_000_000
+MEMORY_LIMIT_MIN_MIB = 128  # below this, an empty node would reject work
 
 _FILES = (
     "operator_key_file",
@@ -67,6 +69,7 @@ def find_violations(config: "NodeConfig") -> list[tuple[str, str]]:
         *_tls(config),
         *_timing(config),
         *_disk(config),
+        *_memory(config),
         *_backups(config),
         *_files(config),
     ]
@@ -81,11 +84,8 @@ def _identity(config: "NodeConfig") -> Violations:
     if config.id not in config.peers:
         members = ", ".join(config.peers) or "no members"
         yield "peers", f"must list this node, {config.id!r}, as well as the others; it lists {members}"
-    if len(config.peers) % 2 == 0 or len(config.peers) > 7:
-        yield (
-            "peers",
-            (f"must list 1, 3, 5 or 7 members, not {len(config.peers)}: an even number adds no fault tolerance"),
-        )
+    if len(config.peers) > MEMBERS_MAX:
+        yield "peers", f"must list at most {MEMBERS_MAX} members, not {len(config.peers)}"
 
 
 def _addresses(config: "NodeConfig") -> Violations:
@@ -183,6 +183,11 @@ def _disk(config: "NodeConfig") -> Violations:
         )
 
 
+def _memory(config: "NodeConfig") -> Violations:
+    if config.memory_limit_mib and config.memory_limit_mib < MEMORY_LIMIT_MIN_MIB:
+        yield "memory_limit_mib", f"must be 0 (detected limits only) or at least {MEMORY_LIMIT_MIN_MIB}"
+
+
 def _backups(config: "NodeConfig") -> Violations:
     if not 1 <= config.backup_minutes <= 525_600:
         yield "backup_minutes", "must be 1 to 525600 (one year)"
@@ -225,7 +230,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     peers: Annotated[
         dict[str, str],
-        _option("ID and peer address of every member, including this node", "n1=10.0.0.1:7080,…"),
+        _option("ID and peer address of every member, including this node; members that are added later need not be listed", "n1=10.0.0.1:7080,…"),
     ]
     peer_listen: Annotated[
         str,
@@ -340,6 +345,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
         int,
         _option("size of the `ballast` file that reserves space in the data directory, in MiB; 0 disables it", "256"),
     ] = 256
+    memory_limit_mib: Annotated[
+        int,
+        _option(
+            "memory, in MiB, that the node tries to stay within by rejecting new work; lower cgroup, process and "
+            "machine limits still apply; 0 uses only those",
+            "4096",
+        ),
+    ] = 0
     backup_directory: Annotated[
         Path | None,
         _option(

@@ -13,7 +13,7 @@ from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.fatal import InvariantViolation
-from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.runtime.interfaces import Clocks, MemoryReading
 
 
 class AppendHandler:
@@ -22,6 +22,7 @@ class AppendHandler:
     Args:
         on_leader_message: Called after each AppendEntries from the current leader has been processed.
         free_bytes: Returns the latest reading of free disk space, which every response carries.
+        memory: The same for memory.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class AppendHandler:
         wall_clock: WallClock,
         on_leader_message: Callable[[str, AppendEntries], None],
         free_bytes: Callable[[], int],
+        memory: Callable[[], MemoryReading | None],
     ) -> None:
         self._state = state
         self._outbox = outbox
@@ -45,6 +47,7 @@ class AppendHandler:
         self._wall_clock = wall_clock
         self._on_leader_message = on_leader_message
         self._free_bytes = free_bytes
+        self._memory = memory
         self._acknowledged = (0, 0)  # (term, highest match index reported to its leader)
 
     @property
@@ -110,5 +113,6 @@ class AppendHandler:
                 state.last_index,
                 self._clocks.wall_ms(),
                 self._free_bytes(),
+                self._memory(),
             ),
         )

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias, cast
 
 import msgspec
 
-from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.runtime.interfaces import MemoryReading, Message
 
 # (sender, frame, monotonic time) -> True if the frame needs no iteration of the Raft loop
 Handler: TypeAlias = Callable[[str, Any, float], bool | None]
@@ -35,7 +35,8 @@ class AppendEntries(Frame, frozen=True, tag="append_entries"):
         digest: The leader's applied index, and its chain digest at that index.
         quiet: The frame only announces the commit index. The follower responds only if its log does not match.
         members: Sent once a second. Each member's match index, free disk bytes and clock offset in milliseconds.
-        exhausted: Sent with `members`. Why the leader rejects new work for lack of disk space, if it does.
+        exhausted: Sent with `members`. Why the leader rejects new work for lack of disk space or memory, if it does.
+        memory: Sent with `members`. The memory of each member that has reported it.
     """
 
     round: int
@@ -49,6 +50,7 @@ class AppendEntries(Frame, frozen=True, tag="append_entries"):
     quiet: bool
     members: dict[str, tuple[int, int | None, int | None]] | None = None
     exhausted: str | None = None
+    memory: dict[str, MemoryReading] | None = None
 
 
 class AppendResponse(Frame, frozen=True, tag="appended"):
@@ -61,6 +63,7 @@ class AppendResponse(Frame, frozen=True, tag="appended"):
         last_index: The end of the follower's log.
         wall_ms: The follower's system clock.
         free_bytes: The follower's latest reading of free disk space.
+        memory: Its latest reading of memory.
     """
 
     round: int
@@ -71,6 +74,7 @@ class AppendResponse(Frame, frozen=True, tag="appended"):
     last_index: int
     wall_ms: int
     free_bytes: int | None = None
+    memory: MemoryReading | None = None
 
 
 class PreVote(Frame, frozen=True, tag="pre_vote"):
@@ -153,8 +157,8 @@ class Propose(Frame, frozen=True, tag="propose"):
 class ProposalRejection(Frame, frozen=True, tag="refused"):
     """These operations were not appended in `proposed_term`, and never will be.
 
-    `exhausted` means that the cause is a lack of disk space. The proposer then fails them with `reason` instead of
-    retrying.
+    `exhausted` means that the cause is a lack of disk space or memory. The proposer then fails them with `reason`
+    instead of retrying.
     """
 
     proposed_term: int

@@ -3,7 +3,8 @@
 The operations queued during one iteration become one log entry, urgent ones first. An entry holds at most
 MAX_ENTRY_OPERATIONS operations or MAX_ENTRY_BYTES; a larger operation gets an entry of its own. The queue appends only
 while fewer than MAX_IN_FLIGHT entries are uncommitted. It is bounded, and reserves a third of its capacity for urgent
-operations, so that lease renewals succeed under overload.
+operations, so that lease renewals succeed under overload. Membership changes wait in a lane of their own until
+`replica.member_changes` lets one pass.
 
 Invariants:
 
@@ -22,6 +23,7 @@ from runstate_cluster.raft.outbox import Outbox
 from runstate_cluster.raft.state import RaftState
 from runstate_cluster.runtime.interfaces import Clocks
 from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.membership.changes import OPERATOR_CHANGES
 from runstate_statemachine.schema.log_entry import Origin, encode_entry
 
 MAX_ENTRY_OPERATIONS = 512
@@ -112,13 +114,20 @@ class ProposalQueue:
         self._await_applied = await_applied
         self._urgent: deque[tuple[Origin, bytes]] = deque()
         self._normal: deque[tuple[Origin, bytes]] = deque()
+        self._member_changes: deque[tuple[Origin, bytes]] = deque()
+        self._lanes = (self._urgent, self._normal, self._member_changes)
         self._capacity = Capacity(MAX_QUEUED_OPERATIONS, MAX_QUEUED_BYTES)
         self._sessions: dict[tuple[str, int], _Session] = {}
         self._in_flight: deque[tuple[int, float]] = deque()  # (index, appended at)
         self.paused = False  # during a leadership transfer
-        self.exhausted: str | None = None  # why new work is rejected for lack of disk space, if it is
+        self.exhausted: str | None = None  # why new work is rejected for lack of disk space or memory, if it is
+        self.exempt: Callable[[bytes], bool] | None = None  # selects operations that are accepted even then
 
     # ------------------------------------------------------------------ enqueueing
+
+    def bars(self, operation: bytes) -> bool:
+        """Return whether an operation that is not urgent must be rejected with `exhausted`."""
+        return self.exhausted is not None and (self.exempt is None or not self.exempt(operation))
 
     def offer(self, sequence: int, urgent: bool, operation: bytes) -> bool:
         """Enqueue one of the leader's own operations. Returns False if the queue is full."""
@@ -137,7 +146,7 @@ class ProposalQueue:
         rejected: list[int] = []
         exhausted: list[int] = []
         for sequence, urgent, operation in frame.operations:
-            barred = self.exhausted is not None and not urgent
+            barred = not urgent and self.bars(operation)
             if sequence > session.highest:
                 session.highest = sequence
                 if barred or not self._accept((node_id, frame.session, sequence), urgent, operation):
@@ -153,7 +162,10 @@ class ProposalQueue:
     def _accept(self, origin: Origin, urgent: bool, operation: bytes) -> bool:
         if not self._capacity.try_add(len(operation), urgent):
             return False
-        (self._urgent if urgent else self._normal).append((origin, operation))
+        if operation.startswith(OPERATOR_CHANGES):
+            self._member_changes.append((origin, operation))
+        else:
+            (self._urgent if urgent else self._normal).append((origin, operation))
         return True
 
     def _reject(
@@ -175,9 +187,9 @@ class ProposalQueue:
 
     def stop_leading(self, term: int) -> None:
         """Return all queued operations to their proposers, because the leadership of `term` has ended."""
-        waiting = [*self._urgent, *self._normal]
-        self._urgent.clear()
-        self._normal.clear()
+        waiting = [queued for lane in self._lanes for queued in lane]
+        for lane in self._lanes:
+            lane.clear()
         self._capacity = Capacity(MAX_QUEUED_OPERATIONS, MAX_QUEUED_BYTES)
         by_session: dict[tuple[str, int], list[int]] = {}
         for (node_id, session, sequence), _ in waiting:
@@ -192,7 +204,7 @@ class ProposalQueue:
     def withdraw(self, sequences: set[int]) -> set[int]:
         """Remove operations of this node from the queue. Returns those found, which will never be appended."""
         found: set[int] = set()
-        for lane in (self._urgent, self._normal) if sequences else ():
+        for lane in self._lanes if sequences else ():
             kept = []
             for origin, operation in lane:
                 if origin[0] == self._state.node_id and origin[2] in sequences:
@@ -206,7 +218,7 @@ class ProposalQueue:
 
     def append(self) -> None:
         """Batch queued operations into log entries, up to the limit on uncommitted entries."""
-        while self._capacity.operations and len(self._in_flight) < MAX_IN_FLIGHT and not self.paused:
+        while (self._urgent or self._normal) and len(self._in_flight) < MAX_IN_FLIGHT and not self.paused:
             taken: list[tuple[Origin, bytes]] = []
             size = 0
             for lane in (self._urgent, self._normal):
@@ -218,6 +230,15 @@ class ProposalQueue:
                     size += length
                     self._capacity.remove(length)
             self._append([operation for _, operation in taken], [origin for origin, _ in taken])
+
+    def append_member_change(self) -> bool:
+        """Append the oldest queued membership change as an entry of its own. Returns whether there was one."""
+        if not self._member_changes:
+            return False
+        origin, operation = self._member_changes.popleft()
+        self._capacity.remove(len(operation))
+        self._append([operation], [origin])
+        return True
 
     def append_empty(self) -> None:
         """Append an entry without operations, so that the state machine processes its expired deadlines."""

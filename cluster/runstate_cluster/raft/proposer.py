@@ -46,7 +46,7 @@ class Unavailable(Exception):
 
 
 class DiskExhausted(Unavailable):
-    """The operation was not applied, and retries fail until disk space is freed. The message names the nodes."""
+    """The operation was not applied, and retries fail until disk space or memory is freed. The message says which."""
 
 
 class OutcomeUnknown(Exception):
@@ -184,8 +184,11 @@ class Proposer:
     def _offer(self) -> None:
         queue = self._local_queue()
         if (reason := queue.exhausted) is not None:
-            while self._normal:
-                self._fail_exhausted(self._normal.popleft(), reason)
+            for _ in range(len(self._normal)):
+                if queue.bars(self._normal[0].operation):
+                    self._fail_exhausted(self._normal.popleft(), reason)
+                else:
+                    self._normal.rotate(-1)
         for lane in (self._urgent, self._normal):
             while (proposal := self._peek(lane)) is not None:
                 if not queue.offer(self._next_sequence, proposal.urgent, proposal.operation):

@@ -31,6 +31,7 @@ from runstate_cluster.raft.state import GENESIS_INDEX, RaftState
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import InvariantViolation
+from runstate_cluster.runtime.interfaces import MemoryReading
 
 SENT = failpoints.declare("leader.sent", "entries were sent to one follower but not to the others")
 
@@ -43,9 +44,11 @@ MAX_FRAME_BYTES = 1 << 20  # a larger entry is sent in a frame of its own
 log = logging.getLogger("cluster.replication")
 
 
-# The `members` and `exhausted` fields of AppendEntries.
-ClusterReport: TypeAlias = tuple[dict[str, tuple[int, int | None, int | None]] | None, str | None]
-NO_REPORT: ClusterReport = (None, None)
+# The `members`, `exhausted` and `memory` fields of AppendEntries.
+ClusterReport: TypeAlias = tuple[
+    dict[str, tuple[int, int | None, int | None]] | None, str | None, dict[str, MemoryReading] | None
+]
+NO_REPORT: ClusterReport = (None, None, None)
 
 
 @dataclass
@@ -65,6 +68,7 @@ class Progress:
     sent_at: float = float("-inf")
     sent_commit: int = 0
     free_bytes: int | None = None  # as last reported
+    memory: MemoryReading | None = None  # as last reported
     awaited_index: int = 0  # a caller on the follower is waiting for this entry
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)  # (round, bytes) of frames with entries
     in_flight_bytes: int = 0
@@ -120,6 +124,14 @@ class Replication:
         """Reset the progress of all followers. The no-op entry must already be in the log."""
         self.round = 0
         self.progress = {peer: self._new_progress(peer, self._state.no_op_index) for peer in self._state.peer_ids}
+
+    def on_peers_changed(self) -> None:
+        """On the leader, start replicating to new peers and stop for removed ones."""
+        if self._state.is_leader:
+            self.progress = {
+                peer: self.progress.get(peer) or self._new_progress(peer, self._state.last_index + 1)
+                for peer in self._state.peer_ids
+            }
 
     def _new_progress(self, node_id: str, next_index: int) -> Progress:
         self._state.consensus.reset_match_index(node_id)
@@ -234,7 +246,7 @@ class Replication:
             previous = 0  # it needs a snapshot; index 0 matches any log and only asserts leadership
         else:
             previous_term = state.term_at(previous)
-        members, exhausted = NO_REPORT if quiet else self._cluster_report(node_id, now)
+        members, exhausted, memory = NO_REPORT if quiet else self._cluster_report(node_id, now)
         frame = AppendEntries(
             state.term,
             self.round,
@@ -248,6 +260,7 @@ class Replication:
             quiet,
             members,
             exhausted,
+            memory,
         )
         if not self._outbox.send_now(node_id, frame):
             return False
@@ -260,7 +273,9 @@ class Replication:
 
     def on_append_response(self, node_id: str, frame: AppendResponse, now: float) -> bool:
         """Handle a response of the current term. Returns whether the follower is caught up and was not being probed."""
-        progress = self.progress[node_id]
+        progress = self.progress.get(node_id)
+        if progress is None:  # the sender was removed
+            return False
         if progress.incarnation != frame.incarnation:
             if progress.incarnation is not None:
                 log.warning("node %s reconnected with a different data directory", node_id)
@@ -268,7 +283,7 @@ class Replication:
                 self.progress[node_id] = progress = self._new_progress(node_id, next_index)
             progress.incarnation = frame.incarnation
         progress.responded_at = now
-        progress.free_bytes = frame.free_bytes
+        progress.free_bytes, progress.memory = frame.free_bytes, frame.memory
         progress.responded_round = max(progress.responded_round, frame.round)
         while progress.in_flight and progress.in_flight[0][0] <= frame.round:
             progress.in_flight_bytes -= progress.in_flight.popleft()[1]
@@ -309,10 +324,10 @@ class Replication:
         """Return the voting followers that have responded since a monotonic time."""
         return {node for node, p in self._voters() if p.responded_at >= since}
 
-    def incarnation_at(self, node_id: str, index: int) -> int | None:
-        """Return the incarnation of a voter or learner if it durably has the log up to `index`, otherwise None."""
+    def incarnation_at(self, node_id: str, index: int, since: float) -> int | None:
+        """Return a peer's incarnation if it durably has the log up to `index` and has responded since a time."""
         progress = self.progress.get(node_id)
-        if progress is None or progress.expelled or progress.match_index < index:
+        if progress is None or progress.expelled or progress.match_index < index or progress.responded_at < since:
             return None
         return progress.incarnation
 

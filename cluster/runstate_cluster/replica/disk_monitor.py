@@ -6,7 +6,7 @@ There are three thresholds:
 - Below `ballast`, the node deletes its ballast file, which leaves more space for running work to finish.
 - Below `stop`, the node exits with its files intact, and does not start until space is freed.
 
-The leader rejects new work before it enters the log if the leader itself is low, or if it cannot form a quorum without
+The leader rejects new work (see `exhaustion`) if the leader itself is low, or if it cannot form a quorum without
 a low follower. One low follower out of three nodes therefore blocks nothing: if its disk fills, it exits and the others
 continue. Renewals, releases, acks, nacks and expirations are always accepted, because they are small and let work
 finish. A follower that has not reported its space is not low. A new leader waits one election timeout for reports
@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.quorum import Quorum
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.raft.state import RaftState
@@ -127,7 +126,6 @@ class DiskMonitor:
         state: RaftState,
         quorum: Quorum,
         replication: Replication,
-        queue: ProposalQueue,
         worker: Worker,
         metrics: Metrics,
         fatal: Fatal,
@@ -138,7 +136,6 @@ class DiskMonitor:
         self._state = state
         self._quorum = quorum
         self._replication = replication
-        self._queue = queue
         self._worker = worker
         self._metrics = metrics
         self._fatal = fatal
@@ -150,23 +147,10 @@ class DiskMonitor:
         metrics.disk_free_bytes, metrics.disk_low_mark_bytes = self.free_bytes, thresholds.low
 
     def tick(self, now: float) -> None:
-        """Poll the disk if due, and start or stop rejecting new work. Called several times a second."""
+        """Poll the disk if due. Called several times a second."""
         if now >= self._poll_at:
             self._poll_at = now + POLL_S
             self._poll(now)
-        reason = self._rejection_reason(now) if self._state.is_leader else None
-        if (reason is None) != (self._queue.exhausted is None):
-            if reason is not None:
-                log.warning("rejecting new work: %s", reason)
-            elif self._state.is_leader:
-                log.warning("accepting new work again: enough disk space is free")
-        self._queue.exhausted = reason
-        self._metrics.disk_exhausted = int(reason is not None)
-
-    @property
-    def exhausted(self) -> str | None:
-        """Why this leader rejects new work, or None if it accepts work or is not the leader."""
-        return self._queue.exhausted if self._state.is_leader else None
 
     # ------------------------------------------------------------------ this node's disk
 
@@ -212,7 +196,7 @@ class DiskMonitor:
 
     # ------------------------------------------------------------------ the leader's decision
 
-    def _rejection_reason(self, now: float) -> str | None:
+    def rejection_reason(self, now: float) -> str | None:
         """Return the error message for clients if new work must be rejected, otherwise None."""
         me = self._state.node_id
         if self._is_low(self.free_bytes):

@@ -36,16 +36,18 @@ from runstate_cluster.replica.deadline_proposer import DeadlineProposer
 from runstate_cluster.replica.disk_monitor import DiskMonitor, DiskThresholds
 from runstate_cluster.replica.dispatch import Dispatcher
 from runstate_cluster.replica.divergence_check import DivergenceCheck
+from runstate_cluster.replica.exhaustion import ExhaustionGuard
 from runstate_cluster.replica.final_message import FinalMessage
 from runstate_cluster.replica.inbox import Inbox
 from runstate_cluster.replica.leadership import Leadership
 from runstate_cluster.replica.member_progress import MemberProgress
-from runstate_cluster.replica.member_promotion import MemberPromotion
+from runstate_cluster.replica.member_changes import MemberChanges
+from runstate_cluster.replica.peer_set import PeerSet
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.replica.ticker import Ticker
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import Fatal
-from runstate_cluster.runtime.interfaces import Clocks, DiskPort, SyncPort, TransportPort, WalPort
+from runstate_cluster.runtime.interfaces import Clocks, DiskPort, MemoryPort, SyncPort, TransportPort, WalPort
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_cluster.snapshotting.coordinator import SnapshotCoordinator
 from runstate_cluster.storage.crash_recovery import SnapshotResources
@@ -69,6 +71,7 @@ class Dependencies:
     Attributes:
         snapshot: The snapshot from which `machine` was loaded.
         incarnation: The random ID of the data directory.
+        joined_index: The index of the member list by which the data directory joined the cluster, or 0.
         session: The random ID of this process.
         rng: The source of timeouts and nonces.
         entropy: Returns 16 random bytes for a log entry.
@@ -76,6 +79,7 @@ class Dependencies:
         subscribers: Called after each applied entry.
         snapshot_subscribers: Called with the index when a snapshot from the leader replaces the state.
         archive: If given, receives a copy of every applied command.
+        on_removed: Called once when this node has been removed from the cluster.
     """
 
     config: NodeConfig
@@ -84,10 +88,12 @@ class Dependencies:
     wal: WalPort
     syncer: SyncPort
     disk: DiskPort
+    memory: MemoryPort
     transport: TransportPort
     snapshot_resources: SnapshotResources
     snapshot: Snapshot
     incarnation: int
+    joined_index: int
     session: int
     clocks: Clocks
     rng: random.Random
@@ -96,6 +102,7 @@ class Dependencies:
     subscribers: Sequence[Callable[[int, ApplyResult], None]]
     snapshot_subscribers: Sequence[Callable[[int], None]]
     archive: Archive | None
+    on_removed: Callable[[], None]
 
 
 class RaftLoop:
@@ -121,6 +128,7 @@ class RaftLoop:
         self._build_applier(deps)
         self._build_members(deps)
         self._build_roles(deps)
+        self._build_membership(deps)
         self._build_snapshots(deps)
         self._connect_transport(deps)
 
@@ -151,7 +159,7 @@ class RaftLoop:
 
     def _build_state(self, deps: Dependencies) -> None:
         """Build the Raft state, the outbox, the cluster's clocks and the divergence check."""
-        self.quorum = Quorum(deps.machine.members, deps.config.id, deps.incarnation)
+        self.quorum = Quorum(deps.machine.members, deps.config.id, deps.incarnation, deps.machine.leaving)
         self.state = RaftState(
             self.quorum, list(deps.config.peers), deps.wal, deps.transport, self._inbox, deps.snapshot.index
         )
@@ -224,23 +232,31 @@ class RaftLoop:
         )
 
     def _build_members(self, deps: Dependencies) -> None:
-        """Build what tracks the members' disk space and progress, and promotes learners."""
+        """Build what tracks the members' disk space, memory and progress."""
         self.disk_monitor = DiskMonitor(
             deps.disk,
             DiskThresholds.from_config(deps.config),
             self.state,
             self.quorum,
             self.replication,
-            self.proposal_queue,
             deps.snapshot_resources.worker,
             deps.metrics,
             deps.fatal,
             self._max_timeout_s,
         )
-        self.member_progress: MemberProgress = MemberProgress(
-            self.state, self.replication, self.disk_monitor, self.wall_clock, deps.clocks
+        self.exhaustion = ExhaustionGuard(
+            self.disk_monitor,
+            deps.memory,
+            self.state,
+            self.quorum,
+            self.replication,
+            self.proposal_queue,
+            deps.metrics,
+            self._max_timeout_s,
         )
-        self.member_promotion = MemberPromotion(self.state, deps.machine, self.replication, self.proposal_queue)
+        self.member_progress: MemberProgress = MemberProgress(
+            self.state, self.replication, self.disk_monitor, self.exhaustion, self.wall_clock, deps.clocks
+        )
 
     def _build_roles(self, deps: Dependencies) -> None:
         """Build what changes this node's role: leadership transfer, elections and following a leader."""
@@ -287,6 +303,22 @@ class RaftLoop:
             self.wall_clock,
             self._on_leader_message,
             free_bytes=lambda: self.disk_monitor.free_bytes,
+            memory=lambda: self.exhaustion.memory,
+        )
+
+    def _build_membership(self, deps: Dependencies) -> None:
+        """Build what changes the members on the leader, and what follows those changes on every node."""
+        self.member_changes = MemberChanges(
+            self.state, deps.machine, self.replication, self.proposal_queue, self.transfer, self._max_timeout_s
+        )
+        self.peer_set = PeerSet(
+            self.state,
+            deps.machine,
+            self.replication,
+            deps.transport,
+            deps.config.peers,
+            deps.joined_index,
+            deps.on_removed,
         )
 
     def _build_snapshots(self, deps: Dependencies) -> None:
@@ -356,6 +388,7 @@ class RaftLoop:
 
     def _tick(self) -> None:
         now = self._clocks.monotonic()
+        self.peer_set.tick(now)
         self.election.check_timeouts(now)
         self.transfer.tick(now)
         self.transfer_requests.tick(now)
@@ -364,6 +397,7 @@ class RaftLoop:
         self.wall_clock.adjust(self._clocks.wall_ms(), now)
         self.snapshots.tick(now)
         self.disk_monitor.tick(now)
+        self.exhaustion.tick(now)
         self._iterate()
         self.state.update_metrics(self._metrics)
         self._metrics.wall_clock_alarm = int(self.wall_clock.alarm)
@@ -377,13 +411,14 @@ class RaftLoop:
         now, state = self._clocks.monotonic(), self.state
         self.lease_clock.skip_stall(now)
         self._commit(now)
+        self.exhaustion.step(now)
         self.proposer.step()
         self.reads.step(now)
         if state.is_leader:
             self.proposal_queue.append()
             self.deadline_proposer.step(now)
             if self.is_active_leader():
-                self.member_promotion.step()
+                self.member_changes.step(now)
             self.snapshots.hash_check.propose_if_due(now)
             self.replication.send(now, broadcast=self.leader_reads.start_round())
             self.transfer.step()
@@ -461,7 +496,7 @@ class RaftLoop:
 
     def _on_deposed(self) -> None:
         self.leadership.end()
-        self.member_promotion.reset()
+        self.member_changes.reset()
         self.snapshots.on_step_down()
 
     def _stamp(self) -> tuple[int, int, tuple[int, bytes] | None]:

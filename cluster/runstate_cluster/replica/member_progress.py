@@ -1,4 +1,4 @@
-"""Share each member's replication progress, free disk space and clock offset with all nodes.
+"""Share each member's replication progress, free disk space, memory and clock offset with all nodes.
 
 The leader adds this report to an AppendEntries once a second, together with whether it rejects new work. Any node can
 then serve the cluster's status. The report is informational, and no decision depends on it.
@@ -11,7 +11,8 @@ from runstate_cluster.raft.messages import AppendEntries
 from runstate_cluster.raft.replication import NO_REPORT, ClusterReport, Replication
 from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.disk_monitor import DiskMonitor
-from runstate_cluster.runtime.interfaces import Clocks
+from runstate_cluster.replica.exhaustion import ExhaustionGuard
+from runstate_cluster.runtime.interfaces import Clocks, MemoryReading
 from runstate_cluster.runtime.metrics import Metrics
 
 REPORT_INTERVAL_S = 1.0
@@ -39,6 +40,7 @@ class MemberProgress:
         state: RaftState,
         replication: Replication,
         disk_monitor: DiskMonitor,
+        guard: ExhaustionGuard,
         wall_clock: WallClock,
         clocks: Clocks,
     ) -> None:
@@ -47,6 +49,8 @@ class MemberProgress:
         self._clocks = clocks
         self._replication = replication
         self._disk_monitor = disk_monitor
+        self._guard = guard
+        self._received_memory: dict[str, MemoryReading] = {}
         self._reported_at: dict[str, float] = {}
         self._received: tuple[int, dict[str, MemberReport], str | None] = (0, {}, None)  # (term, reports, exhausted)
 
@@ -56,13 +60,14 @@ class MemberProgress:
             return NO_REPORT
         self._reported_at[node_id] = now
         reports = {member: (match, free, offset) for member, (match, free, offset) in self._collect().items()}
-        return reports, self._disk_monitor.exhausted
+        return reports, self._guard.exhausted, self.memory()
 
     def on_leader_message(self, frame: AppendEntries) -> None:
         """Store the report in a frame from the current leader, if it has one."""
         if frame.members is not None:
             reports = {member: MemberReport(*fields) for member, fields in frame.members.items()}
             self._received = frame.term, reports, frame.exhausted
+            self._received_memory = frame.memory or {}
 
     def reports(self) -> dict[str, MemberReport]:
         """Return the reports by node ID. Empty if there is no leader or it has not reported yet."""
@@ -70,11 +75,21 @@ class MemberProgress:
             return self._collect()
         return self._received[1] if self._is_report_current else {}
 
+    def memory(self) -> dict[str, MemoryReading]:
+        """Return the known memory readings by node ID. This node's own needs no leader."""
+        known: dict[str, MemoryReading | None] = {}
+        if self._state.is_leader:
+            known |= {node_id: progress.memory for node_id, progress in self._replication.progress.items()}
+        elif self._is_report_current:
+            known |= self._received_memory
+        known[self._state.node_id] = self._guard.memory
+        return {node_id: reading for node_id, reading in known.items() if reading is not None}
+
     @property
     def exhausted(self) -> str | None:
         """Why the leader rejects new work, or None if it accepts work or its state is unknown."""
         if self._state.is_leader:
-            return self._disk_monitor.exhausted
+            return self._guard.exhausted
         return self._received[2] if self._is_report_current else None
 
     @property

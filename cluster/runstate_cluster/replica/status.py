@@ -13,7 +13,7 @@ from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.state import Role
 from runstate_cluster.replica.loop import RaftLoop
 from runstate_cluster.replica.member_progress import MemberReport
-from runstate_cluster.runtime.interfaces import TransportPort
+from runstate_cluster.runtime.interfaces import MemoryReading, TransportPort
 from runstate_cluster.runtime.version import release
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
@@ -36,6 +36,8 @@ class MemberStatus:
         certificate_ends_at: When its certificate expires, in Unix seconds. None without TLS.
         feature_level: The highest feature level that its build supports.
         release: The version of its build.
+        peer_address: The "host:port" at which this node reaches it.
+        memory: The latest reading of its memory.
     """
 
     id: str
@@ -49,6 +51,8 @@ class MemberStatus:
     certificate_ends_at: float | None
     feature_level: int | None
     release: str | None
+    peer_address: str | None
+    memory: MemoryReading | None = None
 
 
 @dataclass(frozen=True)
@@ -90,7 +94,7 @@ def collect_status(
         leader_url, leader_pid = info.http_url, info.pid
     reports: dict[str, MemberReport] = raft.member_progress.reports()
     leader_last_index = reports[leader_id].match_index if leader_id in reports else 0
-    certificates = transport.certificate_expiries()
+    certificates, memory = transport.certificate_expiries(), raft.member_progress.memory()
     members = []
     for node_id in machine.member_ids():
         info, incarnation = transport.peer_info(node_id), incarnation_of(node_id)
@@ -109,6 +113,8 @@ def collect_status(
                 certificates.get(node_id),
                 FEATURE_LEVEL if node_id == me else None if info is None else info.feature_level,
                 release() if node_id == me else None if info is None else info.release,
+                transport.address_of(node_id),
+                memory=None if incarnation is None else memory.get(node_id),
             )
         )
     return NodeStatus(

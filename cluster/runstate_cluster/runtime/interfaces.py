@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
+from enum import IntEnum
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import msgspec
@@ -179,6 +180,41 @@ class DiskPort(Protocol):
     def release_ballast(self) -> None: ...
 
 
+class Pressure(IntEnum):
+    """How close a node is to its memory limit. The values are part of the wire format."""
+
+    OK = 0
+    LOW = 1  # the node warns
+    FULL = 2  # new work is rejected
+    CRITICAL = 3  # deliveries are rejected too
+
+
+# Starts the reason for rejecting new work if memory is the cause. Part of the wire format: peers compare this text.
+MEMORY_SHORTAGE = "not enough memory"
+
+
+class MemoryReading(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node's memory under its tightest limit. Sent to peers.
+
+    Attributes:
+        used_bytes: Excludes what the kernel can reclaim and what the node has freed.
+        limit_bytes: Excludes what other processes use of the same limit.
+        source: The name of the limit, for messages.
+    """
+
+    used_bytes: int
+    limit_bytes: int
+    pressure: Pressure
+    source: str
+
+
+class MemoryPort(Protocol):
+    """A node's memory."""
+
+    def read(self) -> MemoryReading | None:
+        """Return the latest reading, or None if there is none. Cheap: it is the same object until the next sample."""
+
+
 class PeerInfo(Protocol):
     """What a connected peer reported about itself in the handshake."""
 
@@ -201,10 +237,27 @@ class BootHistoryPort(Protocol):
         """Mark the data directory as unusable because a peer found it rolled back. Returns the fatal error message."""
 
 
+class MemberList(msgspec.Struct, frozen=True, array_like=True):
+    """The members after the entry at `index`, with their replicated peer addresses, which may be empty."""
+
+    index: int
+    addresses: dict[str, str]
+
+
+class MemberListPort(Protocol):
+    """The source and the receiver of the member lists that nodes exchange. See `replica.peer_set`."""
+
+    @property
+    def has_leader(self) -> bool: ...
+    def newest(self) -> MemberList: ...
+    def receive(self, members: MemberList) -> None: ...
+
+
 class TransportPort(Protocol):
     """At most one connection to each peer. Messages on a connection arrive in order or not at all."""
 
     before_send: Callable[[Message], None]  # called before each message is sent
+    member_lists: MemberListPort | None
 
     @property
     def boot_history(self) -> BootHistoryPort: ...
@@ -216,6 +269,10 @@ class TransportPort(Protocol):
     def peer_info(self, node_id: str) -> PeerInfo | None: ...
     def certificate_expiries(self) -> dict[str, float]: ...
     def set_addresses(self, addresses: Mapping[str, str]) -> None: ...
+    def set_members(self, addresses: Mapping[str, str]) -> None: ...
+    def exchange_members(self, node_id: str) -> None: ...
+    def address_of(self, node_id: str) -> str | None: ...
+    def check_address(self, node_id: str, address: str) -> None: ...
     async def start(self) -> None: ...
     async def close(self) -> None: ...
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.interfaces import InstallMark, SnapshotStore, WalPort, Worker
+from runstate_cluster.runtime.interfaces import InstallMark, MemoryReading, SnapshotStore, WalPort, Worker
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import NewerSnapshotError, SnapshotError
 from runstate_cluster.storage.snapshot_loader import load_snapshot
@@ -33,6 +33,7 @@ class SnapshotResources:
         points: Faults to inject in tests.
         condemn: Permanently disables the data directory and records the reason.
         has_room: Returns whether the disk has space for optional writes. Called in the snapshot thread.
+        read_memory: Samples the node's memory, and logs if it is low. Called on the event loop.
     """
 
     folder: SnapshotStore
@@ -42,6 +43,7 @@ class SnapshotResources:
     points: Failpoints = field(default_factory=Failpoints)
     condemn: Callable[[str], None] = lambda reason: None
     has_room: Callable[[], bool] = lambda: True
+    read_memory: Callable[[], MemoryReading | None] = lambda: None
 
 
 async def recover(wal: WalPort, resources: SnapshotResources, machine: Machine) -> Snapshot:
@@ -86,7 +88,8 @@ async def _recover(wal: WalPort, resources: SnapshotResources, machine: Machine)
         _resolve_install(wal, snapshot)
         _check_log_covers_snapshot(wal, snapshot)
         if snapshot.meta is not None:
-            meta, store = await load_snapshot(snapshot, worker)
+            # A node that the kernel kills while it loads has then logged why.
+            meta, store = await load_snapshot(snapshot, worker, lambda _: resources.read_memory())
             machine.restore(meta.values, store)
         else:
             attach(machine.store, snapshot.source.read)

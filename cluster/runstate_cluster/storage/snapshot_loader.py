@@ -40,7 +40,7 @@ INDEX_STEP_RECORDS = 8_192  # records per step when sorting the indexes; also ab
 
 
 async def load_snapshot(
-    snapshot: Snapshot, worker: Worker, progress: Callable[[int], None] = lambda _: None
+    snapshot: Snapshot, worker: Worker, progress: Callable[[int], object] = lambda _: None
 ) -> tuple[SnapshotMeta, Store]:
     """Return the snapshot's metadata and a store with its records, which reads from `snapshot.source`.
 
@@ -74,7 +74,9 @@ async def load_snapshot(
     return meta, loader.store
 
 
-async def _load_loose(reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], None]) -> None:
+async def _load_loose(
+    reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], object]
+) -> None:
     name: bytes | None = None
     while records := await worker.run(partial(reader.after, name, READ_BYTES)):
         for place, (name, stored) in enumerate(records, start=1):
@@ -86,7 +88,7 @@ async def _load_loose(reader: SnapshotReader, loader: Loader, worker: Worker, pr
 
 
 async def _load_segments(
-    reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], None]
+    reader: SnapshotReader, loader: Loader, worker: Worker, progress: Callable[[int], object]
 ) -> None:
     segments = _verified_segments(reader)
     while batch := await worker.run(lambda: list(islice(segments, READ_SEGMENTS))):

@@ -53,6 +53,7 @@ def test_a_good_one_breaks_none(tmp_path: Path) -> None:
         ({"log_kept_entries": -1}, "log_kept_entries", "0 or more"),
         ({"disk_stop_mib": 0}, "disk_stop_mib", "1 or more"),
         ({"disk_ballast_mib": 256}, "disk_ballast_mib", "more than disk_stop_mib, 256"),
+        ({"memory_limit_mib": 4}, "memory_limit_mib", "at least 128"),
         ({"disk_low_mib": 512}, "disk_low_mib", "more than disk_ballast_mib, 512"),
         ({"ballast_size_mib": -1}, "ballast_size_mib", "0 or more"),
         ({"ballast_size_mib": 513}, "ballast_size_mib", "at most 512"),

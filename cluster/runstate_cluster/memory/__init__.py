@@ -1,0 +1,1 @@
+"""Measure the memory that a node uses and may use."""

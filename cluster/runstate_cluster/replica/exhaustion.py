@@ -1,0 +1,145 @@
+"""Reject new work on the leader, before it enters the log, while the cluster lacks disk space or memory.
+
+Urgent operations, such as renewals, releases, acks and purges, are always accepted. `disk_monitor` has the rule for
+disk space. Memory differs in two ways:
+
+- One full voter is enough. All members hold the same state, so a member that ran out of memory could not start again.
+  Learners, members that are installing a snapshot and builds that report no memory do not count.
+- Queued tasks are what usually fills memory, so the operations in DRAINING continue. They stop only if memory is
+  critical on the leader or on a follower that the quorum needs. Operator calls continue even then.
+"""
+
+import logging
+from collections.abc import Callable
+
+from runstate_cluster.memory.gauge import REMEDY, describe, high_mark
+from runstate_cluster.raft.proposal_queue import ProposalQueue
+from runstate_cluster.raft.quorum import Quorum
+from runstate_cluster.raft.replication import Replication
+from runstate_cluster.raft.state import RaftState
+from runstate_cluster.replica.disk_monitor import DiskMonitor
+from runstate_cluster.runtime.interfaces import MEMORY_SHORTAGE, MemoryPort, MemoryReading, Pressure
+from runstate_cluster.runtime.metrics import Metrics
+from runstate_statemachine.core.declarations import OPERATIONS, Access
+from runstate_statemachine.schema.log_entry import decode_operation
+
+# Deliveries, the limits that a handler waits for, and deletions. None of them stores a client's payload. Operations
+# that are declared `when_full` continue too.
+DRAINING = frozenset(
+    {
+        "allowances.consume",
+        "allowances.cool-down",
+        "allowances.delete",
+        "allowances.wait",
+        "budgets.delete",
+        "budgets.reserve",
+        "holds.acquire",
+        "mailboxes.resume",
+        "messages.receive",
+        "once.forget",
+        "permits.acquire",
+        "permits.delete",
+        "permits.wait",
+        "tasks.admit",
+        "tasks.admit-many",
+    }
+)
+
+log = logging.getLogger("cluster.disk_space")
+
+
+def _is_administrative(operation: bytes) -> bool:
+    declared = OPERATIONS.get(decode_operation(operation).name)
+    return declared is not None and declared.access is not Access.SPACE
+
+
+def _drains(operation: bytes) -> bool:
+    declared = OPERATIONS.get(decode_operation(operation).name)
+    if declared is None:  # forwarded by a later build
+        return False
+    return declared.name in DRAINING or declared.when_full or declared.access is not Access.SPACE
+
+
+class ExhaustionGuard:
+    """Samples this node's memory and, on the leader, tells the proposal queue what to reject.
+
+    Args:
+        max_timeout_s: The longest election timeout. A follower that has been silent for longer does not count.
+
+    Attributes:
+        memory: The latest reading of this node's memory, or None if it cannot be measured.
+    """
+
+    def __init__(
+        self,
+        disk_monitor: DiskMonitor,
+        gauge: MemoryPort,
+        state: RaftState,
+        quorum: Quorum,
+        replication: Replication,
+        queue: ProposalQueue,
+        metrics: Metrics,
+        max_timeout_s: float,
+    ) -> None:
+        self._disk_monitor = disk_monitor
+        self._gauge = gauge
+        self._state = state
+        self._quorum = quorum
+        self._replication = replication
+        self._queue = queue
+        self._metrics = metrics
+        self._max_timeout_s = max_timeout_s
+        self.memory = gauge.read()
+
+    @property
+    def exhausted(self) -> str | None:
+        """Why this leader rejects new work, or None if it accepts work or is not the leader."""
+        return self._queue.exhausted if self._state.is_leader else None
+
+    def step(self, now: float) -> None:
+        """Decide again if there is a new reading. Called in each iteration, so a fast writer cannot outrun it."""
+        if self._gauge.read() is not self.memory:
+            self.tick(now)
+
+    def tick(self, now: float) -> None:
+        """Start or stop rejecting new work."""
+        self.memory = self._gauge.read()
+        reason: str | None = None
+        exempt: Callable[[bytes], bool] | None = None
+        if self._state.is_leader and (reason := self._disk_monitor.rejection_reason(now)) is None:
+            reason, exempt = self._memory_rejection(now)
+        if reason is not None and (self._queue.exhausted is None or exempt is not self._queue.exempt):
+            log.warning("rejecting new work: %s", reason)
+        elif reason is None and self.exhausted is not None:
+            log.warning("accepting new work again: enough %s is free", "memory" if self._queue.exempt else "disk space")
+        self._queue.exhausted, self._queue.exempt = reason, exempt
+        metrics = self._metrics
+        metrics.disk_exhausted, metrics.memory_exhausted = int(reason is not None), int(exempt is not None)
+        if self.memory is not None:
+            metrics.memory_used_bytes, metrics.memory_limit_bytes = self.memory.used_bytes, self.memory.limit_bytes
+            metrics.memory_high_mark_bytes = high_mark(self.memory.limit_bytes)
+            metrics.memory_low = int(self.memory.pressure >= Pressure.LOW)
+
+    def _memory_rejection(self, now: float) -> tuple[str | None, Callable[[bytes], bool] | None]:
+        """Return the error message for clients and the test for exempt operations, if memory is short."""
+        me = self._state.node_id
+        responsive = self._replication.responded_since(now - self._max_timeout_s)
+        readings: dict[str, MemoryReading | None] = {me: self.memory}
+        for node_id in responsive:
+            progress = self._replication.progress[node_id]
+            if progress.next_index > self._state.first_index:  # an installation holds two states for a while
+                readings[node_id] = progress.memory
+        full = {node_id: one for node_id, one in readings.items() if one is not None and one.pressure >= Pressure.FULL}
+        if not full:
+            return None, None
+        nodes = ", ".join(f"{node_id} {describe(one)}" for node_id, one in sorted(full.items()))
+        critical = {node_id for node_id, one in full.items() if one.pressure is Pressure.CRITICAL}
+        if me in critical or (critical and not self._quorum.is_majority({me, *responsive} - critical)):
+            return (
+                f"{MEMORY_SHORTAGE}: {nodes}, so deliveries have stopped too; cancel runs, purge ended runs with "
+                "`runstate purge --all`, or give the nodes more memory. Reads, renewals, releases, acks and nacks still "
+                "work"
+            ), _is_administrative
+        return (
+            f"{MEMORY_SHORTAGE}: {nodes}; {REMEDY}. Reads, deliveries, renewals, releases, acks and nacks still work"
+        ), _drains
