@@ -6,6 +6,8 @@ meanwhile together with its own. A write that stays alone is sent as an ordinary
 Only one attempt is shared. If the batch request fails, each write gets the error that it would have got alone, and
 retries with its own idempotency key and deadline. Cancelling one write does not affect the others. If the server has no
 batch endpoint, coalescing is turned off after the first try.
+
+A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths`.
 """
 
 from __future__ import annotations
@@ -19,11 +21,13 @@ from typing import Any
 from multidict import CIMultiDict
 
 from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
+from runstate._transport.paths import may_be_rewritten
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 LARGE_BYTES = 8_192  # a larger body gains little and delays the others
 
 _SPACES = "/v1/spaces/"
+_NO_BATCHES = (404, 405)
 
 
 class _Group:
@@ -73,15 +77,34 @@ class Coalescer:
             and rest not in {"", "batch"}
             and len(data or b"") < LARGE_BYTES
         ):
-            head = {"method": method, "path": target, "idempotencyKey": headers["Idempotency-Key"]}
-            body = b"" if data is None else b',"body":' + data
-            response = await self._send_grouped(
-                (url, space, within_seconds), json.dumps(head).encode()[:-1] + body + b"}"
-            )
+            response = await self._send_grouped((url, space, within_seconds), _operation(method, target, headers, data))
             if response is not None:
                 return response
             within_seconds = max(until - time(), 0.05)
+        return await self.send_alone(method, url, target, headers, data, within_seconds)
+
+    async def send_alone(
+        self,
+        method: str,
+        url: str,
+        target: str,
+        headers: Mapping[str, str],
+        data: bytes | None,
+        within_seconds: float,
+    ) -> Response:
+        """Like `send`, but without sharing the request with other writes."""
+        space, _, rest = target.removeprefix(_SPACES).partition("/")
+        if target.startswith(_SPACES) and may_be_rewritten(f"/{rest}"):
+            batch = await self._post(url, space, [_operation(method, target, headers, data)], within_seconds)
+            if batch.status == 200:
+                return _members(batch, 1)[0]
+            if batch.status not in _NO_BATCHES:
+                return batch
         return await self._http.send(method, url, target, headers, data, within_seconds)
+
+    async def _post(self, url: str, space: str, operations: Sequence[bytes], within_seconds: float) -> Response:
+        body = b'{"operations":[' + b",".join(operations) + b"]}"
+        return await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
 
     async def _send_grouped(self, group_key: tuple[str, str, float], operation: bytes) -> Response | None:
         """Join or start a group. Return the response, or None if the write must be sent individually."""
@@ -114,10 +137,9 @@ class Coalescer:
     async def _send(self, url: str, space: str, within_seconds: float, group: _Group) -> None:
         """Send the batch, and resolve each member's future with its response or the transport error."""
         pending = [member for member in group.members if not member[1].done()]  # the others were cancelled
-        body = b'{"operations":[' + b",".join(operation for operation, _ in pending) + b"]}"
         failure: NotSent | NoResponse = NoResponse("the client was closed")
         try:
-            batch = await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
+            batch = await self._post(url, space, [operation for operation, _ in pending], within_seconds)
             for (_, future), response in zip(pending, self._split(batch, len(pending)), strict=True):
                 if not future.done():
                     future.set_result(response)
@@ -131,24 +153,33 @@ class Coalescer:
     def _split(self, batch: Response, count: int) -> Sequence[Response | None]:
         if batch.status >= 500:
             return [batch] * count  # the outcome of every member is unknown
-        if batch.status in {404, 405}:
+        if batch.status in _NO_BATCHES:
             self._supported = False
         if batch.status != 200:
             return [None] * count  # the whole batch was rejected, so nothing was applied
-        assert isinstance(batch.body, bytes)
-        try:
-            results = json.loads(batch.body)["results"]
-            if len(results) != count:
-                raise ValueError("wrong number of results")
-            return [_member_response(batch, result) for result in results]
-        except (ValueError, LookupError, TypeError) as error:
-            raise NoResponse(f"failed to parse the batch response: {batch.body[:80]!r}") from error
+        # After a 400, the server may accept the write individually.
+        return [None if member.status == 400 else member for member in _members(batch, count)]
 
 
-def _member_response(batch: Response, result: Mapping[str, Any]) -> Response | None:
-    """Convert one batch result to a response. Return None for a 400: the server may accept the write individually."""
-    if result["status"] == 400:
-        return None
+def _operation(method: str, target: str, headers: Mapping[str, str], data: bytes | None) -> bytes:
+    """Encode a write as an operation of a batch."""
+    head = {"method": method, "path": target, "idempotencyKey": headers["Idempotency-Key"]}
+    return json.dumps(head).encode()[:-1] + (b"" if data is None else b',"body":' + data) + b"}"
+
+
+def _members(batch: Response, count: int) -> list[Response]:
+    """Return the responses in a successful batch. Raises NoResponse."""
+    assert isinstance(batch.body, bytes)
+    try:
+        results = json.loads(batch.body)["results"]
+        if len(results) != count:
+            raise ValueError("wrong number of results")
+        return [_member_response(batch, result) for result in results]
+    except (ValueError, LookupError, TypeError) as error:
+        raise NoResponse(f"failed to parse the batch response: {batch.body[:80]!r}") from error
+
+
+def _member_response(batch: Response, result: Mapping[str, Any]) -> Response:
     headers = batch.headers
     if "retryAfter" in result:
         headers = CIMultiDict(headers)

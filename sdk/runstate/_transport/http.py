@@ -107,7 +107,7 @@ class HttpClient:
         self._pools: set[_Pool] = set()  # current and retired
         self._closing: set[asyncio.Task[None]] = set()
         self.closed = False
-        self.last_date: tuple[str, float] | None = None  # the last `Date` header, and its arrival by `clock.now`
+        self.last_date: tuple[str, float] | None = None  # the cluster's last date, and its arrival by `clock.now`
         self.feature_level: int | None = None  # of the cluster, from the last successful response
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -173,8 +173,10 @@ class HttpClient:
             ) as response:
                 if proxy and not tunnel and response.status >= 300 and not _is_api_error(await response.read()):
                     raise _proxy_refusal(proxy, response.status, relayed=True)
-                self.last_date = response.headers.get("Date") or formatdate(usegmt=True), clock.now()
                 if response.status < 300:
+                    # A proxy replaces `Date` with its own time, but older nodes send nothing else.
+                    date = response.headers.get("X-Cluster-Date") or response.headers.get("Date")
+                    self.last_date = date or formatdate(usegmt=True), clock.now()
                     self.feature_level = int(response.headers.get("X-Feature-Level", 1))
                 return Response(response.status, response.headers, await response.read())
         except AttemptError as error:

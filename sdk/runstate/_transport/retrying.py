@@ -15,6 +15,7 @@ import logging
 import math
 import random
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
@@ -26,6 +27,7 @@ from runstate._transport.coalescing import Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
+from runstate._transport.paths import require_ids
 from runstate.codes import map_error
 from runstate.config import Config
 from runstate.errors import RunstateError, TimeoutError, UnavailableError, UnsupportedError, ValidationError
@@ -39,6 +41,7 @@ BUSY_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "CONCURRENCY_LIM
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
+_CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
@@ -112,6 +115,8 @@ class Transport:
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
         coalescer = None if method == "GET" or hold_seconds else self._coalescer
+        if coalescer is None:
+            require_ids(path)
         return await _RetryLoop(
             self._endpoints, self._http, self._config, method, target, headers, data, hold_seconds, coalescer
         ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
@@ -147,9 +152,9 @@ class Transport:
                 pause = min(pause * 2.0, 5.0)
 
     async def now(self) -> datetime:
-        """Estimate the cluster's time from the `Date` header of the last response.
+        """Estimate the cluster's time from the date of the last successful response.
 
-        The cluster checks deadlines against its own clock, and the local one may be off by hours. `Date` has whole
+        The cluster checks deadlines against its own clock, and the local one may be off by hours. The date has whole
         seconds, so one second is added: a deadline computed from the estimate is up to a second late rather than early.
         """
         if self._http.last_date is None:
@@ -193,7 +198,7 @@ class _RetryLoop:
         hold_seconds: float,
         coalescer: Coalescer | None,
     ) -> None:
-        """Only the first attempt uses `coalescer`. Retries are sent individually, so calls fail independently."""
+        """Only the first attempt is coalesced. Retries are sent individually, so calls fail independently."""
         self._endpoints = endpoints
         self._http = http
         self._config = config
@@ -202,7 +207,8 @@ class _RetryLoop:
         self._headers = headers
         self._data = data
         self._hold_seconds = hold_seconds
-        self._coalescer = coalescer
+        self._send = http.send if coalescer is None else coalescer.send
+        self._resend = http.send if coalescer is None else coalescer.send_alone
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
 
@@ -238,8 +244,7 @@ class _RetryLoop:
 
     async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
-        coalescer, self._coalescer = self._coalescer, None
-        send = self._http.send if coalescer is None else coalescer.send
+        send, self._send = self._send, self._resend
         try:
             response = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
         except NotSent as error:
@@ -325,15 +330,25 @@ def _error(response: Response) -> RunstateError:
     if not isinstance(envelope, dict):
         envelope = {}  # the response came from a proxy or load balancer
     code = envelope.get("code") or _CODES_OF_STATUS.get(response.status, "UNAVAILABLE")
-    message = envelope.get("message") or f"HTTP status {response.status}"
+    message = envelope.get("message") or _describe_status(response)
     return map_error(
         str(code),
         response.status,
         str(message),
         envelope.get("requestId") or response.headers.get("X-Request-Id"),
-        _seconds(response.headers.get("Retry-After")),
+        _retry_after(response.headers),
         details=envelope.get("details"),
     )
+
+
+def _describe_status(response: Response) -> str:
+    """Describe an error response that is not a node's."""
+    text = f"HTTP status {response.status}"
+    if response.status < 400:
+        return f"{text}: redirected to {response.headers.get('Location')}; set the endpoint to the final URL"
+    if response.status == 413:
+        return f"{text}: a proxy rejected the body as too large; send less, or raise the proxy's limit to 1 MiB"
+    return f"{text} from a proxy or another server, not from a node"
 
 
 def _json(response: Response) -> dict[str, Any] | None:
@@ -346,10 +361,10 @@ def _json(response: Response) -> dict[str, Any] | None:
     return body if isinstance(body, dict) else None
 
 
-def _seconds(text: str | None) -> float | None:
-    """Parse `Retry-After` as seconds. The date form is ignored, because the local clock may be wrong."""
-    try:
-        seconds = float(text or "")
-    except ValueError:
-        return None
-    return seconds if math.isfinite(seconds) and seconds >= 0 else None
+def _retry_after(headers: Mapping[str, str]) -> float | None:
+    """Return the most exact wait, in seconds. A date is ignored, because the local clock may be wrong."""
+    for name, per_second in (("Retry-After-Ms", 1000), ("Retry-After", 1)):
+        with suppress(ValueError):
+            if 0 <= (seconds := float(headers.get(name, "")) / per_second) < math.inf:
+                return seconds
+    return None

@@ -4,6 +4,8 @@
  * Without this, `Promise.all` over thousands of calls would open a connection for each. Only writes that start before
  * the microtask queue drains are combined, so a lone write is not delayed. If the batch request fails, each write gets
  * the error that it would have got alone, and retries with its own idempotency key.
+ *
+ * A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths.ts`.
  */
 
 import { now } from '../runtime/clock.js';
@@ -11,6 +13,7 @@ import { isDetached } from '../runtime/detached.js';
 import { abortable, onAbort } from '../runtime/signals.js';
 import { drained } from '../runtime/turns.js';
 import { type Attempt, type HttpClient, NoResponse, type Response } from './http.js';
+import { mayBeRewritten } from './paths.js';
 import { batchResults, memberResponse } from './responses.js';
 
 const GROUP_SIZE_MAX = 32; // every write in a group waits for the slowest one
@@ -36,14 +39,25 @@ export class Coalescer {
   /** Like `HttpClient.send`, for a write that has an idempotency key. */
   async send(attempt: Attempt): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
-    if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.#http.send(attempt);
+    if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.sendAlone(attempt);
     // A batch is detached if its first member is, so the others must be too.
     const name = `${attempt.url}${space} ${attempt.timeoutMs} ${isDetached()}`;
     const group = this.#open.get(name) ?? this.#startGroup(name, space);
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
     const response = (await abortable(group.responses, attempt.signal))[index];
-    return response ?? this.#http.send({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
+    return response ?? this.sendAlone({ ...attempt, timeoutMs: Math.max(attempt.timeoutMs - group.tookMs, 50) });
+  }
+
+  /** Like `send`, but without sharing the request with other writes. */
+  async sendAlone(attempt: Attempt): Promise<Response> {
+    const space = SPACE_PATH.exec(attempt.path)?.[0];
+    if (space !== undefined && mayBeRewritten(attempt.path.slice(space.length))) {
+      const batch = await this.#post(space, [attempt], attempt.signal);
+      if (batch.status === 200) return responsesOf(batch, 1)[0]!;
+      if (batch.status !== 404 && batch.status !== 405) return batch; // else the server has no batch endpoint
+    }
+    return this.#http.send(attempt);
   }
 
   #startGroup(name: string, space: string): Group {
@@ -61,31 +75,37 @@ export class Coalescer {
 
   async #sendBatch(space: string, members: Attempt[]): Promise<(Response | undefined)[]> {
     const live = members.filter(({ signal }) => !signal?.aborted);
-    const [first] = live;
-    if (first === undefined) return [];
-    const operations = live.map(({ method, path, headers, data }) => {
+    if (live.length === 0) return [];
+    const abandoned = new AbortController();
+    let waiting = live.length;
+    const removals = live.map(({ signal }) => onAbort(signal, () => --waiting === 0 && abandoned.abort()));
+    const batch = await this.#post(space, live, abandoned.signal).finally(() => removals.forEach((remove) => remove()));
+
+    if (batch.status >= 500) return members.map(() => batch); // the outcome of every member is unknown
+    if (batch.status !== 200) return []; // the whole batch was rejected, so nothing was applied
+    const responses = responsesOf(batch, live.length);
+    return members.map((member) => {
+      const response = responses[live.indexOf(member)];
+      return response?.status === 400 ? undefined : response; // the server may accept the write individually
+    });
+  }
+
+  #post(space: string, members: Attempt[], signal: AbortSignal | undefined): Promise<Response> {
+    const first = members[0]!;
+    const operations = members.map(({ method, path, headers, data }) => {
       const head = JSON.stringify({ method, path, idempotencyKey: headers['idempotency-key'] });
       return data === undefined ? head : `${head.slice(0, -1)},"body":${data}}`;
     });
     const headers: Record<string, string> = { ...first.headers, 'content-type': 'application/json' };
     delete headers['idempotency-key'];
-
-    const abandoned = new AbortController();
-    let waiting = live.length;
-    const removals = live.map(({ signal }) => onAbort(signal, () => --waiting === 0 && abandoned.abort()));
     const data = `{"operations":[${operations.join(',')}]}`;
-    const batch = await this.#http
-      .send({ ...first, method: 'POST', path: `${space}/batch`, headers, data, signal: abandoned.signal })
-      .finally(() => removals.forEach((remove) => remove()));
-
-    if (batch.status >= 500) return members.map(() => batch); // the outcome of every member is unknown
-    if (batch.status !== 200) return []; // the whole batch was rejected, so nothing was applied
-    const results = batchResults(batch.body, live.length);
-    if (results === undefined) throw new NoResponse('failed to parse the batch response');
-    return members.map((member) => {
-      const result = results[live.indexOf(member)];
-      // After a 400, the server may accept the write individually.
-      return result === undefined || result.status === 400 ? undefined : memberResponse(result, batch);
-    });
+    return this.#http.send({ ...first, method: 'POST', path: `${space}/batch`, headers, data, signal });
   }
+}
+
+/** Returns the responses in a successful batch. Throws `NoResponse`. */
+function responsesOf(batch: Response, count: number): Response[] {
+  const results = batchResults(batch.body, count);
+  if (results === undefined) throw new NoResponse('failed to parse the batch response');
+  return results.map((result) => memberResponse(result, batch));
 }

@@ -8,12 +8,16 @@ import type { Wire } from './routes.js';
 
 // For responses from a proxy or load balancer, which have no error code.
 const CODE_OF_STATUS: Readonly<Record<number, string>> = {
+  400: 'VALIDATION_FAILED',
   401: 'UNAUTHENTICATED',
   403: 'FORBIDDEN',
   404: 'NOT_FOUND',
   405: 'METHOD_NOT_ALLOWED',
   409: 'CONFLICT',
+  413: 'VALIDATION_FAILED',
+  414: 'VALIDATION_FAILED',
   429: 'RATE_LIMITED',
+  431: 'VALIDATION_FAILED',
   500: 'INTERNAL',
 };
 
@@ -33,17 +37,33 @@ export function memberResponse({ status, body, retryAfter }: Wire<'BatchResult'>
   return { status, body, headers: { ...batch?.headers, 'retry-after': retryAfter?.toString() } };
 }
 
+/** Returns the most exact wait. A date is ignored, because the local clock may be wrong. */
+function retryAfterSeconds(response: Response): number | undefined {
+  const number = (name: string): number => Number(header(response, name) || NaN);
+  return [number('retry-after-ms') / 1000, number('retry-after')].find((wait) => wait >= 0 && wait < Infinity);
+}
+
+/** Describes an error response that is not a node's. */
+function describeStatus(response: Response): string {
+  const text = `HTTP status ${response.status}`;
+  if (response.status < 400) {
+    return `${text}: redirected to ${header(response, 'location')}; set the endpoint to the final URL`;
+  }
+  if (response.status === 413) {
+    return `${text}: a proxy rejected the body as too large; send less, or raise the proxy's limit to 1 MiB`;
+  }
+  return `${text} from a proxy or another server, not from a node`;
+}
+
 export function responseError(response: Response): RunstateError {
   const { status, body } = response;
   const error = isPlainObject(body) && isPlainObject(body.error) ? body.error : {};
   const text = (value: unknown): string | undefined => (typeof value === 'string' && value ? value : undefined);
-  // The date form of the header is ignored, because the local clock may be wrong.
-  const retryAfter = Number(header(response, 'retry-after') || NaN);
-  return mapError(text(error.message) ?? `HTTP status ${status}`, {
+  return mapError(text(error.message) ?? describeStatus(response), {
     code: text(error.code) ?? CODE_OF_STATUS[status] ?? 'UNAVAILABLE',
     status,
     requestId: text(error.requestId) ?? header(response, 'x-request-id'),
-    retryAfter: Number.isFinite(retryAfter) && retryAfter >= 0 ? retryAfter : undefined,
+    retryAfter: retryAfterSeconds(response),
     details: isPlainObject(error.details) ? error.details : undefined,
   });
 }

@@ -15,8 +15,9 @@ import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
-import { type Attempt, HttpClient, NoResponse, NotSent, type Response, Untrusted } from './http.js';
+import { HttpClient, NoResponse, NotSent, type Response, Untrusted } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
+import { requireIds } from './paths.js';
 import { header, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 
@@ -79,6 +80,8 @@ export class Transport {
     signal?.throwIfAborted();
     if (this.#http.closed)
       throw new UnavailableError('failed to send the request: the client is closed; create another');
+    const batchable = method !== 'GET' && holdMs === 0;
+    if (!batchable) requireIds(path);
     const data = body === undefined ? undefined : encodeBody(body);
     const headers = {
       authorization: `Bearer ${this.#config.apiKey}`,
@@ -108,11 +111,14 @@ export class Transport {
       // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
       // thousands of new connections would make a slow node slower.
       const burst = retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests;
-      const coalesce = (retries === 0 || burst) && method !== 'GET' && holdMs === 0;
+      const coalesce = (retries === 0 || burst) && batchable;
       if (coalesce && burst) await nextTurn();
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
-      const outcome = await this.#attempt(endpoint, attempt, coalesce);
+      const outcome = await this.#attempt(endpoint, () => {
+        if (coalesce) return this.#coalescer.send(attempt);
+        return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
+      });
       if (this.#endpoints.seemsStopped(isRefusal(outcome))) {
         this.#warn?.(`no cluster is running at ${endpoint.url}. Start it with \`runstate up\`. Retrying...`);
       }
@@ -130,9 +136,9 @@ export class Transport {
   }
 
   /**
-   * Estimates the cluster's time in epoch milliseconds, from the `Date` header of the last response.
+   * Estimates the cluster's time in epoch milliseconds, from the date of the last successful response.
    *
-   * The header has whole seconds, so one is added: a deadline computed from the estimate is late rather than early.
+   * The date has whole seconds, so one is added: a deadline computed from the estimate is late rather than early.
    */
   async clusterTime(signal?: AbortSignal): Promise<number> {
     if (this.#lastDate === undefined) await this.request(WHOAMI, { signal });
@@ -151,11 +157,11 @@ export class Transport {
   }
 
   /** Returns the node's response, or the error that makes a retry necessary. */
-  async #attempt(endpoint: Endpoint, attempt: Attempt, coalesce: boolean): Promise<Response | Error> {
+  async #attempt(endpoint: Endpoint, send: () => Promise<Response>): Promise<Response | Error> {
     const began = now();
     let response: Response;
     try {
-      response = await (coalesce ? this.#coalescer : this.#http).send(attempt);
+      response = await send();
     } catch (error) {
       if (!(error instanceof NotSent || error instanceof NoResponse)) throw error;
       this.#endpoints.recordFailure(endpoint);
@@ -168,7 +174,9 @@ export class Transport {
     }
     this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
     if (response.status < 300) {
-      this.#recordDate(Date.parse(header(response, 'date') ?? '') || Date.now(), now() - began);
+      // A proxy replaces `Date` with its own time, but older nodes send nothing else.
+      const date = header(response, 'x-cluster-date') ?? header(response, 'date');
+      this.#recordDate(Date.parse(date ?? '') || Date.now(), now() - began);
       this.#featureLevel = Number(header(response, 'x-feature-level') ?? 1);
     }
     return response;
