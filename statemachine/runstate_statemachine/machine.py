@@ -18,12 +18,22 @@ import msgspec
 
 from runstate_statemachine import registry
 from runstate_statemachine.core import audit, events
-from runstate_statemachine.core.cluster_record import Learner, cluster, entry_number, level_of
+from runstate_statemachine.core.cluster_record import (
+    ADDED,
+    Learner,
+    LeavingMember,
+    cluster,
+    entry_number,
+    leaving_member,
+    level_of,
+    member_ids,
+)
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import QUERIES, WORK_OR_READ, Access, Offer, Operation, request_decoder
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.membership.feature_level import require_fields, require_operation
 from runstate_statemachine.primitives.queues import stored_payloads
+from runstate_statemachine.runs import purging
 from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import SYSTEM, Command, Entry, decode_operation
 from runstate_statemachine.schema.types import Response
@@ -94,6 +104,7 @@ class Machine:
         self.chain = bytes(32)
         self._sequence = 0  # numbers drawn so far by the current entry
         self._meter = EntryMeter()
+        self._may_need_room: set[str] = set()  # spaces that the current entry changed, or found full
         self.internal_errors = 0  # rolled-back operations and due items; used only for metrics
         self.on_internal_error: Callable[[Exception], None] = lambda _: None  # lets the node log each error
         # The current time for queries. The node replaces this with its estimate of the cluster's wall time.
@@ -121,8 +132,17 @@ class Machine:
         return {} if known is None else known.awaited
 
     def member_ids(self) -> list[str]:
-        """Return the sorted IDs of all voters and learners."""
-        return sorted([*self.members(), *self.learners()])
+        """Return the sorted IDs of the voters, the learners and the leaving member."""
+        return member_ids(self.store)
+
+    def leaving(self) -> LeavingMember | None:
+        """Return the member that is being removed, if any."""
+        return leaving_member(self.store)
+
+    def member_addresses(self) -> dict[str, str]:
+        """Return each member's replicated peer address, which is empty unless it was added to the running cluster."""
+        added = {member.node_id: member.address for member in self.store.rows(ADDED).all()}
+        return {node_id: added.get(node_id, "") for node_id in self.member_ids()}
 
     @property
     def due_lease_ms(self) -> int | None:
@@ -177,6 +197,10 @@ class Machine:
         context = self._context("", SYSTEM, len(outcomes), entry.entropy)
         for context.space in self._meter.record(self.store, self.wall_now_ms):
             spaces.note_usage(context)
+            self._may_need_room.add(context.space)
+        for space in sorted(self._may_need_room):
+            purging.start_if_needed(context, space)
+        self._may_need_room.clear()
         events.record(self.store, entry_number(self.store, index), self.wall_now_ms)
         self.chain = chain.digest()
         return ApplyResult(outcomes, events=self.store.events, touched=self.store.commit())
@@ -226,6 +250,8 @@ class Machine:
         new_work = not declared.urgent and command.actor != SYSTEM
         exempt = declared.when_full and context.feature_level >= 2
         guard = spaces.guard_if_full(context) if new_work and not exempt else None
+        if guard is not None:
+            self._may_need_room.add(context.space)
         response = declared.apply(context, request)
         if context.error is not None:
             return error_outcome(context.error, context.index, context.position)
@@ -287,6 +313,7 @@ class Machine:
                 due.run(context, record)
                 assert items.first(now_ms) != item, f"{kind} did not clear or postpone the deadline of {key!r}"
                 self.store.require_writable(mark)
+                self._may_need_room.add(context.space)
             except (ApiError, *DETERMINISTIC_ERRORS) as error:
                 self.store.undo(mark, event_mark)
                 self.internal_errors += 1

@@ -39,6 +39,7 @@ class SimulatedResources:
 
     syncer: SimulatedSyncs
     memory: SimulatedMemory
+    joined_index: int = 0
 
     async def close(self) -> None:
         await self.transport.close()

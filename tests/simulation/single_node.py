@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -58,6 +58,8 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
         self.nodes = {peer: Node(peer) for peer in INCARNATIONS if peer != me}
         self.sent: list[tuple[str, Message]] = []
         self.cut: set[str] = set()
+        self.exchanges: list[str] = []
+        self._me = me
         self.before_send: Callable[[Message], None] = lambda message: None
         self.boot_history = BootHistory()
 
@@ -82,6 +84,15 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
 
     def certificate_expiries(self) -> dict[str, float]:
         return {}
+
+    def set_members(self, addresses: Mapping[str, str]) -> None:
+        self.nodes = {peer: Node(peer) for peer in addresses if peer != self._me}
+
+    def exchange_members(self, node_id: str) -> None:
+        self.exchanges.append(node_id)
+
+    def address_of(self, node_id: str) -> str | None:
+        return None
 
     def send(self, node: Node, message: Message) -> bool:
         if node.id in self.cut:
@@ -140,6 +151,7 @@ class SingleNode:
         self.loop = loop
         self.clocks = SimulatedClocks(loop)
         self.disk = Disk.with_genesis(genesis_entry("lone", INCARNATIONS, WALL_MS, bytes(16)))
+        self.memory = SimulatedMemory()
         self.ended: str | None = None
         self.starts = 0
         self.limits = SnapshotSettings()
@@ -186,11 +198,17 @@ class SingleNode:
         self.thread = SimulatedThread(end, random.Random(self.starts))
         owner = WalIdentity("lone", "n1", incarnation)
         images = SnapshotResources(
-            SimulatedSnapshotStore(self.disk), self.thread, owner, self.limits, condemn=self.disk.condemn
+            SimulatedSnapshotStore(self.disk),
+            self.thread,
+            owner,
+            self.limits,
+            condemn=self.disk.condemn,
+            read_memory=self.memory.read,
         )
         journal = SimulatedWal(self.disk)
         self.syncs = ScriptedSyncs(journal, guarded(self._end, "a WAL sync", lambda act: act()))
-        return _Resources(journal, SimulatedSpace(self.disk), images, self.transport, incarnation, self.syncs)
+        space = SimulatedSpace(self.disk)
+        return _Resources(journal, space, images, self.transport, incarnation, self.syncs, self.memory)
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:
         self.ended = self.ended or reason
@@ -282,7 +300,8 @@ class _Resources:
     transport: ScriptedTransport
     incarnation: int
     syncer: "ScriptedSyncs"
-    memory: SimulatedMemory = field(default_factory=SimulatedMemory)
+    memory: SimulatedMemory
+    joined_index: int = 0
 
     async def close(self) -> None:
         pass

@@ -63,6 +63,15 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
         """Do nothing, because the simulated network routes by node ID."""
 
+    def set_members(self, addresses: Mapping[str, str]) -> None:
+        assert addresses.keys() - {self.node_id} == self.nodes.keys()
+
+    def exchange_members(self, node_id: str) -> None:
+        pass
+
+    def address_of(self, node_id: str) -> str | None:
+        return None
+
     def send(self, node: Node, message: Message) -> bool:
         connection = self.current.get(node.id)
         if connection is None:

@@ -14,8 +14,8 @@ if sys.platform == "win32":  # before the commands import modules that Windows l
     sys.exit("runstate: the server and its commands do not run on Windows. Run them in WSL (`wsl --install`).")
 
 from runstate_api.cli import completion, demo, mcp
-from runstate_api.cli.admin import backup, cluster, key, org, status, transfer, usage
-from runstate_api.cli.control import limits, pause, retry, stop
+from runstate_api.cli.admin import backup, cluster, key, member, org, status, transfer, usage
+from runstate_api.cli.control import limits, pause, purge, retry, stop
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.help import format_groups
 from runstate_api.cli.core.table import sanitize_lines
@@ -57,11 +57,13 @@ def parser() -> argparse.ArgumentParser:
     commands = command.add_subparsers(prog="runstate", metavar="COMMAND", required=True, help=argparse.SUPPRESS)
     for module in (up, demo, mcp, status, runs, tasks, queues, holders, waits, spending, events, explain, tail, top):
         module.register(commands)
-    for module in (failed, retry, stop, pause, limits):
+    for module in (failed, retry, stop, purge, pause, limits):
         module.register(commands)
     for module in (org, space_commands, key, usage):
         module.register(commands)
-    for module in (serve, cluster, config, transfer, bootstrap, backup, restore, recover, inspect_command, certs):
+    for module in (serve, cluster, member, config, transfer, bootstrap):
+        module.register(commands)
+    for module in (backup, restore, recover, inspect_command, certs):
         module.register(commands)
     completion.register(commands, command)
     command.description = f"A self-hosted coordination cluster for agent swarms.\n\n{format_groups(commands)}"

@@ -11,7 +11,9 @@ from typing import Protocol
 from runstate_cluster.backup.format import BackupError
 from runstate_cluster.raft.leadership_transfer import TransferRejected
 from runstate_cluster.raft.proposer import DiskExhausted, OutcomeUnknown, Unavailable
+from runstate_cluster.runtime.interfaces import MEMORY_SHORTAGE, MemoryReading, Pressure
 from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.transport.address_policy import TransportError
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 
 
@@ -27,6 +29,8 @@ class MemberStatus(Protocol):
         certificate_ends_at: When its peer certificate expires, in Unix seconds.
         feature_level: The highest feature level that its build supports.
         release: The version of its build.
+        peer_address: The "host:port" at which this node reaches it.
+        memory: The latest reading of its memory.
     """
 
     @property
@@ -52,6 +56,10 @@ class MemberStatus(Protocol):
     def feature_level(self) -> int | None: ...
     @property
     def release(self) -> str | None: ...
+    @property
+    def peer_address(self) -> str | None: ...
+    @property
+    def memory(self) -> MemoryReading | None: ...
 
 
 class Status(Protocol):
@@ -59,7 +67,7 @@ class Status(Protocol):
 
     Attributes:
         role: "leader", "candidate" or "follower".
-        exhausted: Why the leader rejects new work for lack of disk space, or None.
+        exhausted: Why the leader rejects new work for lack of disk space or memory, or None.
     """
 
     @property
@@ -91,7 +99,7 @@ class Replica(Protocol):
 
     Attributes:
         ready: The node is bootstrapped, has a leader and has caught up.
-        draining: The node is shutting down, so long polls should end.
+        draining: The node is shutting down or being removed, so long polls should end.
     """
 
     @property
@@ -110,7 +118,7 @@ class Replica(Protocol):
 
         Raises:
             Unavailable: The operation was definitely not applied.
-            DiskExhausted: A kind of Unavailable. The operation cannot be applied until disk space is freed.
+            DiskExhausted: A kind of Unavailable. The operation cannot be applied until disk space or memory is freed.
             OutcomeUnknown: The deadline passed, and the operation may still be applied.
         """
 
@@ -143,16 +151,23 @@ class Replica(Protocol):
     def incarnation_of(self, node_id: str) -> int | None:
         """Return the disk incarnation of a connected member, or None if it is not connected."""
 
+    def check_peer_address(self, node_id: str, address: str) -> None:
+        """Raise TransportError if this node could not connect to a new member at this address."""
+
     def status(self) -> Status: ...
 
 
 __all__ = [
+    "MEMORY_SHORTAGE",
     "BackupError",
     "DiskExhausted",
     "MemberStatus",
+    "MemoryReading",
     "OutcomeUnknown",
+    "Pressure",
     "Replica",
     "Status",
     "TransferRejected",
+    "TransportError",
     "Unavailable",
 ]

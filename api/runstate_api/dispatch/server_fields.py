@@ -1,7 +1,7 @@
 """Fill in the request fields that the server generates.
 
-These are the hash of a new API key, a member's disk incarnation, the first occurrence of a cron expression, and the
-feature levels that the members support.
+These are the hash of a new API key, a member's disk incarnation, the first occurrence of a cron expression, the feature
+levels that the members support, and the members' connections and peer addresses.
 
 A new key's secret is generated here and appears only in the first response. It is in neither the log nor the
 idempotency record, so a replay omits it. Cron times are computed here because the state machine has no time zone data.
@@ -13,11 +13,11 @@ import asyncio
 import json
 import secrets
 from base64 import b64encode
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
-from runstate_api.core.replica import Replica
+from runstate_api.core.replica import Replica, TransportError
 from runstate_api.http.request import Call
 from runstate_cluster.replica import cron
 from runstate_statemachine.core.declarations import Operation
@@ -27,6 +27,7 @@ from runstate_statemachine.schema.errors import UNAVAILABLE, VALIDATION_FAILED, 
 
 SECRET_BYTES = 32
 SECRET_PREFIX = "rsk_"
+_FIELDS = ("hash", "incarnation", "first_ms", "spoken", "connected", "peers")
 
 Propose = Callable[[Operation, Call, tuple[str, bytes] | None, bytes], Awaitable[Outcome]]
 
@@ -35,7 +36,8 @@ class ServerFields:
     """Generates the server field of one declared operation."""
 
     def __init__(self, declared: Operation, replica: Replica) -> None:
-        assert declared.server_fields in (("hash",), ("incarnation",), ("first_ms",), ("spoken",)), declared.name
+        assert len(declared.server_fields) == 1, declared.name
+        assert declared.server_fields[0] in _FIELDS, declared.name
         self._declared = declared
         self._replica = replica
         self._cron_lock = asyncio.Lock()
@@ -60,6 +62,10 @@ class ServerFields:
             levels = {member.id: member.feature_level for member in self._replica.status().members}
             supported = {name: level for name, level in levels.items() if level is not None}
             return await propose(self._declared, call, idempotency, _add_field(arguments, "spoken", supported))
+        if self._declared.server_fields == ("connected",):
+            return await propose(self._declared, call, idempotency, await self._with_connected(call, arguments))
+        if self._declared.server_fields == ("peers",):
+            return await propose(self._declared, call, idempotency, await self._with_peers(call, arguments))
         if self._declared.server_fields == ("first_ms",):
             return await propose(self._declared, call, idempotency, await self._with_first_time(call, arguments))
         secret = SECRET_PREFIX + secrets.token_urlsafe(SECRET_BYTES)
@@ -77,6 +83,21 @@ class ServerFields:
         if incarnation is None:
             raise ApiError(UNAVAILABLE, f"{node_id} is not connected to this node; start it, or use another node")
         return _add_field(arguments, "incarnation", incarnation)
+
+    async def _with_connected(self, call: Call, arguments: bytes) -> bytes:
+        await self._replica.read(call.deadline)  # bring this node's member list up to date
+        found = {name: self._replica.incarnation_of(name) for name in self._replica.machine.member_ids()}
+        return _add_field(arguments, "connected", {name: disk for name, disk in found.items() if disk is not None})
+
+    async def _with_peers(self, call: Call, arguments: bytes) -> bytes:
+        await self._replica.read(call.deadline)  # bring this node's member list up to date
+        given = json.loads(arguments)
+        try:
+            self._replica.check_peer_address(given["nodeId"], given["peerAddress"])
+        except TransportError as error:
+            raise ApiError(VALIDATION_FAILED, f"peerAddress: {error}") from None
+        members = self._replica.status().members
+        return _add_field(arguments, "peers", {one.id: one.peer_address for one in members if one.peer_address})
 
     async def _with_first_time(self, call: Call, arguments: bytes) -> bytes:
         expression = _cron_expression(arguments)
@@ -105,7 +126,7 @@ def _cron_expression(arguments: bytes) -> tuple[str, str] | None:
     return (given["cron"], given.get("timeZone", ZONE_DEFAULT)) if "cron" in given else None
 
 
-def _add_field(body: bytes, name: str, value: str | int | dict[str, int]) -> bytes:
+def _add_field(body: bytes, name: str, value: str | int | Mapping[str, int | str]) -> bytes:
     """Append a field to an encoded JSON object."""
     separator = b"" if body == b"{}" else b","
     return body[:-1] + separator + f'"{name}":{json.dumps(value)}}}'.encode()

@@ -8,9 +8,9 @@ from __future__ import annotations
 import msgspec
 
 from runstate_api.auth.authorization import Authorizer
-from runstate_api.core.replica import Replica, TransferRejected
+from runstate_api.core.replica import MemberStatus, Replica, TransferRejected
 from runstate_api.dispatch.not_found import placeholder_query
-from runstate_api.endpoints.cluster_health import state_of
+from runstate_api.endpoints.cluster_health import Membership, MemoryPressure, membership_of, pressure_of, state_of
 from runstate_api.http.node_endpoint import NodeEndpoint
 from runstate_api.http.request import Call
 from runstate_api.http.response import JSON, Page
@@ -19,6 +19,29 @@ from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, UNAVAILABLE, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.schema.types import Id, Request, time_text
+
+
+class MemoryView(msgspec.Struct, frozen=True, rename="camel"):
+    """A member's memory under its tightest limit.
+
+    Attributes:
+        usedBytes: Its memory, without the page cache and what it has freed.
+        limitBytes: The limit, less what other processes use of it.
+        source: The kind of limit, such as `cgroup memory.max`.
+        pressure: `LOW` is a warning, `FULL` stops new work and `CRITICAL` can stop deliveries.
+    """
+
+    used_bytes: int
+    limit_bytes: int
+    source: str
+    pressure: MemoryPressure
+
+
+def _memory_view(member: MemberStatus) -> MemoryView | None:
+    reading, pressure = member.memory, pressure_of(member)
+    if reading is None or pressure is None:
+        return None
+    return MemoryView(reading.used_bytes, reading.limit_bytes, reading.source, pressure)
 
 
 class MemberView(msgspec.Struct, frozen=True, rename="camel"):
@@ -31,12 +54,15 @@ class MemberView(msgspec.Struct, frozen=True, rename="camel"):
         match: The last log index on the member's disk.
         lag: How many entries the member is behind.
         freeBytes: Free space on its disk.
+        memory: Its memory. Null if it is not connected, or its release or system does not report it.
         clockOffsetMs: How far its wall clock is ahead of the cluster's time.
         connected: Whether it is connected to the responding node.
         counts: Whether it is a voter with its current disk, rather than a learner. Null if it is not connected.
         certificateExpiresAt: When its peer certificate expires.
         featureLevel: The highest feature level that its release supports. Null if it is not connected.
         release: Its version. Null if it is not connected.
+        membership: Its place in the replicated member list. A `leaving` member is being removed.
+        peerAddress: The `host:port` at which the responding node reaches it.
     """
 
     id: str
@@ -45,12 +71,15 @@ class MemberView(msgspec.Struct, frozen=True, rename="camel"):
     match: int | None
     lag: int | None
     free_bytes: int | None
+    memory: MemoryView | None
     clock_offset_ms: int | None
     connected: bool
     counts: bool | None
     certificate_expires_at: str | None
     feature_level: int | None
     release: str | None
+    membership: Membership
+    peer_address: str | None
 
 
 class ClusterView(msgspec.Struct, frozen=True, rename="camel"):
@@ -59,7 +88,7 @@ class ClusterView(msgspec.Struct, frozen=True, rename="camel"):
     Attributes:
         node: The responding node.
         featureLevel: The feature level in use.
-        refusesNewWork: Why the cluster rejects new work for lack of disk space, or null.
+        refusesNewWork: Why the cluster rejects new work for lack of disk space or memory, or null.
         lastBackupAt: The time of the newest backup in this node's `backup_directory`, or null.
         backupMinutes: The interval between backups, or null without a `backup_directory`.
     """
@@ -166,12 +195,15 @@ class AdminEndpoints:
                     match=member.match_index,
                     lag=member.lag,
                     free_bytes=member.free_bytes,
+                    memory=_memory_view(member),
                     clock_offset_ms=member.clock_offset_ms,
                     connected=itself or member.connected,
                     counts=member.counts,
                     certificate_expires_at=None if ends_at is None else time_text(int(ends_at * 1000)),
                     feature_level=member.feature_level,
                     release=member.release,
+                    membership=membership_of(member.id, machine),
+                    peer_address=member.peer_address,
                 )
             )
         view = ClusterView(

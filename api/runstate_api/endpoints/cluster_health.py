@@ -4,9 +4,9 @@ Health is this node's own view, with less detail than the operator gets. It is s
 is when users need it. A key that local state accepts is then enough. An unknown key waits for a leader like any other
 call, so no caller is rejected on unconfirmed state.
 
-The state machine computes a space's alerts (`runstate_statemachine.diagnostics.alerts`), but cannot see missing nodes
-or full disks. This node puts those alerts first in the list, so the console, the CLI and API clients all show the same
-ones.
+The state machine computes a space's alerts (`runstate_statemachine.diagnostics.alerts`), but cannot see missing nodes,
+full disks or low memory. This node puts those alerts first in the list, so the console, the CLI and API clients all
+show the same ones.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast
 
 import msgspec
 
 from runstate_api.auth.authorization import Authorizer
-from runstate_api.core.replica import MemberStatus, Replica, Status, Unavailable
+from runstate_api.core.replica import MEMORY_SHORTAGE, MemberStatus, Replica, Status, Unavailable
 from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.dispatch.queries import QueryEndpoint
 from runstate_api.http.node_endpoint import NodeEndpoint
@@ -30,6 +30,7 @@ from runstate_api.http.router import PREFIXES
 from runstate_statemachine.core.declarations import READ, Access
 from runstate_statemachine.diagnostics.alert_types import Trouble
 from runstate_statemachine.diagnostics.alerts import Attention
+from runstate_statemachine.machine import Machine
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
@@ -37,6 +38,8 @@ from runstate_statemachine.tenancy.authorization import authenticate, require_pe
 CONFIRM_TIMEOUT_SECONDS = 1.0  # how long a locally known key waits for a ReadIndex
 
 State: TypeAlias = Literal["leader", "follower", "candidate", "unreachable"]
+Membership: TypeAlias = Literal["voter", "learner", "leaving"]
+MemoryPressure: TypeAlias = Literal["OK", "LOW", "FULL", "CRITICAL"]
 
 
 class MemberHealth(msgspec.Struct, frozen=True, rename="camel"):
@@ -45,6 +48,8 @@ class MemberHealth(msgspec.Struct, frozen=True, rename="camel"):
     Attributes:
         lag: How many log entries it is behind, or null if unknown.
         counts: Whether it is a voter with its current disk, or null if unknown.
+        memory: `LOW` is a warning, `FULL` stops new work and `CRITICAL` can stop deliveries. Null if unknown.
+        membership: Its place in the replicated member list. A `leaving` member is being removed.
     """
 
     id: str
@@ -52,6 +57,8 @@ class MemberHealth(msgspec.Struct, frozen=True, rename="camel"):
     state: State
     lag: int | None
     counts: bool | None
+    memory: MemoryPressure | None
+    membership: Membership
 
 
 class ClusterHealth(msgspec.Struct, frozen=True, rename="camel"):
@@ -60,7 +67,8 @@ class ClusterHealth(msgspec.Struct, frozen=True, rename="camel"):
     Attributes:
         node: The responding node.
         mayLose: How many more members can fail before the cluster loses quorum.
-        refusesNewWork: Whether new work is rejected for lack of disk space. Null without a leader.
+        refusesNewWork: Whether new work is rejected for lack of disk space or memory. Null without a leader.
+        shortage: What is lacking while new work is rejected, otherwise null.
     """
 
     node: str
@@ -70,6 +78,7 @@ class ClusterHealth(msgspec.Struct, frozen=True, rename="camel"):
     health: Literal["HEALTHY", "DEGRADED", "NO_LEADER"]
     may_lose: int
     refuses_new_work: bool | None
+    shortage: Literal["DISK", "MEMORY"] | None
     members: list[MemberHealth]
 
 
@@ -119,10 +128,21 @@ def health_of(replica: Replica) -> ClusterHealth:
     """Return the cluster's health as this node currently sees it."""
     status = replica.status()
     members = [
-        MemberHealth(member.id, member.http_url, state_of(member, status), member.lag, member.counts)
+        MemberHealth(
+            member.id,
+            member.http_url,
+            state_of(member, status),
+            member.lag,
+            member.counts,
+            pressure_of(member),
+            membership_of(member.id, replica.machine),
+        )
         for member in status.members
     ]
-    voters = sum(member.state != "unreachable" and member.counts is not False for member in members)
+    voters = sum(
+        member.state != "unreachable" and member.counts is not False and member.membership == "voter"
+        for member in members
+    )
     majority, has_leader = len(replica.machine.members()) // 2 + 1, status.leader_id is not None
     return ClusterHealth(
         node=status.node_id,
@@ -132,8 +152,23 @@ def health_of(replica: Replica) -> ClusterHealth:
         health="NO_LEADER" if not has_leader else "HEALTHY" if voters == len(members) else "DEGRADED",
         may_lose=max(0, voters - majority) if has_leader else 0,
         refuses_new_work=status.exhausted is not None if has_leader else None,
+        shortage=_shortage(status.exhausted) if has_leader else None,
         members=members,
     )
+
+
+def _shortage(reason: str | None) -> Literal["DISK", "MEMORY"] | None:
+    return None if reason is None else "MEMORY" if reason.startswith(MEMORY_SHORTAGE) else "DISK"
+
+
+def pressure_of(member: MemberStatus) -> MemoryPressure | None:
+    """Return a member's memory pressure, if it is known."""
+    return None if member.memory is None else cast(MemoryPressure, member.memory.pressure.name)
+
+
+def membership_of(node_id: str, machine: Machine) -> Membership:
+    """Return a member's place in the replicated member list."""
+    return "voter" if node_id in machine.members() else "learner" if node_id in machine.learners() else "leaving"
 
 
 def state_of(member: MemberStatus, status: Status) -> State:
@@ -157,18 +192,35 @@ class AlertsEndpoint(QueryEndpoint):
         )
 
 
+def _memory_alerts(health: ClusterHealth) -> Iterator[Trouble]:
+    remedy = "Finish or cancel queued tasks, purge ended runs, or ask the operator for more memory."
+    if health.shortage == "MEMORY":
+        text = f"The cluster's memory is nearly full. New work is rejected, but running work can finish. {remedy}"
+        yield Trouble(kind="MEMORY", severity="bad", id=health.leader or "", name=health.leader or "", message=text)
+        return
+    for member in health.members:
+        if member.memory not in (None, "OK"):
+            text = f"Node {member.id!r} is low on memory, so new work may soon be rejected. {remedy}"
+            yield Trouble(kind="MEMORY", severity="warn", id=member.id, name=member.id, message=text)
+
+
 def cluster_alerts(health: ClusterHealth) -> Iterator[Trouble]:
-    """Yield alerts for full disks, unreachable members and members that are not voters."""
-    if health.refuses_new_work:
+    """Yield alerts for full disks, low memory, unreachable members and members that are not voters."""
+    if health.shortage == "DISK":
         text = "The cluster's disks are nearly full. New work is rejected, but renewals and releases still succeed."
         yield Trouble(kind="DISK", severity="bad", id=health.leader or "", name=health.leader or "", message=text)
+    yield from _memory_alerts(health)
     left = pluralize(health.may_lose, "more node")
     rest = f"The cluster can tolerate losing {left}."
     if not health.may_lose:
         rest = "If one more node fails, the cluster loses quorum and becomes unavailable."
     for member in health.members:
+        if member.membership == "leaving":
+            continue
         if member.state == "unreachable":
             text = f"Node {member.id!r} is unreachable. {rest}"
+        elif member.membership == "learner":
+            text = f"Node {member.id!r} is a learner, and becomes a voter when it has caught up. {rest}"
         elif member.counts is False:
             text = f"Node {member.id!r} lost its disk and is not a voter until it is admitted. {rest}"
         else:

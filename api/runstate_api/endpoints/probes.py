@@ -78,7 +78,9 @@ class ProbeEndpoints:
         reason = self._why_not_serving(status)
         own = next((member for member in status.members if member.id == status.node_id), None)
         is_learner = not reason and own is not None and not own.counts
-        if is_learner:
+        if is_learner and status.node_id in self._replica.machine.learners():
+            reason = "the node is a learner, and becomes a voter when it has caught up"
+        elif is_learner:
             reason = (
                 "the node is a learner and does not vote; if it has lost its disk, run "
                 f"`runstate node admit {status.node_id}`"

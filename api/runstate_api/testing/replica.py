@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from runstate_api.core.replica import OutcomeUnknown, TransferRejected
+from runstate_api.core.replica import MemoryReading, OutcomeUnknown, TransferRejected, TransportError
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.replica.cron_scheduler import CronScheduler
 from runstate_cluster.runtime.failpoints import Failpoints
@@ -68,6 +68,8 @@ class MemoryMember:
 
     feature_level: int | None = None
     release: str | None = None
+    memory: MemoryReading | None = None
+    peer_address: str | None = None
 
 
 @dataclass(frozen=True)
@@ -152,6 +154,9 @@ class MemoryReplica:
 
     def incarnation_of(self, node_id: str) -> int | None:
         return INCARNATION if node_id == NODE else None
+
+    def check_peer_address(self, node_id: str, address: str) -> None:
+        raise TransportError("the in-memory server cannot have other members; use `runstate up`")
 
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         self._subscribers.append(callback)

@@ -74,7 +74,6 @@ class BackupScheduler:
         self._kept = config.backups_kept
         self._low_bytes = config.disk_low_mib << 20
         self._node_id = config.id
-        self._members = list(config.peers)
         self._first_check_s = 0.0
         self._thread: threading.Thread | None = None
         replica.metrics.backup_every_seconds = self._every_s
@@ -94,8 +93,9 @@ class BackupScheduler:
         """Take a backup if this node is due. Raises BackupError, Unavailable or OSError."""
         newest_s, others_write = await self._in_thread(self._scan)
         self._replica.metrics.backup_seconds = newest_s
-        leader_id = self._replica.status().leader_id
-        rank = sorted(self._members, key=lambda member: (member == leader_id, member)).index(self._node_id)
+        status = self._replica.status()
+        members = {self._node_id, *(member.id for member in status.members)}
+        rank = sorted(members, key=lambda member: (member == status.leader_id, member)).index(self._node_id)
         # If there is no backup yet, the stagger counts from this node's first check.
         self._first_check_s = self._first_check_s or self._now()
         due_s = max(newest_s + self._every_s, self._first_check_s) + rank * STAGGER_S

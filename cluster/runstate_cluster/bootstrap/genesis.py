@@ -16,16 +16,14 @@ import time
 from collections.abc import Mapping
 
 from runstate_cluster.bootstrap.protocol import (
-    FRAME_MAX_BYTES,
     WRITTEN,
     BootstrapResponder,
     BootstrapStatus,
-    RequestError,
-    RequestRefused,
     deliver_genesis,
     query_status,
 )
 from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.runtime.log_throttle import ConnectionWarnings
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
@@ -33,6 +31,8 @@ from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
 from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import HELLO, refusal_frame
 from runstate_cluster.transport.listener import listen_for_peers, renew_certificates
+from runstate_cluster.transport.member_exchange import is_members_frame
+from runstate_cluster.transport.requests import FRAME_MAX_BYTES, RequestError, RequestRefused
 from runstate_statemachine.schema.log_entry import genesis_entry
 
 log = logging.getLogger("cluster.bootstrap")
@@ -67,7 +67,7 @@ async def bootstrap(
     statuses = {status.node_id: status for status in responses}
     cluster_id, genesis = _genesis_of(statuses)
     for name, status in statuses.items():
-        if status.genesis is None:
+        if status.genesis is None and read_genesis(genesis).members.get(name) == status.incarnation:
             await _deliver(name, peers[name], context, genesis, deadline)
     return cluster_id
 
@@ -84,6 +84,11 @@ def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
     }
     listed = {name: status.incarnation for name, status in statuses.items()}
     if not initialized:
+        if len(statuses) % 2 == 0:
+            raise BootstrapError(
+                f"`peers` must list 1, 3, 5 or 7 members for a new cluster, not {len(statuses)}: an even number adds "
+                "no fault tolerance"
+            )
         new_id = secrets.token_hex(16)
         return new_id, genesis_entry(new_id, listed, time.time_ns() // 1_000_000, secrets.token_bytes(16))
     if len(set(initialized.values())) > 1:
@@ -91,12 +96,15 @@ def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
         raise BootstrapError(f"these nodes belong to different clusters ({clusters}): check `peers` and `data` of each")
     cluster_id, genesis = next(iter(initialized.values()))
     members = read_genesis(genesis).members
-    if members.keys() != statuses.keys():
+    lists = [status.members for status in statuses.values() if status.members is not None]
+    current = max(lists, key=lambda known: known.index, default=MemberList(0, dict.fromkeys(members, ""))).addresses
+    initial = {name for name, address in current.items() if not address}  # `peers` need not list added members
+    if not initial <= statuses.keys() <= current.keys():
         raise BootstrapError(
-            f"the existing cluster {cluster_id} (on {', '.join(initialized)}) has members {', '.join(members)}, but "
-            f"`peers` lists {', '.join(statuses)}"
+            f"the existing cluster {cluster_id} (on {', '.join(initialized)}) has members {', '.join(current)}, but "
+            f"`peers` lists {', '.join(statuses)}: correct `peers`, or change the members with `runstate member`"
         )
-    for name in sorted(statuses.keys() - initialized.keys()):
+    for name in sorted(initial - initialized.keys()):  # an added member joins by itself
         if cluster_id != read_genesis(genesis).cluster_id:
             raise BootstrapError(
                 f"{name} is a member of cluster {cluster_id}, which was created by a recovery or restore and needs no "
@@ -150,8 +158,8 @@ async def await_genesis(
 ) -> None:
     """Wait, without a timeout, for the genesis entry from `runstate bootstrap` or from another member.
 
-    A node that lost its disk finds its cluster this way and joins as a learner. Raises TransportError if it cannot
-    listen, or WalError if the WAL cannot be written.
+    A node that was added or lost its disk finds its cluster this way, and joins as a learner. Raises TransportError if
+    it cannot listen, or WalError if the WAL cannot be written.
     """
     server = _BootstrapServer(config, directory)
     listener = await listen_for_peers(
@@ -204,7 +212,7 @@ class _BootstrapServer:
         for frame in frames:
             if connection.closed.is_set() or self.written.is_set():
                 return
-            if isinstance(frame, list) and frame[:1] == [HELLO]:
+            if is_members_frame(frame) or (isinstance(frame, list) and frame[:1] == [HELLO]):
                 reason = f"{self._directory.node_id} has no WAL yet and is waiting for bootstrap"
                 connection.close("received a peer handshake before bootstrap", encode_frame(refusal_frame(reason)))
             elif connection.certificate is not None and not connection.certificate.names & self._members:
@@ -236,7 +244,7 @@ class _BootstrapServer:
 async def _discover_cluster(
     config: NodeConfig, directory: DataDirectory, server: _BootstrapServer, certificates: PeerCertificates | None
 ) -> None:
-    """Poll the other members until one has a genesis entry that lists this node, then create the WAL from it."""
+    """Poll the other members until one lists this node as a member, then create the WAL from its genesis entry."""
     warnings = ConnectionWarnings(log)
     while True:
         await asyncio.sleep(_DISCOVERY_SECONDS)
@@ -245,32 +253,45 @@ async def _discover_cluster(
             try:
                 context = None if certificates is None else certificates.client
                 status = await query_status(name, config.peers[name], context, _REQUEST_SECONDS)
-            except RequestError:
+            except RequestError as error:
+                if isinstance(error, RequestRefused):
+                    warnings.warn(name, f"failed to query {config.peers[name]}: {error}")
                 continue
             if status.genesis is None or status.cluster_id is None or directory.has_wal:
                 continue
             try:
-                _adopt_genesis(config, directory, status.genesis, status.cluster_id)
+                _adopt_genesis(config, directory, status.genesis, status.cluster_id, status.members)
             except (ValueError, DataDirectoryError) as error:
-                warnings.warn(name, f"failed to join with its genesis entry: {error}")
+                warnings.warn(name, f"failed to join its cluster: {error}")
             else:
                 server.written.set()
                 return
 
 
-def _adopt_genesis(config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_id: str) -> None:
+def _adopt_genesis(
+    config: NodeConfig, directory: DataDirectory, entry: bytes, cluster_id: str, members: MemberList | None
+) -> None:
     genesis = read_genesis(entry)
-    if genesis.members.keys() != config.peers.keys():
-        raise ValueError(f"it lists {', '.join(genesis.members)}, but `peers` lists {', '.join(config.peers)}")
-    if cluster_id == genesis.cluster_id and genesis.members[config.id] == directory.incarnation:
+    members = members or MemberList(0, dict.fromkeys(genesis.members, ""))
+    if config.id not in members.addresses:
+        raise ValueError(
+            f"{config.id} is not among its members ({', '.join(members.addresses)}): run `runstate member add "
+            f"{config.id} {config.peers[config.id]}`"
+        )
+    if any(not address and name not in config.peers for name, address in members.addresses.items()):
+        raise ValueError(f"it lists {', '.join(members.addresses)}, but `peers` lists {', '.join(config.peers)}")
+    if cluster_id == genesis.cluster_id and genesis.members.get(config.id) == directory.incarnation:
         directory.write_genesis(entry)
         return
-    if genesis.members[config.id] == directory.incarnation:
+    if genesis.members.get(config.id) == directory.incarnation:
         raise ValueError(
             f"{directory.path} predates the recovery of cluster {cluster_id}: move it aside and start the node with "
             "an empty directory"
         )
-    directory.join(entry, cluster_id)
+    directory.join(entry, cluster_id, members.index)
+    if members.addresses[config.id]:
+        log.info("%s joined cluster %s as a learner; `runstate member list` shows its progress", config.id, cluster_id)
+        return
     if cluster_id == genesis.cluster_id:
         promotion = f"until it is admitted with `runstate node admit {config.id}`"
     else:

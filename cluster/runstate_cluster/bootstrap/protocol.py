@@ -1,23 +1,20 @@
 """The bootstrap protocol on the peer port: query a node's status, and deliver the genesis entry.
 
 Nodes and `runstate bootstrap` send these requests without a peer handshake. A node that has a WAL also responds to the
-status query. This lets an interrupted bootstrap resume, and lets a node that lost its disk find its cluster.
+status query. This lets an interrupted bootstrap resume, and lets a new or emptied node find its cluster.
 """
 
-import asyncio
 import ssl
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import msgspec
 
-from runstate_cluster.config.addresses import parse_address
+from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
-from runstate_cluster.tls.contexts import peer_certificate
-from runstate_cluster.transport.framing import LENGTH_BYTES, FramingError, body_length, decode_body, encode_frame
-from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame, refusal_reason
+from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame
+from runstate_cluster.transport.requests import RequestRefused, request
 from runstate_cluster.wal.log import WalError
 
-FRAME_MAX_BYTES = 64 << 10
 WRITTEN = ["written"]
 _QUERY = "bootstrap?"
 _STATUS = "bootstrap"
@@ -25,19 +22,36 @@ _GENESIS = "genesis"
 
 
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
-    """A node's identity. `cluster_id` and `genesis` (the encoded entry 1) are None until it has a WAL."""
+    """A node's identity. `cluster_id`, `genesis` (the encoded entry 1) and `members` are None until it has a WAL.
+
+    Older releases send no `members`.
+    """
 
     protocol: int
     node_id: str
     incarnation: int
     cluster_id: str | None
     genesis: bytes | None
+    members: MemberList | None = None
 
 
 class BootstrapResponder:
-    """Handles bootstrap requests. `members` are the IDs in `peers`, and `genesis` is the node's entry 1, if any."""
+    """Handles bootstrap requests.
 
-    def __init__(self, directory: DataDirectory, members: Collection[str], genesis: bytes | None = None) -> None:
+    Args:
+        members: The IDs in `peers`.
+        genesis: The node's entry 1, if it has one.
+        member_list: Returns the current members, if the node knows them.
+    """
+
+    def __init__(
+        self,
+        directory: DataDirectory,
+        members: Collection[str],
+        genesis: bytes | None = None,
+        member_list: Callable[[], MemberList | None] = lambda: None,
+    ) -> None:
+        self._member_list = member_list
         self._directory = directory
         self._members = frozenset(members)
         self._genesis = genesis
@@ -51,6 +65,7 @@ class BootstrapResponder:
                 self._directory.incarnation,
                 self._directory.cluster_id,
                 self._genesis,
+                self._member_list(),
             )
             return [_STATUS, *msgspec.structs.astuple(status)]
         if isinstance(frame, list) and len(frame) == 2 and frame[0] == _GENESIS and isinstance(frame[1], bytes):
@@ -76,19 +91,11 @@ class BootstrapResponder:
         return None
 
 
-class RequestError(Exception):
-    """A bootstrap request failed."""
-
-
-class RequestRefused(RequestError):
-    """The node rejected the request or sent an invalid response. Retrying will not help."""
-
-
 async def query_status(
     node_id: str, address: str, context: ssl.SSLContext | None, timeout_seconds: float
 ) -> BootstrapStatus:
     """Query the node that is expected at "host:port". Raises RequestError."""
-    response = await _request(node_id, address, context, [_QUERY], timeout_seconds)
+    response = await request(node_id, address, context, [_QUERY], timeout_seconds)
     if not isinstance(response, list) or response[:1] != [_STATUS] or response[1:2] != [PROTOCOL]:
         raise RequestRefused("unexpected response; it is not a node of a compatible release")
     try:
@@ -109,37 +116,6 @@ async def deliver_genesis(
     node_id: str, address: str, context: ssl.SSLContext | None, entry: bytes, timeout_seconds: float
 ) -> None:
     """Send the genesis entry and wait until it is durable on the node. Idempotent. Raises RequestError."""
-    response = await _request(node_id, address, context, [_GENESIS, entry], timeout_seconds)
+    response = await request(node_id, address, context, [_GENESIS, entry], timeout_seconds)
     if response != WRITTEN:
         raise RequestRefused("unexpected response; it is not a node of a compatible release")
-
-
-async def _request(
-    node_id: str, address: str, context: ssl.SSLContext | None, frame: list[object], timeout_seconds: float
-) -> object:
-    parsed = parse_address(address)
-    if parsed is None:
-        raise RequestRefused(f"{address!r} is not host:port")
-    try:
-        async with asyncio.timeout(timeout_seconds):
-            reader, writer = await asyncio.open_connection(
-                *parsed, ssl=context, server_hostname=None if context is None else node_id
-            )
-            try:
-                encrypted = writer.get_extra_info("ssl_object")
-                if encrypted is not None and node_id not in peer_certificate(encrypted).names:
-                    raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
-                writer.write(encode_frame(frame))
-                length = body_length(await reader.readexactly(LENGTH_BYTES), FRAME_MAX_BYTES)
-                response = decode_body(await reader.readexactly(length))
-            finally:
-                writer.transport.abort()
-    except (OSError, TimeoutError, EOFError) as error:
-        refused = isinstance(error, ConnectionRefusedError)
-        raise RequestError("connection refused" if refused else str(error) or "no response") from None
-    except FramingError as error:
-        raise RequestRefused(str(error)) from None
-    refusal = refusal_reason(response)
-    if refusal is not None:
-        raise RequestRefused(refusal)
-    return response

@@ -230,7 +230,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     peers: Annotated[
         dict[str, str],
-        _option("ID and peer address of every member, including this node; members that are added later need not be listed", "n1=10.0.0.1:7080,…"),
+        _option(
+            "ID and peer address of every member, including this node; members that are added later need not be listed",
+            "n1=10.0.0.1:7080,…",
+        ),
     ]
     peer_listen: Annotated[
         str,

@@ -102,7 +102,7 @@ class Election:
             self._check_quorum(now)
         elif now >= self.deadline:
             self.deadline = now + self._timeout()
-            if not self._quorum.self_is_voter:
+            if not self._quorum.self_may_campaign:
                 self._state.clear_leader()
                 return
             if not self._is_membership_current():

@@ -7,6 +7,8 @@ or an acknowledgement that only the old disk recorded.
 
 from collections.abc import Callable, Iterable, Mapping
 
+from runstate_statemachine.core.cluster_record import LeavingMember
+
 
 class Quorum:
     """Majority checks against the most recently applied member list.
@@ -15,10 +17,18 @@ class Quorum:
         members: Returns the listed incarnation of each node ID.
         node_id: This node's ID.
         incarnation: This node's incarnation.
+        leaving: Returns the member that is being removed, if any.
     """
 
-    def __init__(self, members: Callable[[], Mapping[str, int]], node_id: str, incarnation: int) -> None:
+    def __init__(
+        self,
+        members: Callable[[], Mapping[str, int]],
+        node_id: str,
+        incarnation: int,
+        leaving: Callable[[], LeavingMember | None] = lambda: None,
+    ) -> None:
         self._members = members
+        self._leaving = leaving
         self.node_id = node_id
         self.incarnation = incarnation
 
@@ -34,6 +44,15 @@ class Quorum:
     @property
     def self_is_voter(self) -> bool:
         return self.is_voter(self.node_id, self.incarnation)
+
+    @property
+    def self_may_campaign(self) -> bool:
+        """Whether this node is a voter, or was one until a removal that is not complete.
+
+        A leaving node does not count its own vote. It may be the only node that can win, if it has the longest log and
+        the others do not know yet that its removal is committed (thesis 4.2.2).
+        """
+        return self.self_is_voter or self._leaving() == LeavingMember(self.node_id, self.incarnation)
 
     def is_voter(self, node_id: str, incarnation: int) -> bool:
         return self._members().get(node_id) == incarnation

@@ -9,7 +9,7 @@ Invariants, whose violation stops the node:
 - applied index <= commit index <= last index, and the first two never decrease.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from pysyncobj.node import Node
@@ -46,7 +46,7 @@ class RaftState:
     def __init__(
         self,
         quorum: Quorum,
-        peer_ids: Sequence[str],
+        peer_ids: Iterable[str],
         wal: WalPort,
         transport: TransportPort,
         listener: Listener,
@@ -65,8 +65,7 @@ class RaftState:
         self.node_id = quorum.node_id
         self.wal = wal
         self.applied_index = applied_index
-        self._peers = {peer: Node(peer) for peer in peer_ids if peer != self.node_id}
-        self.peer_ids: tuple[str, ...] = tuple(sorted(self._peers))
+        self.set_peers(peer_ids)
         commit_index = min(max(wal.getRaftCommitIndex(), applied_index, GENESIS_INDEX), wal.last_index)
         self._raft = RaftNode(self.node_id, LogView(wal, commit_index))
         self.consensus = Consensus(self._raft, quorum)
@@ -246,6 +245,12 @@ class RaftState:
         self._transport.setOnNodeDisconnectedCallback(disconnected)
         self._transport.setOnMessageReceivedCallback(lambda node, message: listener.on_message(node.id, message))
 
+    def set_peers(self, node_ids: Iterable[str]) -> None:
+        """Replace the nodes that this node exchanges messages with."""
+        self._peers = {peer: Node(peer) for peer in node_ids if peer != self.node_id}
+        self.peer_ids: tuple[str, ...] = tuple(sorted(self._peers))
+
     def send(self, node_id: str, message: Message) -> bool:
-        """Send a message. Returns False if the peer is not connected."""
-        return self._transport.send(self._peers[node_id], message)
+        """Send a message. Returns False if the node is not connected, or is no longer a peer."""
+        peer = self._peers.get(node_id)
+        return peer is not None and self._transport.send(peer, message)

@@ -40,8 +40,8 @@ from runstate_cluster.replica.exhaustion import ExhaustionGuard
 from runstate_cluster.replica.final_message import FinalMessage
 from runstate_cluster.replica.inbox import Inbox
 from runstate_cluster.replica.leadership import Leadership
-from runstate_cluster.replica.member_progress import MemberProgress
 from runstate_cluster.replica.member_changes import MemberChanges
+from runstate_cluster.replica.member_progress import MemberProgress
 from runstate_cluster.replica.peer_set import PeerSet
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.replica.ticker import Ticker

@@ -53,6 +53,7 @@ class _Identity(msgspec.Struct, frozen=True, rename="camel"):
         life: The boot count: how many times a node has started on this directory.
         lives: The most recent boot IDs (see `transport.rollback_detection`).
         condemned: The reason why the directory is permanently disabled, if it is.
+        joined_index: The index of the member list by which the node joined a running cluster, or 0.
     """
 
     format: int
@@ -63,6 +64,7 @@ class _Identity(msgspec.Struct, frozen=True, rename="camel"):
     life: int = 0
     lives: tuple[int, ...] = ()
     condemned: str | None = None
+    joined_index: int = 0
 
 
 def read_genesis(entry: bytes) -> Genesis:
@@ -239,6 +241,11 @@ class DataDirectory:
         return self._identity.condemned
 
     @property
+    def joined_index(self) -> int:
+        """The index of the member list by which the node joined a running cluster, or 0."""
+        return self._identity.joined_index
+
+    @property
     def has_wal(self) -> bool:
         """Whether the WAL has been created, which means that this node has joined a cluster."""
         return self._identity.cluster_id is not None
@@ -290,14 +297,19 @@ class DataDirectory:
             raise ValueError(f"the genesis entry does not list {self.node_id} with its incarnation {self.incarnation}")
         self._create_wal(entry)
 
-    def join(self, entry: bytes, cluster_id: str) -> None:
-        """Like `write_genesis`, for a member that lost its disk: the entry lists an earlier incarnation of it.
+    def join(self, entry: bytes, cluster_id: str, joined_index: int = 0) -> None:
+        """Like `write_genesis`, for a learner: a node that was added later, or a member that lost its disk.
 
-        `cluster_id` is the current ID, which differs from the one in the entry after a recovery. The node is a learner
-        until its new incarnation is admitted.
+        Args:
+            entry: The genesis entry.
+            cluster_id: The current ID, which differs from the one in the entry after a recovery.
+            joined_index: The index of a member list that has this node, or 0 if the entry lists an earlier incarnation.
         """
-        if read_genesis(entry).members.get(self.node_id) in (None, self.incarnation):
+        listed = read_genesis(entry).members.get(self.node_id)
+        if listed == self.incarnation or (listed is None and not joined_index):
             raise ValueError(f"the genesis entry does not list an earlier incarnation of {self.node_id}")
+        if not self.has_wal:
+            self._save(msgspec.structs.replace(self._identity, joined_index=joined_index))
         self._create_wal(entry, cluster_id)
 
     def _create_wal(self, entry: bytes, cluster_id: str | None = None) -> None:

@@ -1,7 +1,5 @@
 """Validate peer addresses. Without TLS, only loopback addresses are allowed unless `allow_plaintext_peers` is set."""
 
-from collections.abc import Mapping
-
 from runstate_cluster.config.addresses import is_loopback, parse_address
 
 
@@ -23,13 +21,3 @@ def peer_address(address: str, what: str, *, encrypted: bool, allow_plaintext: b
             "allow_plaintext_peers if the network is trusted"
         )
     return parsed
-
-
-def parse_peer_addresses(
-    addresses: Mapping[str, str], encrypted: bool, allow_plaintext: bool
-) -> dict[str, tuple[str, int]]:
-    """Apply `peer_address` to the address of each node."""
-    return {
-        name: peer_address(address, f"the address of {name}", encrypted=encrypted, allow_plaintext=allow_plaintext)
-        for name, address in addresses.items()
-    }

@@ -135,7 +135,7 @@ def check_hello(
         names = ", ".join(sorted(expected)) or "none"
         raise HandshakeError(
             f"unexpected peer {other.node_id} at {me.node_id} (expected: {names}): check the IDs and addresses in "
-            "`peers`"
+            "`peers`, and the members in `runstate member list`"
         )
     if certificate_names is not None and other.node_id not in certificate_names:
         names = ", ".join(sorted(certificate_names)) or "none"

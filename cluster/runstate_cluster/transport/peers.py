@@ -13,22 +13,27 @@ Invariants:
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
+from runstate_cluster.config.addresses import parse_address
 from runstate_cluster.runtime.fatal import Fatal, fatal, guarded
-from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.runtime.interfaces import MemberList, MemberListPort, Message
 from runstate_cluster.runtime.log_throttle import ConnectionWarnings
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport import handshake
-from runstate_cluster.transport.address_policy import TransportError, parse_peer_addresses
+from runstate_cluster.transport.address_book import AddressBook
+from runstate_cluster.transport.address_policy import TransportError
 from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
 from runstate_cluster.transport.framing import KEEPALIVE, MAX_FRAME_BYTES, encode_frame
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.listener import PeerListener, listen_for_peers, renew_certificates
+from runstate_cluster.transport.member_exchange import is_members_frame, members_frame, read_members
+from runstate_cluster.transport.requests import RequestError, request
 from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
 
 __all__ = ["PeerInfo", "PeerTransport", "TransportError"]
@@ -41,6 +46,7 @@ UNIDENTIFIED_MAX = 64
 IDENTIFY_SECONDS = 10.0
 REDIAL_SECONDS = (0.05, 1.0)
 DIAL_SECONDS = 1.0
+EXCHANGE_SECONDS = 2.0
 # After a process pause this long, unread messages are stale: deadlines have passed and leaders have changed.
 PAUSE_LIMIT_SECONDS = 10.0
 
@@ -53,7 +59,10 @@ def idle_timeout_seconds(heartbeat_ms: int) -> float:
 
 
 class PeerTransport(Transport):  # type: ignore[misc]
-    """Connections to all other members. Raft sets `before_send`, which can block a message by raising."""
+    """Connections to all other members.
+
+    Raft sets `before_send`, which can block a message by raising, and `member_lists`.
+    """
 
     def __init__(
         self,
@@ -72,7 +81,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
         Args:
             me: This node's handshake.
-            addresses: The "host:port" of every member, including this one, by node ID.
+            addresses: The `peers` option. Its nodes are the members until `set_members` is called.
             listen: The "host:port" to listen on.
             heartbeat_ms: The heartbeat interval, which determines the idle timeout.
             certificates: The certificates for mTLS, or None without TLS.
@@ -85,8 +94,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         super().__init__(None, Node(me.node_id), list(self.peers.values()))
         self.before_send: Callable[[Message], None] = lambda message: None
         self.me = me
-        self._addresses = dict(addresses)
-        self._parsed_addresses: dict[str, tuple[str, int]] = {}
+        self.member_lists: MemberListPort | None = None
+        self._addresses = AddressBook(
+            me.node_id, addresses, encrypted=certificates is not None, allow_plaintext=allow_plaintext
+        )
         self._listen = listen
         self._idle_timeout_seconds = idle_timeout_seconds(heartbeat_ms)
         self._certificates = certificates
@@ -100,7 +111,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         self._connections: dict[str, Connection] = {}
         self._unidentified: set[Connection] = set()
         self._warnings = ConnectionWarnings(log)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._dialling: dict[str, asyncio.Task[None]] = {}
+        self._exchanging: set[str] = set()
+        self._running = False
         self._listener: PeerListener | None = None
         self._checked_at = 0.0
 
@@ -108,24 +122,26 @@ class PeerTransport(Transport):  # type: ignore[misc]
 
     async def start(self) -> None:
         """Start listening, dialling and monitoring. Raises TransportError for an unusable or disallowed address."""
-        self.set_addresses(self._addresses)
+        self._addresses.configure()
         self._loop = asyncio.get_running_loop()
         self._checked_at = self._loop.time()
         self._listener = await listen_for_peers(self._accepted, self._listen, self._certificates, self._allow_plaintext)
         if self._certificates is not None:
             self._start_task(partial(renew_certificates, self._certificates, self._listener))
-        for name in self.peers:
-            if self.me.node_id > name:
-                self._start_task(partial(self._dial, name))
+        self._running = True
+        self._start_dialling()
         self._start_task(self._watch)
 
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
         """Dial these addresses from now on, keeping existing connections. Raises TransportError."""
-        others = {name: addresses[name] for name in self.peers}
-        self._parsed_addresses = parse_peer_addresses(others, self._certificates is not None, self._allow_plaintext)
-        self._addresses = dict(addresses)
+        self._addresses.configure(addresses)
 
-    def _start_task(self, work: Callable[[], Coroutine[Any, Any, NoReturn]]) -> None:
+    def _start_dialling(self) -> None:
+        for name in self.peers:
+            if self._running and self.me.node_id > name and name not in self._dialling:
+                self._dialling[name] = self._start_task(partial(self._dial, name))
+
+    def _start_task(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
         async def run() -> None:
             try:
                 await work()
@@ -134,13 +150,17 @@ class PeerTransport(Transport):  # type: ignore[misc]
             except BaseException as error:
                 self._fatal(f"a task of the peer transport failed: {error!r}", error)
 
-        self._tasks.append(asyncio.create_task(run()))
+        task = asyncio.create_task(run())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     def destroy(self) -> None:
         """Close everything immediately, without calling Raft's callbacks."""
         self.setOnMessageReceivedCallback(None)
         self.setOnNodeConnectedCallback(None)
         self.setOnNodeDisconnectedCallback(None)
+        self._running = False
         for task in self._tasks:
             task.cancel()
         if self._listener is not None:
@@ -187,6 +207,60 @@ class PeerTransport(Transport):  # type: ignore[misc]
         connection = self._connections.get(node.id)
         return 0 if connection is None else connection.buffered_bytes
 
+    # ------------------------------------------------------------------ members
+
+    def set_members(self, addresses: Mapping[str, str]) -> None:
+        """Connect to exactly these members from now on. The values are their replicated addresses."""
+        self._addresses.set_members(addresses)
+        for name in self.peers.keys() - addresses.keys():
+            if name in self._dialling:
+                self._dialling.pop(name).cancel()
+            for connection in [*self._connections.values(), *self._unidentified]:
+                if connection.dialled == name or connection is self._connections.get(name):
+                    connection.close("it was removed from the cluster")
+        self.peers = {name: Node(name) for name in addresses if name != self.me.node_id}
+        self._start_dialling()
+
+    def address_of(self, node_id: str) -> str | None:
+        """Return the "host:port" at which this node reaches a member, or None if it is unknown."""
+        return self._addresses.address(node_id)
+
+    def check_address(self, node_id: str, address: str) -> None:
+        """Raise TransportError if this node may not connect to a member at this address."""
+        self._addresses.check(node_id, address)
+
+    def member_list(self) -> MemberList | None:
+        """Return the newest member list, or None before Raft has started."""
+        return None if self.member_lists is None else self.member_lists.newest()
+
+    def exchange_members(self, node_id: str) -> None:
+        """Exchange member lists with a node in the background, unless an exchange is in progress."""
+        if self._running and node_id not in self._exchanging:
+            self._exchanging.add(node_id)
+            self._start_task(partial(self._exchange, node_id))
+
+    async def _exchange(self, name: str) -> None:
+        assert self.member_lists is not None
+        context = None if self._certificates is None else self._certificates.client
+        frame = members_frame(self.me.cluster_id, self.me.node_id, self.member_lists.newest())
+        for address in self._addresses.addresses(name):
+            # The node that dials logs why the two cannot connect.
+            with suppress(RequestError, handshake.HandshakeError):
+                response = await request(name, address, context, frame, EXCHANGE_SECONDS)
+                self.member_lists.receive(read_members(response, self.me.cluster_id)[1])
+                break
+        self._exchanging.discard(name)
+
+    def _respond_with_members(self, connection: Connection, frame: object) -> None:
+        assert self.member_lists is not None
+        names = None if connection.certificate is None else connection.certificate.names
+        sender, members = read_members(frame, self.me.cluster_id, names)
+        # A node with a leader learns of new members from the log, and need not trust one that it does not know.
+        if sender in self.peers or not self.member_lists.has_leader:
+            self.member_lists.receive(members)
+        response = members_frame(self.me.cluster_id, self.me.node_id, self.member_lists.newest())
+        connection.close(OTHER_SIDE_CLOSED, encode_frame(response))  # this reason is not logged
+
     # ------------------------------------------------------------------ opening connections
 
     def _accepted(self) -> Connection:
@@ -196,23 +270,28 @@ class PeerTransport(Transport):  # type: ignore[misc]
         shortest, longest = REDIAL_SECONDS
         pause = shortest
         while True:
-            host, port = self._parsed_addresses[name]
+            address = self._addresses.address(name)
+            if address is None or (parsed := parse_address(address)) is None:
+                self._warnings.warn(name, "failed to connect: its address is unknown; add it to `peers`")
+                await asyncio.sleep(longest)
+                continue
             connection = Connection(self, name, MAX_FRAME_BYTES)
             try:
                 async with asyncio.timeout(DIAL_SECONDS):
                     await self._loop.create_connection(
                         lambda made=connection: made,
-                        host,
-                        port,
+                        *parsed,
                         ssl=None if self._certificates is None else self._certificates.client,
                         server_hostname=None if self._certificates is None else name,
                     )
             except (OSError, TimeoutError) as error:
-                self._warnings.warn(name, f"failed to connect to {self._addresses[name]}: {str(error) or 'timed out'}")
+                self._warnings.warn(name, f"failed to connect to {address}: {str(error) or 'timed out'}")
             else:
                 await connection.closed.wait()
-                if connection.info is not None:
-                    pause = shortest
+            if connection.info is None:
+                self._addresses.on_failed(name)
+            else:
+                pause = shortest
             await asyncio.sleep(pause)
             pause = min(2 * pause, longest)
 
@@ -220,13 +299,19 @@ class PeerTransport(Transport):  # type: ignore[misc]
         if connection.dialled is None and len(self._unidentified) >= UNIDENTIFIED_MAX:
             connection.close(f"{UNIDENTIFIED_MAX} other connections are waiting for a handshake")
             return
+        if connection.dialled is not None and connection.dialled not in self.peers:
+            connection.close("it was removed from the cluster")
+            return
         self._unidentified.add(connection)
         if connection.dialled is not None:
             connection.send(encode_frame(self.boot_history.hello(self.me)))
 
     def _handle_first_frame(self, connection: Connection, frame: object) -> None:
-        """Accept a handshake, respond to a bootstrap request, or close the connection."""
+        """Accept a handshake, respond to a request, or close the connection."""
         try:
+            if connection.dialled is None and self.member_lists is not None and is_members_frame(frame):
+                self._respond_with_members(connection, frame)
+                return
             if connection.dialled is None and self._try_responder(connection, frame):
                 return
             # Only the greater ID dials, so that a pair never has two connections that replace each other.
@@ -245,8 +330,8 @@ class PeerTransport(Transport):  # type: ignore[misc]
     def _try_responder(self, connection: Connection, frame: object) -> bool:
         if self._responder is None or (isinstance(frame, list) and frame[:1] == [handshake.HELLO]):
             return False
-        if connection.certificate is not None and not connection.certificate.names & self._addresses.keys():
-            return False
+        if connection.certificate is not None and connection.certificate.names.isdisjoint(self._addresses.members):
+            raise handshake.HandshakeError("the certificate does not name a member: see `runstate member add`")
         response = self._responder(frame)
         if response is None:
             return False

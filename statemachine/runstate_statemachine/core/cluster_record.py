@@ -16,6 +16,7 @@ import msgspec
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Store, Table
 
+MEMBERS_MAX = 7
 GENERATIONS_PER_SECOND = 1 << 13  # per key; at this rate 2^53 is reached in 34,000 years
 ENTRIES_PER_SECOND = 1 << 12
 ENTRY_NUMBER_MAX = 1 << 42  # an event position has 21 more bits and must fit in 63
@@ -61,12 +62,42 @@ class Cluster(Record, frozen=True):
     spread: int = 7
 
 
+class AddedMember(Record, frozen=True):
+    """The peer address of a member that was added to the running cluster. The `peers` option has all others."""
+
+    node_id: str
+    address: str
+
+
+class LeavingMember(Record, frozen=True):
+    """The member that is being removed. `incarnation` is the one that it voted with, or 0 if it was a learner."""
+
+    node_id: str
+    incarnation: int
+
+
 CLUSTER = Table("cluster", Cluster, key=lambda _: "cluster")
+ADDED = Table("added_members", AddedMember, key=lambda member: member.node_id)
+LEAVING = Table("leaving_members", LeavingMember, key=lambda member: member.node_id)  # at most one record
 
 
 def cluster(store: Store) -> Cluster | None:
     """Return the cluster record, or None before genesis."""
     return store._rows[CLUSTER].get("cluster")  # hot path: saves the call to `Store.rows`
+
+
+def leaving_member(store: Store) -> LeavingMember | None:
+    """Return the member that is being removed, if any."""
+    rows = store.rows(LEAVING)
+    return next(iter(rows.all())) if len(rows) else None
+
+
+def member_ids(store: Store) -> list[str]:
+    """Return the sorted IDs of the voters, the learners and the leaving member."""
+    known, leaving = cluster(store), leaving_member(store)
+    if known is None:
+        return []
+    return sorted([*known.members, *known.awaited, *([] if leaving is None else [leaving.node_id])])
 
 
 def level_of(store: Store) -> int:

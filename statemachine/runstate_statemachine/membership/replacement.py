@@ -18,7 +18,15 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from runstate_statemachine.core.cluster_record import CLUSTER, Cluster, Learner, begin_epoch
+from runstate_statemachine.core.cluster_record import (
+    ADDED,
+    CLUSTER,
+    LEAVING,
+    Cluster,
+    Learner,
+    begin_epoch,
+    leaving_member,
+)
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
@@ -70,6 +78,7 @@ def admit_node(context: Context, request: AdmitNode) -> Admitted:
         raise ApiError(VALIDATION_FAILED, "incarnation: must be above 0; the node that receives the request sets it")
     counts = old.members.get(node_id) == incarnation
     if node_id in old.members and not counts:
+        require_no_removal(context, f"failed to admit {node_id!r}")
         if old.awaited:
             names = ", ".join(sorted(old.awaited))
             raise ApiError(
@@ -82,7 +91,7 @@ def admit_node(context: Context, request: AdmitNode) -> Admitted:
     if not counts and (node_id not in old.awaited or old.awaited[node_id].incarnation != incarnation):
         members = {name: listed for name, listed in old.members.items() if name != node_id}
         awaited = {**old.awaited, node_id: Learner(incarnation, context.index)}
-        _put(context, old, members=members, awaited=awaited)
+        put_members(context, old, members=members, awaited=awaited)
     return Admitted(node_id, str(incarnation), counts)
 
 
@@ -96,14 +105,14 @@ def promote_node(context: Context, request: PromoteNode) -> Admitted:
     """Promote a learner to a voter with this incarnation.
 
     The leader proposes this only after it has applied the entry that made the node a learner. See
-    `runstate_cluster.replica.member_promotion`.
+    `runstate_cluster.replica.member_changes`.
     """
     old = context.rows(CLUSTER)["cluster"]
     node_id, incarnation = request.node_id, request.incarnation
     awaited = old.awaited.get(node_id)
     if awaited is not None and awaited.incarnation in (0, incarnation):
         left = {name: other for name, other in old.awaited.items() if name != node_id}
-        _put(context, old, members={**old.members, node_id: incarnation}, awaited=left)
+        put_members(context, old, members={**old.members, node_id: incarnation}, awaited=left)
     return Admitted(node_id, str(incarnation), context.rows(CLUSTER)["cluster"].members.get(node_id) == incarnation)
 
 
@@ -141,12 +150,29 @@ def begin_with_one_voter(
 
     `now_ms` is the actual wall time, or 0 if unknown.
     """
+    if (leaving := leaving_member(context.store)) is not None:
+        context.rows(LEAVING).delete(leaving.node_id)
+    for node_id in sorted({member.node_id for member in context.rows(ADDED).all()} - {*counts, *others}):
+        context.rows(ADDED).delete(node_id)
     awaited = {name: Learner(0, context.index) for name in others}
     fresh = begin_epoch(context.store, context.index, context.wall_now_ms, now_ms)
-    _put(context, fresh, members=counts, awaited=awaited, cluster_id=cluster_id)
+    put_members(context, fresh, members=counts, awaited=awaited, cluster_id=cluster_id)
 
 
-def _put(context: Context, old: Cluster, *, members: dict[str, int], awaited: dict[str, Learner], **more: Any) -> None:
+def require_no_removal(context: Context, action: str) -> None:
+    """Raise CONFLICT while a member is leaving. `action` starts the message."""
+    if (leaving := leaving_member(context.store)) is not None:
+        raise ApiError(
+            CONFLICT,
+            f"{action}: {leaving.node_id} is being removed, and only one membership change runs at a time; retry in a "
+            "few seconds",
+        )
+
+
+def put_members(
+    context: Context, old: Cluster, *, members: dict[str, int], awaited: dict[str, Learner], **more: Any
+) -> None:
+    """Store the cluster record with these voters and learners, and the changed fields in `more`."""
     changed = msgspec.structs.replace(
         old, members=dict(sorted(members.items())), awaited=dict(sorted(awaited.items())), **more
     )
@@ -155,13 +181,16 @@ def _put(context: Context, old: Cluster, *, members: dict[str, int], awaited: di
 
 def promote_operation(node_id: str, incarnation: int) -> bytes:
     """Encode the operation that promotes a learner."""
-    return _operation("cluster.list-node", nodeId=node_id, incarnation=incarnation)
+    return system_operation("cluster.list-node", nodeId=node_id, incarnation=incarnation)
 
 
 def recover_operation(cluster_id: str, node_id: str, incarnation: int, now_ms: int = 0) -> bytes:
     """Encode the operation that forces a new cluster from the sole surviving replica."""
-    return _operation("cluster.recover", clusterId=cluster_id, nodeId=node_id, incarnation=incarnation, nowMs=now_ms)
+    return system_operation(
+        "cluster.recover", clusterId=cluster_id, nodeId=node_id, incarnation=incarnation, nowMs=now_ms
+    )
 
 
-def _operation(name: str, **arguments: str | int) -> bytes:
+def system_operation(name: str, **arguments: str | int) -> bytes:
+    """Encode an operation that a node proposes by itself."""
     return encode_operation(name, "", SYSTEM, 0, None, json.dumps(arguments, separators=(",", ":")).encode())

@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from runstate_statemachine.core.cluster_record import ADDED, MEMBERS_MAX
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.leasing.leases import Lease
@@ -38,7 +39,7 @@ class Restore(Request, frozen=True):
     node_id: str
     incarnation: Incarnation
     now_ms: Annotated[int, Meta(ge=0, le=COUNT_MAX)]
-    members: Annotated[list[Name], Meta(min_length=1, max_length=7)]
+    members: Annotated[list[Name], Meta(min_length=1, max_length=MEMBERS_MAX)]
 
 
 class Restored(Response, frozen=True):
@@ -53,6 +54,8 @@ class Restored(Response, frozen=True):
 def restore(context: Context, request: Restore) -> Restored:
     """Start a new cluster from this state, with one voter and the other members as learners."""
     others = sorted(name for name in request.members if name != request.node_id)
+    for node_id in sorted(member.node_id for member in context.rows(ADDED).all()):
+        context.rows(ADDED).delete(node_id)  # these are addresses of the old cluster's nodes
     begin_with_one_voter(context, request.cluster_id, {request.node_id: request.incarnation}, others, request.now_ms)
     return Restored(request.cluster_id, others, _end_leases(context))
 

@@ -77,6 +77,12 @@ def encode_operation(
     return _encoder.encode((name, space, actor, deadline_ms, idempotency, arguments))
 
 
+def name_prefix(name: str) -> bytes:
+    """Return the bytes with which every encoded operation of this name starts."""
+    encoded = _encoder.encode(name)
+    return encode_operation(name, "", SYSTEM, 0, None, b"").partition(encoded)[0] + encoded
+
+
 def encode_entry(
     lease_now_ms: int, wall_now_ms: int, entropy: bytes, operations: Sequence[bytes], origins: Sequence[Origin]
 ) -> bytes:

@@ -14,8 +14,6 @@ from runstate_cluster.bootstrap.force_new_cluster import recover_cluster
 from runstate_cluster.bootstrap.genesis import BootstrapError, await_genesis, bootstrap
 from runstate_cluster.bootstrap.protocol import (
     BootstrapResponder,
-    RequestError,
-    RequestRefused,
     deliver_genesis,
     query_status,
 )
@@ -25,6 +23,7 @@ from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame
 from runstate_cluster.transport.peers import PeerTransport
+from runstate_cluster.transport.requests import RequestError, RequestRefused
 from runstate_cluster.wal.log import WalError
 from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.cluster.support.certificates import Authority

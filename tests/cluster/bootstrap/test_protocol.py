@@ -9,14 +9,13 @@ from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap.protocol import (
     WRITTEN,
     BootstrapResponder,
-    RequestError,
-    RequestRefused,
     deliver_genesis,
     query_status,
 )
 from runstate_cluster.storage.data_directory import open_data_directory
 from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL
+from runstate_cluster.transport.requests import RequestError, RequestRefused
 from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.cluster.support.loops import AsyncioLoop, run
 

@@ -5,6 +5,7 @@ Commands raise `CommandError`, and `runstate_api.cli.main` prints it. A tracebac
 
 # The values are from sysexits.h. `runstate status` uses 1 and 2 to report the cluster's health.
 EXIT_FAILED = 70
+EXIT_REMOVED = 69  # the node was removed from its cluster, and should not be restarted
 EXIT_USAGE = 64
 
 

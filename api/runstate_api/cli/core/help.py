@@ -8,9 +8,9 @@ import textwrap
 GROUPS = {
     "Get started": ("up", "demo", "mcp", "completion"),
     "Monitor work": ("top", "runs", "tasks", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
-    "Control work": ("failed", "retry", "stop", "pause", "resume", "limits"),
+    "Control work": ("failed", "retry", "stop", "purge", "pause", "resume", "limits"),
     "Manage tenants": ("org", "space", "key", "usage"),
-    "Operate a cluster": ("status", "cluster", "node", "config", "certs", "bootstrap", "inspect"),
+    "Operate a cluster": ("status", "cluster", "member", "node", "config", "certs", "bootstrap", "inspect"),
     "Back up and recover": ("backup", "verify", "restore", "recover"),
 }
 NAME_COLUMNS = 14

@@ -29,30 +29,31 @@ class Kind(Enum):
 _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|at|ms|seconds|minor)")
 
 _PUBLIC_NAMES = """
-accept_earlier accepted action after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at attempt
-attempts available backlog_limit bounds budget budgets bytes calls cancels_as changed charge_on_expiry charged
-checkpoint child_limit claim_key complete_once condition consumptions cooldown_until count count_max counts created cron
-currency cursor dead_letter deadline debt deleted depth discard_input dry_run effective ended ends_as epoch error_code
-event_count event_days exact expected expected_members fail_once failed_only feature_level final firings floor
-generation generation_floor grants handed_back has_requirements hold holder holder_session inbox incarnation
-include_descendants index input_tokens key_released key_update kind lapses latest lease lease_floor leave lengths limit
-line log lost max_attempts max_bytes max_lapses max_outstanding max_records max_tasks message message_ids messages meter
-min_ended missed mode model name named nearly_full needs next_cursor now number observation_bytes of on_expiry once
-once_key operation operations operations_per_month output_tokens outstanding overall part parts path payload_bytes
-pending period permissions place plan pool pools position previous_end previous_holder previous_max_outstanding
-previous_units priority probed provisional_period quota quotas rate records recurrence rejected release_grant
-release_hold release_once released remaining renew_once replaces requirements reservations reserve reserved reset_every
-resets result_days retention_days retried_as retry retry_of revoked scale seconds session settings settle_by settle_hold
-settle_reservation since skipped slot soft_limit spaces spent spread status steps stored_state suspected suspended
-target task task_key task_state tasks terms threshold through time_zone type uncharged undelivered unheard units
-units_limit units_total used verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
+accept_earlier accepted action address after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at
+attempt attempts auto_purge available backlog_limit bounds budget budgets bytes calls cancels_as changed
+charge_on_expiry charged checkpoint child_limit claim_key complete_once condition consumptions cooldown_until count
+count_max counts created cron currency current cursor dead_letter deadline debt deleted depth discard_input dry_run
+effective ended ends_as epoch error_code event_count event_days exact expected expected_members fail_once failed_only
+feature_level final firings floor freed_bytes freed_records generation generation_floor grants handed_back
+has_requirements hold holder holder_session inbox incarnation include_descendants index input_tokens key_released
+key_update kind lapses latest lease lease_floor leave lengths limit line log lost max_attempts max_bytes max_lapses
+max_outstanding max_records max_tasks message message_ids messages meter min_ended missed mode model name named
+nearly_full needs next_cursor now number observation_bytes of on_expiry once once_key operation operations
+operations_per_month output_tokens outstanding overall part parts path payload_bytes peer_address pending period
+permissions place plan pool pools position previous_end previous_holder previous_max_outstanding previous_units priority
+probed provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once
+released remaining renew_once replaces requirements reservations reserve reserved reset_every resets result_days
+retention_days retried_as retry retry_of revoked scale seconds session settings settle_by settle_hold settle_reservation
+since skipped slot soft_limit spaces spent spread status steps stored_state suspected suspended target task task_key
+task_state tasks terms threshold through time_zone type uncharged undelivered unheard units units_limit units_total used
+verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
 """
 
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
     **dict.fromkeys(("label", "traceback"), Kind.PAYLOAD),
-    **dict.fromkeys(("members", "awaited", "spoken"), Kind.BY_NODE),
+    **dict.fromkeys(("members", "awaited", "spoken", "connected", "peers"), Kind.BY_NODE),
 }
 
 # Names whose meaning depends on the source. For example, `key` is a secret in the idempotency table.

@@ -18,6 +18,8 @@ from pathlib import Path
 
 import msgspec
 
+from runstate_api.cli.core.errors import EXIT_REMOVED
+
 INITIAL_BACKOFF_SECONDS = 0.2
 MAX_BACKOFF_SECONDS = 15.0
 # The backoff resets after a process has run for this long.
@@ -86,6 +88,9 @@ class Supervisor:
             ended = await self._run_once(program)
             if self._stopping.is_set():
                 return
+            if ended is None:
+                self._report(f"{program.name} was removed from the cluster, and is not restarted")
+                return
             if time.monotonic() - began >= BACKOFF_RESET_SECONDS:
                 pause = INITIAL_BACKOFF_SECONDS
             self._report(f"{program.name} died: {ended}; restarting in {pause:g} s")
@@ -94,8 +99,8 @@ class Supervisor:
             except TimeoutError:
                 pause = min(2 * pause, MAX_BACKOFF_SECONDS)
 
-    async def _run_once(self, program: Program) -> str:
-        """Run the program until it exits, and describe how it exited."""
+    async def _run_once(self, program: Program) -> str | None:
+        """Run the program until it exits, and describe how it exited. Returns None for a removed node."""
         try:
             _rotate_log(program.log_path)
             with program.log_path.open("ab") as log:
@@ -112,6 +117,8 @@ class Supervisor:
             status = await process.wait()
         finally:
             del self._processes[program.name]
+        if status == EXIT_REMOVED:
+            return None
         last_line = last_log_line(program.log_path, earlier_bytes)
         if status == -signal.SIGKILL and not _CRITICAL.search(last_line):
             # The process had no chance to log a cause, so its last log line is unrelated.

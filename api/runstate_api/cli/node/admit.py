@@ -6,20 +6,18 @@ command waits for that, but the promotion still completes if the wait times out.
 
 import argparse
 import json
-import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
+from runstate_api.cli.admin.member import wait_until_voter
 from runstate_api.cli.client.http import operator_call
-from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
+from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.durations import whole_seconds
-from runstate_api.cli.core.errors import CommandError
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 WAIT_SECONDS = 60
-POLL_INTERVAL_SECONDS = 0.2
 
 
 def register(actions: "Commands") -> None:
@@ -46,26 +44,10 @@ def _run(arguments: argparse.Namespace) -> int:
     path = f"/admin/v1/cluster/nodes/{quote(node_id, safe='')}/admit"
     admitted = operator_call(connection, "POST", path, {})
     if not admitted["counts"]:
-        _wait(connection, node_id, arguments.wait)
+        wait_until_voter(connection, node_id, arguments.wait)
         admitted["counts"] = True
     if arguments.json:
         print(json.dumps(admitted, indent=2))
     else:
         print(f"{admitted['nodeId']} is a voter with incarnation {admitted['incarnation']}")
     return 0
-
-
-def _wait(connection: Connection, node_id: str, seconds: float) -> None:
-    deadline = time.monotonic() + seconds
-    while True:
-        members = operator_call(connection, "GET", "/admin/v1/cluster")["members"]
-        member: dict[str, Any] = next(member for member in members if member["id"] == node_id)
-        if member["counts"]:
-            return
-        if time.monotonic() >= deadline:
-            lag = "" if member["lag"] is None else f" ({member['lag']} entries behind)"
-            raise CommandError(
-                f"{node_id} is admitted but has not caught up yet{lag}. It becomes a voter automatically when it has; "
-                "check progress with `runstate status`"
-            )
-        time.sleep(POLL_INTERVAL_SECONDS)

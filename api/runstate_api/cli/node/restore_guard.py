@@ -11,11 +11,12 @@ import os
 import ssl
 
 from runstate_api.cli.core.errors import CommandError
-from runstate_cluster.bootstrap.protocol import RequestError, RequestRefused, query_status
+from runstate_cluster.bootstrap.protocol import query_status
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.storage.data_directory import DataDirectoryError, cluster_of, open_data_directory
 from runstate_cluster.tls.contexts import CertificateError
 from runstate_cluster.tls.reloader import certificates_of
+from runstate_cluster.transport.requests import RequestError, RequestRefused
 
 REQUEST_SECONDS = 2.0
 RETRY_SECONDS = 0.5

@@ -2,7 +2,7 @@
 
 The flags are generated from `runstate_cluster.config.node_config`. SIGTERM or SIGINT starts a graceful shutdown: the
 node stops accepting requests, finishes those in progress, transfers leadership and exits. A second signal ends it
-immediately.
+immediately. A node that is removed from the cluster stops in the same way, but with EXIT_REMOVED.
 
 SIGHUP reloads the logging options and the other members' addresses, so one node can move while the rest keep running.
 Other changed options are logged as requiring a restart. Key and certificate files need no signal, because the node
@@ -17,7 +17,7 @@ import signal
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
+from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_REMOVED, EXIT_USAGE, CommandError
 from runstate_api.cli.node import admit, probe
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
@@ -65,8 +65,8 @@ def reload(arguments: argparse.Namespace, running: NodeConfig, move: SetPeerAddr
 
 
 def _can_reload_peers(loaded: NodeConfig, running: NodeConfig) -> bool:
-    """Return whether `peers` can be reloaded: the member IDs and this node's own address must be unchanged."""
-    return loaded.peers.keys() == running.peers.keys() and loaded.peers[loaded.id] == running.peers[running.id]
+    """Return whether `peers` can be reloaded: this node's ID and its own address must be unchanged."""
+    return loaded.id == running.id and loaded.peers[loaded.id] == running.peers[running.id]
 
 
 # The timeout for draining requests, and again for the leadership transfer. The sum must stay below the time that
@@ -126,6 +126,7 @@ async def _serve(
     from runstate_api.app import serve_http
     from runstate_api.auth.credentials import KeyFileError
     from runstate_cluster.node import Replica
+    from runstate_cluster.runtime.fatal import fatal, is_out_of_memory
     from runstate_cluster.runtime.gc_tuning import tune_gc
     from runstate_cluster.storage.data_directory import DataDirectoryError
     from runstate_cluster.storage.snapshot_format import SnapshotError
@@ -154,8 +155,19 @@ async def _serve(
         if await _run_until_stopped(stop, replica.start()):
             reload_with(replica.set_peer_addresses)
             _log.info("node %s is serving clients at %s", config.id, config.advertise)
-            await stop.wait()
+            if await _run_until_stopped(stop, replica.removed.wait()):
+                _log.critical(
+                    "%s was removed from the cluster and is stopping. To add it again, delete %s and run `runstate "
+                    "member add`",
+                    config.id,
+                    config.data,
+                )
+                return EXIT_REMOVED
+    except MemoryError as error:
+        fatal("failed to start", error)  # a graceful stop needs memory
     except (CertificateError, DataDirectoryError, SnapshotError, WalError, TransportError) as error:
+        if is_out_of_memory(error):
+            fatal("failed to start", error)
         _log.critical("this node cannot start: %s", error)
         drain_seconds = 0.0  # pending requests cannot succeed
         return EXIT_FAILED
@@ -166,7 +178,7 @@ async def _serve(
     return 0
 
 
-async def _run_until_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> bool:
+async def _run_until_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, object]) -> bool:
     """Run `work` until it finishes or `stop` is set, and return whether it finished. Its exceptions propagate."""
     working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:

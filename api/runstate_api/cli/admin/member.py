@@ -1,0 +1,176 @@
+"""`runstate member`: list, add and remove the members of a running cluster."""
+
+import argparse
+import json
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeAlias
+from urllib.parse import quote
+
+import msgspec
+
+from runstate_api.cli.client.http import ClusterUnavailableError, operator_call
+from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
+from runstate_api.cli.core.durations import whole_seconds
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.core.table import table
+from runstate_cluster.config.addresses import parse_address
+from runstate_cluster.config.node_config import is_node_id
+
+if TYPE_CHECKING:
+    from runstate_api.cli.core.types import Commands
+
+REMOVE_WAIT_SECONDS = 60
+POLL_INTERVAL_SECONDS = 0.2
+
+Member: TypeAlias = dict[str, Any]  # an item of `members` in GET /admin/v1/cluster
+
+
+def register(commands: "Commands") -> None:
+    member = commands.add_parser(
+        "member",
+        help="list, add or remove the nodes of a running cluster",
+        description="List, add or remove the nodes of a running cluster. One change runs at a time. Clients keep "
+        "working, and no lease ends.",
+    )
+    actions = member.add_subparsers(metavar="ACTION", required=True)
+    configure_operator_command(actions.add_parser("list", help="list the voters and learners"), _list)
+
+    add = actions.add_parser(
+        "add",
+        help="add a node as a learner, which becomes a voter when it has caught up",
+        description="Add a node as a learner, and print the options to start it with. The node needs an empty data "
+        "directory, and may already be running. It becomes a voter automatically when it has caught up.",
+    )
+    add.add_argument("node_id", metavar="NODE", help="ID of the new node")
+    add.add_argument("address", metavar="HOST:PORT", help="peer address of the new node, such as 10.0.0.4:7080")
+    _add_wait_option(add, "how long to wait until the node is a voter", 0)
+    configure_operator_command(add, _add)
+
+    remove = actions.add_parser(
+        "remove",
+        help="remove a node, which may be the leader",
+        description="Remove a voter or a learner, running or not. A leader first transfers leadership, and the removed "
+        "node exits. The command fails if the connected voters that remain would not form a quorum.",
+    )
+    remove.add_argument("node_id", metavar="NODE", help="ID of the node")
+    _add_wait_option(remove, "how long to wait until the node has left the member list", REMOVE_WAIT_SECONDS)
+    configure_operator_command(remove, _remove)
+
+
+def _add_wait_option(parser: argparse.ArgumentParser, what: str, default: int) -> None:
+    help_text = f"{what}, such as 90 or 5m; 0 does not wait (default: %(default)s seconds)"
+    parser.add_argument("--wait", type=whole_seconds, default=default, metavar="DURATION", help=help_text)
+
+
+def _list(arguments: argparse.Namespace) -> int:
+    view = operator_call(find_connection(arguments), "GET", "/admin/v1/cluster")
+    members = view["members"]
+    if arguments.json:
+        print(json.dumps({"members": members}, indent=2))
+        return 0
+    rows = [(m["id"], _membership(m), m["state"], m.get("peerAddress"), m["url"], m["lag"]) for m in members]
+    print(table(("NODE", "MEMBERSHIP", "STATE", "PEER ADDRESS", "URL", "LAG"), rows))
+    if view["leader"] is None:
+        print(f"\n{view['node']} has no leader, so this list may be outdated.")
+    return 0
+
+
+def _membership(member: Member) -> str:
+    listed: str = member.get("membership", "voter")  # older releases do not report it
+    return "not admitted" if listed == "voter" and member["counts"] is False else listed
+
+
+def _add(arguments: argparse.Namespace) -> int:
+    node_id, address = arguments.node_id, arguments.address
+    if not is_node_id(node_id):
+        raise CommandError(f"{node_id!r} is not a valid node ID: use 1 to 63 letters, digits, - and _", EXIT_USAGE)
+    if parse_address(address) is None:
+        raise CommandError(f"{address!r} is not a peer address: write HOST:PORT, such as 10.0.0.4:7080", EXIT_USAGE)
+    connection = find_connection(arguments)
+    _require_level(_view(connection))
+    added = operator_call(connection, "POST", "/admin/v1/cluster/members", {"nodeId": node_id, "peerAddress": address})
+    if not added["counts"] and not arguments.json:
+        print(f"Added {node_id} as a learner. It becomes a voter when it is running and has caught up.")
+        print("Start it with an empty data directory and these options:\n")
+        peers = "".join(f'  {name} = "{at}"\n' for name, at in added["peers"].items())
+        print(f'  id = "{node_id}"\n\n  [peers]\n{peers}', flush=True)
+    if not added["counts"] and arguments.wait:
+        wait_until_voter(connection, node_id, arguments.wait)
+        added["counts"] = True
+    if arguments.json:
+        print(json.dumps(added, indent=2))
+    elif added["counts"]:
+        print(f"{node_id} is a voter.")
+    return 0
+
+
+def _remove(arguments: argparse.Namespace) -> int:
+    connection, node_id = find_connection(arguments), arguments.node_id
+    view = _view(connection)
+    _require_level(view)
+    # The removed node stops serving, and may be the only configured endpoint.
+    others = [member["url"] for member in view["members"] if member["url"] and member["id"] != node_id]
+    connection = msgspec.structs.replace(connection, endpoints=tuple(dict.fromkeys((*connection.endpoints, *others))))
+    removed = operator_call(connection, "POST", f"/admin/v1/cluster/members/{quote(node_id, safe='')}/remove", {})
+    if arguments.wait and not _wait(connection, node_id, arguments.wait, lambda member: member is None):
+        raise CommandError(
+            f"{node_id} no longer votes, but could not be seen to leave the member list. It leaves automatically when "
+            "the remaining voters have a leader; check them with `runstate member list`"
+        )
+    if arguments.json:
+        print(json.dumps(removed, indent=2))
+        return 0
+    voters = removed["voters"]
+    print(f"Removed {node_id}. Voters: {', '.join(voters)}.")
+    if len(voters) % 2 == 0:
+        print(f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}: add or remove one more.")
+    return 0
+
+
+def wait_until_voter(connection: Connection, node_id: str, seconds: float) -> None:
+    """Wait until a learner is a voter. Raises CommandError if it is not one in time."""
+    if not _wait(connection, node_id, seconds, lambda member: member is not None and bool(member["counts"])):
+        member = _find(_view(connection), node_id)
+        if member is None:
+            raise CommandError(f"{node_id} was removed before it became a voter")
+        progress = "it is not connected" if not member["connected"] else "it has not caught up yet"
+        lag = f" ({member['lag']} entries behind)" if member["connected"] and member["lag"] is not None else ""
+        raise CommandError(
+            f"{node_id} is still a learner: {progress}{lag}. It becomes a voter automatically when it has caught up; "
+            "check its log and `runstate member list`"
+        )
+
+
+def _wait(connection: Connection, node_id: str, seconds: float, is_done: Callable[[Member | None], bool]) -> bool:
+    """Poll the endpoints in turn until one that has a leader shows the member as done. Returns False on timeout."""
+    deadline = time.monotonic() + seconds
+    while True:
+        for endpoint in connection.endpoints:
+            try:
+                view = _view(msgspec.structs.replace(connection, endpoints=(endpoint,)))
+            except ClusterUnavailableError:
+                continue
+            if view["leader"] is not None and view["node"] != node_id:
+                if is_done(_find(view, node_id)):
+                    return True
+                break
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _view(connection: Connection) -> dict[str, Any]:
+    return operator_call(connection, "GET", "/admin/v1/cluster")
+
+
+def _find(view: dict[str, Any], node_id: str) -> Member | None:
+    return next((member for member in view["members"] if member["id"] == node_id), None)
+
+
+def _require_level(view: dict[str, Any]) -> None:
+    if view["featureLevel"] == 1 and view["leader"] is not None:
+        raise CommandError(
+            "changing the members needs feature level 2, and the cluster is at level 1: upgrade all nodes, then run "
+            "`runstate cluster feature-level 2`"
+        )
