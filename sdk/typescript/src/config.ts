@@ -8,6 +8,7 @@ import { checkCount, checkName, checkOptions, show } from './arguments.js';
 import { type Duration, durationMs, timeoutMs } from './durations.js';
 import { ENV_FILE, readEnvFile } from './env-file.js';
 import { ConfigError } from './errors.js';
+import { chooseProxies, type Proxy } from './proxy.js';
 
 /** Receives the SDK's warnings, such as a failed job or a lost lease. */
 export interface Logger {
@@ -29,6 +30,11 @@ export interface RunstateOptions {
   baseUrl?: string | undefined;
   /** The path of a PEM CA certificate to trust in addition to Node's. Defaults to `RUNSTATE_CA_FILE`. */
   caFile?: string | undefined;
+  /**
+   * The forward proxy for requests to the cluster: a URL such as `http://user:password@proxy:3128`, `env` to follow
+   * `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, or `none`. Defaults to `RUNSTATE_PROXY`, then `none`.
+   */
+  proxy?: string | undefined;
   /** The name of the run to join. Defaults to `RUNSTATE_RUN`, then `default`. */
   run?: string | undefined;
   /** The name of this worker. Defaults to `HOSTNAME-PID`. */
@@ -53,6 +59,8 @@ export interface TransportConfig {
   endpoints: string[];
   /** The PEM text of the additional CA certificate. */
   ca: string | undefined;
+  /** The forward proxy of each endpoint that has one. */
+  proxies: Record<string, Proxy>;
   timeoutMs: number;
   attemptMs: number;
   retries: number;
@@ -83,6 +91,7 @@ const OPTION_NAMES = [
   'endpoints',
   'baseUrl',
   'caFile',
+  'proxy',
   'run',
   'worker',
   'holder',
@@ -122,6 +131,7 @@ export function resolveConfig(options: RunstateOptions): Config {
       apiKey,
       endpoints,
       ca: readCa(caFile),
+      proxies: chooseProxies(options.proxy, endpoints),
       timeoutMs: totalMs,
       attemptMs: Math.min(attemptMs, totalMs),
       retries: options.retries === undefined ? Infinity : checkCount(options.retries, 'retries', 0),

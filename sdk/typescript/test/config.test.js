@@ -23,6 +23,7 @@ describe('settings', () => {
         apiKey: 'rsk_secret',
         endpoints: ['http://127.0.0.1:7070'],
         ca: undefined,
+        proxies: {},
         timeoutMs: 30_000,
         attemptMs: 10_000,
         retries: Infinity,

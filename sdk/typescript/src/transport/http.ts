@@ -3,6 +3,10 @@
  *
  * After a failure, what matters is whether the request may have been sent, so there are two errors: `NotSent` and
  * `NoResponse`. Aborting an attempt closes its connection, which tells the server that the client is gone.
+ *
+ * Through a forward proxy, an `https` URL is reached by a CONNECT tunnel, and any failure to open it is `NotSent`. For an
+ * `http` URL the proxy relays the request, so an error page of its own says nothing about the outcome and is
+ * `NoResponse`. The exception is a demand for credentials, which comes before the relay.
  */
 
 import { readFileSync } from 'node:fs';
@@ -11,22 +15,42 @@ import https from 'node:https';
 import type { Socket } from 'node:net';
 import tls from 'node:tls';
 import { parse } from '../json.js';
+import type { Proxy } from '../proxy.js';
 import { startIoTimer } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { onAbort } from '../runtime/signals.js';
+import { proxyCredentials, requestTunnel, TunnelAgent, type TunnelOptions } from './tunnel.js';
 
 const CONNECT_MS = 1500;
 // A node closes idle connections after 75 s. Closing them first avoids sending a request on one that is about to close.
 const IDLE_MS = 30_000;
 
-/** The connection could not be established, so nothing was sent. */
-export class NotSent extends Error {}
+const TRUST_REMEDY =
+  "Set caFile or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate lists.";
+const PROXY_REMEDY = 'Check proxy or RUNSTATE_PROXY, and that the proxy is running and allows and can reach that URL.';
+const CREDENTIALS_REMEDY =
+  "Put a valid user name and password in the proxy's URL, as in http://USER:PASSWORD@HOST:PORT.";
+const CREDENTIALS_STATUSES = [401, 407]; // tinyproxy answers a wrong password with 401
 
-/** The TLS handshake failed because the node's certificate is not trusted. */
-export class Untrusted extends NotSent {}
+/** An attempt got no response from a node. */
+export class AttemptError extends Error {
+  /** What the user should do, if the cause suggests more than a check of the cluster. */
+  readonly remedy: string | undefined;
+  /** Whether retries at this URL will fail in the same way until a setting changes. */
+  readonly permanent: boolean;
+
+  constructor(message?: string, options: ErrorOptions & { remedy?: string; permanent?: boolean } = {}) {
+    super(message, options);
+    this.remedy = options.remedy;
+    this.permanent = options.permanent ?? false;
+  }
+}
+
+/** The connection could not be established, so nothing was sent. */
+export class NotSent extends AttemptError {}
 
 /** The request may have been sent, but no complete response arrived. */
-export class NoResponse extends Error {}
+export class NoResponse extends AttemptError {}
 
 export interface Attempt {
   /** The node's URL. */
@@ -54,13 +78,15 @@ interface Pool {
 
 export class HttpClient {
   readonly #ca: string | undefined;
+  readonly #proxies: Readonly<Record<string, Proxy>>;
   readonly #pools = new Map<string, Pool>();
   readonly #inFlight = new Set<(error: Error) => void>();
   #secureContext: tls.SecureContext | undefined;
   closed = false;
 
-  /** `ca` is a PEM certificate to trust in addition to Node's. */
-  constructor(ca: string | undefined) {
+  /** `ca` is a PEM certificate to trust in addition to Node's. `proxies` are by node URL. */
+  constructor(ca: string | undefined, proxies: Readonly<Record<string, Proxy>> = {}) {
+    this.#proxies = proxies;
     this.#ca = ca;
   }
 
@@ -96,7 +122,7 @@ export class HttpClient {
       this.#secureContext ??= tls.createSecureContext({ ca: [...defaultCertificates(), this.#ca] });
     }
     const agent = secure
-      ? new https.Agent({ ...options, secureContext: this.#secureContext })
+      ? new (url in this.#proxies ? TunnelAgent : https.Agent)({ ...options, secureContext: this.#secureContext })
       : new http.Agent(options);
     const pool = { agent, requests: 0 };
     this.#pools.set(url, pool);
@@ -106,38 +132,62 @@ export class HttpClient {
   #exchange(agent: http.Agent, { url, method, path, headers, data, timeoutMs, signal }: Attempt): Promise<Response> {
     const base = new URL(url);
     const secure = base.protocol === 'https:';
+    const proxy = this.#proxies[url];
+    const relay = secure ? undefined : proxy;
     const detached = isDetached();
     const cleanups: (() => void)[] = [];
     return new Promise<Response>((resolve, reject) => {
       let connected = false;
-      const request = (secure ? https : http).request(base, {
+      const watchConnect = (socket: Socket): void => {
+        const cancel = startIoTimer(CONNECT_MS, () => fail(new Error(`no connection within ${CONNECT_MS} ms`)));
+        cleanups.push(cancel);
+        socket.once('connect', cancel);
+      };
+      const options: TunnelOptions = {
         agent,
         method,
-        path: base.pathname.replace(/\/$/, '') + path,
-        headers: method === 'GET' ? headers : { ...headers, 'content-length': Buffer.byteLength(data ?? '') },
-      });
+        path: (relay ? base.origin : '') + base.pathname.replace(/\/$/, '') + path,
+        headers: {
+          ...headers,
+          ...(method !== 'GET' && { 'content-length': Buffer.byteLength(data ?? '') }),
+          ...(relay && { host: base.host, ...proxyCredentials(relay) }),
+        },
+      };
+      if (proxy && secure) {
+        options.openTunnel = (done) => {
+          const tunnel = requestTunnel(proxy, base).on('error', done);
+          cleanups.push(() => tunnel.destroy()); // no effect once the proxy has responded
+          tunnel.on('socket', (socket) => watchConnect(detached ? socket.unref() : socket));
+          tunnel.on('connect', ({ statusCode = 0 }, socket) => {
+            if (statusCode >= 200 && statusCode < 300) return done(null, socket);
+            socket.destroy();
+            done(proxyRefusal(proxy, statusCode, NotSent));
+          });
+        };
+      }
+      const request = (secure ? https : http).request(relay?.url ?? base, options);
       const end = (reason: unknown): void => {
         reject(reason);
         request.destroy();
       };
       const fail = (error: Error): void => {
-        const untrusted = (request.socket as tls.TLSSocket | null)?.authorizationError;
-        const message = error.message || (error as NodeJS.ErrnoException).code;
-        end(new (connected ? NoResponse : untrusted ? Untrusted : NotSent)(message, { cause: error }));
+        const untrusted = Boolean((request.socket as tls.TLSSocket | null)?.authorizationError);
+        end(error instanceof AttemptError ? error : classify(error, { connected, untrusted, proxy }));
       };
       request.on('socket', (socket: Socket) => {
         if (detached) socket.unref();
         connected = request.reusedSocket;
         if (connected) return;
-        const cancel = startIoTimer(CONNECT_MS, () => fail(new Error(`no connection within ${CONNECT_MS} ms`)));
-        cleanups.push(cancel);
-        socket.once('connect', cancel).once(secure ? 'secureConnect' : 'connect', () => (connected = true));
+        if (!options.openTunnel) watchConnect(socket);
+        socket.once(secure ? 'secureConnect' : 'connect', () => (connected = true));
       });
       request.on('error', fail).on('response', (response) => {
         const chunks: Buffer[] = [];
         response.on('data', (chunk: Buffer) => chunks.push(chunk)).on('error', fail);
         response.on('end', () => {
-          resolve({ status: response.statusCode ?? 0, headers: response.headers, body: parseBody(chunks) });
+          const [status, body] = [response.statusCode ?? 0, parseBody(chunks)];
+          if (relay && status >= 300 && !isApiError(body)) reject(proxyRefusal(relay, status, NoResponse));
+          else resolve({ status, headers: response.headers, body });
         });
       });
       this.#inFlight.add(fail);
@@ -149,6 +199,39 @@ export class HttpClient {
       request.end(data);
     }).finally(() => cleanups.forEach((cleanup) => cleanup()));
   }
+}
+
+function classify(
+  cause: Error,
+  state: { connected: boolean; untrusted: boolean; proxy: Proxy | undefined },
+): AttemptError {
+  const { connected, untrusted, proxy } = state;
+  const message = cause.message || (cause as NodeJS.ErrnoException).code;
+  if (untrusted && !connected) return new NotSent(message, { cause, remedy: TRUST_REMEDY, permanent: true });
+  if (proxy === undefined) return new (connected ? NoResponse : NotSent)(message, { cause });
+  // No cause is attached, so that a proxy that refuses connections is not mistaken for a stopped cluster.
+  return connected
+    ? new NoResponse(`${message} (through the proxy ${proxy.url})`, { remedy: PROXY_REMEDY })
+    : new NotSent(`failed to connect through the proxy ${proxy.url}: ${message}`, { remedy: PROXY_REMEDY });
+}
+
+/** Describes a proxy's own response. `Kind` is `NoResponse` if the proxy had the request and may have passed it on. */
+function proxyRefusal(proxy: Proxy, status: number, Kind: typeof AttemptError): AttemptError {
+  if (CREDENTIALS_STATUSES.includes(status)) {
+    const problem = proxy.authorization ? 'rejected the credentials' : 'requires credentials';
+    return new NotSent(`the proxy ${proxy.url} ${problem} (HTTP ${status})`, {
+      remedy: CREDENTIALS_REMEDY,
+      permanent: true,
+    });
+  }
+  return new Kind(`the proxy ${proxy.url} responded with HTTP ${status}`, {
+    remedy: PROXY_REMEDY,
+    permanent: status === 403,
+  });
+}
+
+function isApiError(body: unknown): boolean {
+  return typeof (body as { error?: { code?: unknown } } | null | undefined)?.error?.code === 'string';
 }
 
 function parseBody(chunks: Buffer[]): unknown {

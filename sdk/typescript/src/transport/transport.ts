@@ -15,7 +15,7 @@ import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
-import { HttpClient, NoResponse, NotSent, type Response, Untrusted } from './http.js';
+import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import { requireIds } from './paths.js';
 import { header, responseError } from './responses.js';
@@ -65,7 +65,7 @@ export class Transport {
     this.#warn = warn;
     this.#config = config;
     this.#endpoints = new Endpoints(config.endpoints);
-    this.#http = new HttpClient(config.ca);
+    this.#http = new HttpClient(config.ca, config.proxies);
     this.#coalescer = new Coalescer(this.#http);
   }
 
@@ -91,7 +91,7 @@ export class Transport {
     };
 
     const sentAt = instant();
-    const [tried, untrusted] = [new Set<Endpoint>(), new Set<Endpoint>()];
+    const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;
     let inDoubt = false;
     for (let retries = 0; ; retries++) {
@@ -127,10 +127,13 @@ export class Transport {
       debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
       leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
-      if (outcome instanceof Untrusted) untrusted.add(endpoint);
-      const hopeless = this.#http.closed || untrusted.size === this.#endpoints.all.length;
+      permanent.delete(endpoint);
+      if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
+      const hopeless = this.#http.closed || permanent.size === this.#endpoints.all.length;
       if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
-        throw this.#unavailable(endpoint, outcome, inDoubt && method !== 'GET');
+        // A wrong setting is more useful to report than a node that happens to be down.
+        const [failed, cause] = [...permanent].pop() ?? [endpoint, outcome];
+        throw this.#unavailable(failed, cause, inDoubt && method !== 'GET');
       }
     }
   }
@@ -163,7 +166,7 @@ export class Transport {
     try {
       response = await send();
     } catch (error) {
-      if (!(error instanceof NotSent || error instanceof NoResponse)) throw error;
+      if (!(error instanceof AttemptError)) throw error;
       this.#endpoints.recordFailure(endpoint);
       return error;
     }
@@ -195,9 +198,8 @@ export class Transport {
       return new UnavailableError(`the client was closed during the request (${outcome})`, { outcomeUnknown });
     }
     const remedy =
-      cause instanceof Untrusted
-        ? "Set caFile or RUNSTATE_CA_FILE to the cluster's CA certificate, and use a host name that the node's certificate lists."
-        : 'Check that the cluster is running and reachable at that URL (`runstate up` starts a local one).';
+      (cause instanceof AttemptError && cause.remedy) ||
+      'Check that the cluster is running and reachable at that URL (`runstate up` starts a local one).';
     const { status = 503, requestId } = cause instanceof RunstateError ? cause : {};
     return new UnavailableError(
       `no node served the request (${outcome}); the last attempt went to ${endpoint.url}: ${cause.message}. ${remedy}`,

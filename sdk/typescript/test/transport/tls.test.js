@@ -1,38 +1,8 @@
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
-import { once } from 'node:events';
-import { mkdtempSync, readFileSync, rmSync } from 'node:fs';
-import net from 'node:net';
-import { tmpdir } from 'node:os';
-import { dirname, join } from 'node:path';
-import { after, describe, it } from 'node:test';
-import tls from 'node:tls';
-import { fileURLToPath } from 'node:url';
+import { describe, it } from 'node:test';
 import { startProgram } from '../support/program.js';
 import { eventually, startServer } from '../support/server.js';
-
-const PYTHON =
-  process.env.RUNSTATE_TEST_PYTHON ?? fileURLToPath(new URL('../../../../.venv/bin/python', import.meta.url));
-
-const directory = mkdtempSync(join(tmpdir(), 'runstate-tls-'));
-after(() => rmSync(directory, { recursive: true }));
-const runstate = join(dirname(PYTHON), 'runstate');
-execFileSync(runstate, ['certs', '--https', '--dir', directory, 'n1=127.0.0.1', 'n2=n2.example.com']);
-const caFile = join(directory, 'https-ca.pem');
-
-/** Terminates TLS in front of a server with the certificate of a node, and returns the URL. */
-async function startFront(t, server, node) {
-  const [cert, key] = ['pem', 'key'].map((suffix) => readFileSync(join(directory, `${node}-https.${suffix}`)));
-  const sockets = [];
-  const front = tls.createServer({ cert, key }, (outer) => {
-    const inner = net.connect(new URL(server.url).port, '127.0.0.1');
-    for (const socket of [outer, inner]) sockets.push(socket.on('error', () => {}));
-    outer.pipe(inner).pipe(outer);
-  });
-  await once(front.listen(0, '127.0.0.1'), 'listening');
-  t.after(() => front.close() && sockets.forEach((socket) => socket.destroy()));
-  return `https://127.0.0.1:${front.address().port}`;
-}
+import { caFile, startFront } from '../support/tls.js';
 
 describe('TLS', { concurrency: true }, () => {
   it('trusts caFile for requests and renewals', async (t) => {
