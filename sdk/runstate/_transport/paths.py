@@ -1,9 +1,8 @@
 """Keep names in request paths intact behind a reverse proxy.
 
 Some proxies decode a path, merge its slashes and resolve its dot segments. A name such as `a/../b` would then address
-another record. Even a harmless change, such as from `%3A` to `:`, makes a retry differ from an attempt that took
-another route, and the server rejects its idempotency key. A write with such a path therefore travels in the body of a
-batch. Reads and long polls cannot, but their paths hold only IDs.
+another record. A write with such a path therefore travels in the body of a batch. Reads and long polls cannot, but
+their paths hold only IDs.
 """
 
 from __future__ import annotations
@@ -13,13 +12,14 @@ from urllib.parse import unquote
 
 from runstate.errors import ValidationError
 
+_ESCAPE = re.compile(r"%(?!3A)")  # a colon is common in keys, and means the same after decoding
 _MOVABLE = re.compile(r"%2F|//|/\.\.?(?:/|$)")
 
 
 def may_be_rewritten(target: str) -> bool:
-    """Return whether a proxy could change the path of a percent-encoded target."""
+    """Return whether a proxy could change the meaning of the path in a percent-encoded target."""
     path = target.partition("?")[0]
-    return "%" in path or _MOVABLE.search(path) is not None
+    return bool(_ESCAPE.search(path) or _MOVABLE.search(path))
 
 
 def require_ids(path: str) -> None:

@@ -9,7 +9,8 @@ from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
 from runstate._runtime.loop import run_async, run_sync
-from runstate._transport.retrying import drop_none, encode_json, quote_segment
+from runstate._transport.http import Response
+from runstate._transport.retrying import _error, drop_none, encode_json, quote_segment
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 
@@ -136,6 +137,19 @@ def test_what_has_no_json_is_refused_before_it_is_sent() -> None:
         quote_segment("\udc00")
     assert quote_segment("a/ä?%") == "a%2F%C3%A4%3F%25"
     assert drop_none(a=None, b=0, c=False) == {"b": 0, "c": False}
+
+
+@pytest.mark.parametrize(
+    ("headers", "seconds"),
+    [
+        ({"Retry-After": "1", "Retry-After-Ms": "50"}, 0.05),
+        ({"Retry-After": "0.5"}, 0.5),  # from an older node
+        ({"Retry-After": "2", "Retry-After-Ms": "nan"}, 2),
+        ({"Retry-After": "Wed, 21 Oct 2015 07:28:30 GMT"}, None),
+    ],
+)
+def test_the_exact_wait_is_preferred_to_whole_seconds(headers: dict[str, str], seconds: float | None) -> None:
+    assert _error(Response(429, headers, b"")).retry_after == seconds
 
 
 def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_cluster: Cluster) -> None:

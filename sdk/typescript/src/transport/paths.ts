@@ -2,19 +2,19 @@
  * Keeps names in request paths intact behind a reverse proxy.
  *
  * Some proxies decode a path, merge its slashes and resolve its dot segments. A name such as `a/../b` would then
- * address another record. Even a harmless change, such as from `%3A` to `:`, makes a retry differ from an attempt that
- * took another route, and the server rejects its idempotency key. A write with such a path therefore travels in the
- * body of a batch. Reads and long polls cannot, but their paths hold only IDs.
+ * address another record. A write with such a path therefore travels in the body of a batch. Reads and long polls
+ * cannot, but their paths hold only IDs.
  */
 
 import { ValidationError } from '../errors.js';
 
+const ESCAPE = /%(?!3A)/; // a colon is common in keys, and means the same after decoding
 const MOVABLE = /%2F|\/\.\.?(?:\/|$)/;
 
-/** Whether a proxy could change the path of a percent-encoded target. */
+/** Whether a proxy could change the meaning of the path in a percent-encoded target. */
 export function mayBeRewritten(target: string): boolean {
   const path = withoutQuery(target);
-  return path.includes('%') || MOVABLE.test(path);
+  return ESCAPE.test(path) || MOVABLE.test(path);
 }
 
 /** Throws `ValidationError` if a proxy could turn a path of IDs into that of another record. */

@@ -49,6 +49,12 @@ describe('failover', { concurrency: true }, () => {
     assert.equal(node.requests.length, 1);
   });
 
+  it('prefers the exact wait to whole seconds', async (t) => {
+    const headers = { 'retry-after': '1', 'retry-after-ms': '50' };
+    const node = await startNode(t, () => json(429, { error: { code: 'RATE_LIMITED' } }, headers));
+    await assert.rejects(transportTo(t, [node]).request(WRITE), { retryAfter: 0.05 });
+  });
+
   it('avoids a node for as long as its Retry-After says', async (t) => {
     const busy = await startNode(t, () => ({ status: 503, headers: { 'retry-after': '60' } }));
     const transport = transportTo(t, [busy, await startNode(t, () => json(200, {}, { 'x-raft-leader': busy.url }))]);
