@@ -3,9 +3,12 @@
 The command queries `/readyz` on every known node, so it can report which ones are unreachable. With the operator key,
 it also gets the member list and each member's replication lag from the leader.
 
+Behind a reverse proxy, the nodes' own addresses may be unreachable or lead elsewhere. The command then does not call
+them, and shows the other members as the responding node sees them.
+
 Exit status:
     0: The cluster is healthy.
-    1: A node is down, not ready, far behind or a learner, or low disk space makes the cluster reject new work.
+    1: A node is down, not ready, far behind or a learner, or the cluster lacks disk space or memory for new work.
     2: There is no leader.
 """
 
@@ -61,6 +64,7 @@ class Row(msgspec.Struct, frozen=True, rename="camel"):
     counts: bool | None = None
     certificate_expires_at: str | None = None
     https_certificate_expires_at: str | None = None
+    memory: dict[str, Any] | None = None
 
 
 class ClusterDetails(msgspec.Struct, frozen=True):
@@ -95,12 +99,18 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     connection = find_connection(arguments)
     probes = _probe_all(connection, connection.endpoints)
-    probes += _probe_all(connection, _unprobed_leader(probes))
+    relayed = any(found.relayed for found in probes)
+    if not relayed:
+        probes += _probe_all(connection, _unprobed_leader(probes))
     details = _fetch_details(connection, probes)
-    asked = {found.endpoint for found in probes}
-    probes += _probe_all(
-        connection, [member["url"] for member in details.members if member["url"] and member["url"] not in asked]
-    )
+    if relayed:
+        responding = {found.body.get("node") for found in probes}
+        probes += [_as_reported(member) for member in details.members if member["id"] not in responding]
+    else:
+        asked = {found.endpoint for found in probes}
+        probes += _probe_all(
+            connection, [member["url"] for member in details.members if member["url"] and member["url"] not in asked]
+        )
     rows = [_row(found, _find_member(found, probes, details.members)) for found in probes]
     verdict = _exit_status(rows, _has_leader(probes), details)
     if arguments.json:
@@ -121,6 +131,13 @@ def _probe_all(connection: Connection, endpoints: Sequence[str]) -> list[Probe]:
         return list(threads.map(lambda endpoint: probe(endpoint, connection.proxy), endpoints))
 
 
+def _as_reported(member: dict[str, Any]) -> Probe:
+    """Describe a member by what another node reports, instead of by its own response."""
+    connected = member["connected"]
+    body = {"node": member["id"], "role": member["state"] if connected else None}
+    return Probe(member["url"] or "", reachable=connected, problem="" if connected else "not connected", body=body)
+
+
 def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDetails:
     if not _has_leader(probes):
         return ClusterDetails()
@@ -136,6 +153,7 @@ def _fetch_details(connection: Connection, probes: Sequence[Probe]) -> ClusterDe
         view = operator_call(msgspec.structs.replace(connection, endpoints=asked), "GET", "/admin/v1/cluster")
     except CommandError as error:
         return ClusterDetails(notice=f"failed to get replication lag: {error}")
+    at_leader = at_leader and view["node"] == view["leader"]  # a load balancer may have picked another node
     notice = "" if at_leader else "to see whether new work is rejected, add the leader's address to the endpoints"
     others = [endpoint for endpoint in ready if endpoint != asked[0]]
     backup = _describe_last_backup(view, connection, others)
@@ -201,13 +219,14 @@ def _row(found: Probe, member: dict[str, Any]) -> Row:
         counts=False if is_learner else member.get("counts"),
         certificate_expires_at=member.get("certificateExpiresAt"),
         https_certificate_expires_at=None if ends_at is None else time_text(int(ends_at * 1000)),
+        memory=member.get("memory"),
     )
 
 
 def _find_member(found: Probe, probes: Sequence[Probe], members: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Return the member at an endpoint, or {} if it is ambiguous. The leader drops a disconnected member's URL."""
     responding = {other.body.get("node") for other in probes if other.reachable}
-    if found.reachable:
+    if found.reachable or "node" in found.body:
         fitting = [member for member in members if member["id"] == found.body.get("node")]
     else:
         fitting = [member for member in members if member["id"] not in responding]
@@ -260,6 +279,12 @@ def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[s
         remarks.append(f"degraded: {', '.join(down)}")
     if details.rejection is not None:
         remarks.append(f"new work is rejected: {details.rejection}")
+    for row in rows:
+        if (memory := row.memory) is not None and memory["pressure"] != "OK":
+            remarks.append(
+                f"{row.node}: memory is {memory['pressure'].lower()}, {_size(memory['usedBytes'])} of "
+                f"{_size(memory['limitBytes'])} ({memory['source']}); finish or purge work, or raise that limit"
+            )
     remarks += filter(None, (details.backup, details.upgrade))
     for row in rows:
         if row.counts is False:

@@ -8,13 +8,14 @@ cause. Writes carry an idempotency key, so a retry on another node is applied on
 
 import http.client
 import json
+import re
 import ssl
 import time
 import uuid
 from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any
-from urllib.parse import urlencode, urlsplit
+from urllib.parse import unquote, urlencode, urlsplit
 
 import msgspec
 
@@ -26,6 +27,9 @@ from runstate_cluster.tls.contexts import peer_certificate
 
 # A node with no leader holds a request for up to 8 s, so the timeout must be longer than that.
 TIMEOUT_SECONDS = 12.0
+
+# Some reverse proxies decode a path, merge its slashes and resolve its dot segments. It can then name another record.
+_MOVABLE = re.compile(r"%2F|//|/\.\.?(?:/|$)")
 
 
 class UnreachableError(Exception):
@@ -50,9 +54,10 @@ class NodeResponse(msgspec.Struct, frozen=True):
 
     Attributes:
         body: The decoded JSON object.
-        date: The Date header, which gives the node's time.
+        date: The cluster's time, as an HTTP date.
         certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
         feature_level: The cluster's feature level, if the request succeeded.
+        relayed: Whether the response is known to have passed through a reverse proxy.
     """
 
     endpoint: str
@@ -61,6 +66,7 @@ class NodeResponse(msgspec.Struct, frozen=True):
     date: str = ""
     certificate_expires_at: float | None = None
     feature_level: int = 1
+    relayed: bool = False
 
     @property
     def error(self) -> str:
@@ -83,6 +89,9 @@ def request(
     proxy: ProxyChoice = direct,
 ) -> NodeResponse:
     """Send one request to one node. Raises Unreachable if no JSON response arrives in time."""
+    if _MOVABLE.search(ids := path.partition("?")[0]):
+        message = f"invalid ID in {unquote(ids)!r:.200}: an ID has only letters, digits, '_' and '-'"
+        return NodeResponse(endpoint, 400, {"error": {"code": "VALIDATION_FAILED", "message": message}})
     connection = connection_to(endpoint, timeout_seconds, proxy)
     headers = {"Accept": "application/json"}
     if key is not None:
@@ -102,14 +111,37 @@ def request(
         raise UnreachableError(describe_failure(error, timeout_seconds)) from None
     finally:
         connection.close()
+    level = response.getheader("X-Feature-Level", "")
+    # A node sends neither header with JSON. A forward proxy may add them, but it can reach the nodes' own addresses.
+    named = bool(response.getheader("Server") or response.getheader("Via")) and proxy(endpoint) is None
+    return NodeResponse(
+        endpoint,
+        response.status,
+        _parse_body(response, text),
+        date=response.getheader("X-Cluster-Date") or response.getheader("Date", ""),  # older nodes send only Date
+        certificate_expires_at=expires_at,
+        feature_level=int(level) if level.isdecimal() else 1,
+        relayed=named or bool(urlsplit(endpoint).path),
+    )
+
+
+def _parse_body(response: http.client.HTTPResponse, text: bytes) -> dict[str, Any]:
+    """Return the JSON object of a response. Raises UnreachableError if it is not a node's."""
+    status = response.status
+    if 300 <= status < 400:
+        raise UnreachableError(f"HTTP {status} redirects to {response.getheader('Location')}; use the final URL")
     try:
         parsed = json.loads(text) if text else {}
     except ValueError:
         parsed = None
-    if not isinstance(parsed, dict):
-        raise UnreachableError(f"HTTP {response.status} that is no JSON object; is this a node of runstate?")
-    date, level = response.getheader("Date", ""), response.getheader("X-Feature-Level", "")
-    return NodeResponse(endpoint, response.status, parsed, date, expires_at, int(level) if level.isdecimal() else 1)
+    if isinstance(parsed, dict):
+        return parsed
+    if status == 413:
+        message = "a proxy rejected the body as too large; raise its limit to 1 MiB"
+        return {"error": {"code": "VALIDATION_FAILED", "message": message}}
+    if status in (502, 503, 504):
+        raise UnreachableError(f"HTTP {status} from a proxy that got no response from a node")
+    raise UnreachableError(f"HTTP {status} that is no JSON object; is this a node of runstate?")
 
 
 def operator_call(connection: Connection, method: str, path: str, body: object = None) -> dict[str, Any]:
@@ -225,7 +257,9 @@ class RetryingClient:
                     return reply.body
                 if reply.status not in RETRYABLE_STATUSES:
                     raise ApiResponseError(reply)
-            except (*FAILURES, ValueError) as error:
+            except UnreachableError as error:
+                failure = str(error)
+            except FAILURES as error:
                 failure = describe_failure(error, TIMEOUT_SECONDS)
                 if is_permanent(error):
                     permanent[endpoint] = f"{endpoint}: {failure}"
@@ -242,11 +276,19 @@ class RetryingClient:
     def _send(self, endpoint: str, method: str, path: str, data: bytes | None, key: str) -> NodeResponse:
         if self._connection is None:
             self._connection = connection_to(endpoint, TIMEOUT_SECONDS, self._proxy)
-        target = urlsplit(endpoint).path + self._path + path
-        self._connection.request(method, target, data, self._headers | {"Idempotency-Key": key})
+        headers = self._headers | {"Idempotency-Key": key}
+        in_batch = method == "PUT" and "%" in path  # a proxy cannot change a name that travels in the body
+        if in_batch:
+            operation = {"method": method, "path": path, "body": msgspec.Raw(data or b"null"), "idempotencyKey": key}
+            method, path, headers = "POST", "/batch", self._headers
+            data = msgspec.json.encode({"operations": [operation]})
+        self._connection.request(method, urlsplit(endpoint).path + self._path + path, data, headers)
         response = self._connection.getresponse()
-        text = response.read()
-        return NodeResponse(endpoint, response.status, json.loads(text) if text else {})
+        body = _parse_body(response, response.read())
+        if in_batch and response.status == 200:
+            (result,) = body["results"]
+            return NodeResponse(endpoint, result["status"], result["body"])
+        return NodeResponse(endpoint, response.status, body)
 
     def close(self) -> None:
         if self._connection is not None:

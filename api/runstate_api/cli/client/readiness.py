@@ -18,6 +18,7 @@ class Probe(msgspec.Struct, frozen=True):
         problem: A short reason why the node is not ready, or "" if it is ready.
         body: The response body, or {} if the node is unreachable.
         certificate_ends_at: When the node's HTTPS certificate expires, in Unix seconds.
+        relayed: Whether the endpoint is a reverse proxy.
     """
 
     endpoint: str
@@ -25,6 +26,7 @@ class Probe(msgspec.Struct, frozen=True):
     problem: str
     body: dict[str, Any]
     certificate_expires_at: float | None = None
+    relayed: bool = False
 
     @property
     def is_learner(self) -> bool:
@@ -50,4 +52,5 @@ def probe(endpoint: str, proxy: ProxyChoice = direct) -> Probe:
         problem=problem,
         body=response.body,
         certificate_expires_at=response.certificate_expires_at,
+        relayed=response.relayed,
     )

@@ -25,7 +25,7 @@ class SpaceReader:
         id: The space's ID.
         name: The space's name.
         now: The cluster's time at the last response, used to compute ages. If the body has no `now` field, it comes
-            from the Date header and is accurate to a second.
+            from a header and is accurate to a second.
         feature_level: The cluster's feature level at the last response.
     """
 

@@ -109,8 +109,9 @@ def test_without_the_operator_key_it_says_what_is_missing(shared_cluster: Cluste
 def told(monkeypatch: pytest.MonkeyPatch, probes: list[Probe], view: Callable[[str], dict[str, Any]]) -> None:
     """Stub the nodes' responses. `view` returns the status fields that are specific to the node at an address."""
     same = {"members": [], "refusesNewWork": None, "backupMinutes": None, "featureLevel": 1}
+    same |= {"node": "n1", "leader": "n1"}
     by_endpoint = {probe.endpoint: probe for probe in probes}
-    monkeypatch.setattr("runstate_api.cli.admin.status.probe", by_endpoint.__getitem__)
+    monkeypatch.setattr("runstate_api.cli.admin.status.probe", lambda endpoint, proxy: by_endpoint[endpoint])
     monkeypatch.setattr("runstate_api.cli.admin.status.operator_call", lambda to, *_: {**same, **view(to.endpoints[0])})
     monkeypatch.setattr("runstate_api.cli.admin.status.describe_upgrade", lambda view: "")
     monkeypatch.setenv("RUNSTATE_OPERATOR_KEY", "key")
