@@ -1,5 +1,5 @@
 // The page's modal dialog, the confirmation form, and toast notifications.
-import { session } from '../lib/api.js';
+import { newIdempotencyKey, session } from '../lib/api.js';
 import { h, set } from '../lib/html.js';
 
 const dialog = document.querySelector('#dlg');
@@ -33,7 +33,7 @@ export function toast(text) {
  *  type: text that the user must type first. fields: {label, value, check(text, texts)}; check returns an error or
  *  null. run(texts, idempotencyKey): performs the action and returns the text of the toast. */
 export function confirmAction({ title, what, type, fields = [], verb, keep, safe, run }) {
-  let idempotencyKey = crypto.randomUUID(); // one per request, so a double click or a retry applies once
+  let idempotencyKey = newIdempotencyKey(); // one per request, so a double click or a retry applies once
   const audit = h`<p class="note">Using API key “${session.whoami.name ?? session.whoami.keyId}”.</p>`;
   const typed =
     type &&
@@ -51,7 +51,7 @@ export function confirmAction({ title, what, type, fields = [], verb, keep, safe
   const [form, button, error] = ['form', '[data-do]', '#dlg-e'].map((selector) => dialog.querySelector(selector));
   form.addEventListener('input', ({ target }) => {
     if (target.dataset.typed) button.disabled = target.value !== target.dataset.typed;
-    else idempotencyKey = crypto.randomUUID();
+    else idempotencyKey = newIdempotencyKey();
   });
   form.addEventListener('submit', async (event) => {
     event.preventDefault();
@@ -66,7 +66,7 @@ export function confirmAction({ title, what, type, fields = [], verb, keep, safe
       error.textContent = failure.code
         ? `${failure.code}: ${failure.message}`
         : 'The node did not respond. The change may have been applied; it is safe to retry.';
-      if (failure.status < 500) idempotencyKey = crypto.randomUUID(); // rejected, so the next request is a new one
+      if (failure.status < 500) idempotencyKey = newIdempotencyKey(); // rejected, so the next request is a new one
       button.disabled = false;
     }
   });

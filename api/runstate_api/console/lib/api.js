@@ -35,12 +35,21 @@ export async function send(method, path, { body, idempotencyKey, key = storedKey
     redirect: 'error',
     signal: signal ?? AbortSignal.timeout(TIMEOUT_MS),
   });
+  const error = response.ok ? null : await errorOf(response);
   session.lastResponseAt = Date.now();
   session.entry = Math.max(session.entry, parseInt(response.headers.get('X-Raft-Index')) || 0);
   session.featureLevel = Number(response.headers.get('X-Feature-Level') ?? session.featureLevel);
-  syncClock(response.headers.get('Date'), true);
-  if (!response.ok) throw new ApiError(response.status, (await response.json()).error);
+  syncClock(response.headers.get('X-Cluster-Date'), true);
+  if (error) throw error;
   return response;
+}
+
+/** Return the error of a response. If a proxy could not reach the node, throw a TypeError, as `fetch` itself would. */
+async function errorOf(response) {
+  const { error } = (await response.json().catch(() => null)) ?? {};
+  if (error?.code) return new ApiError(response.status, error);
+  if (response.status >= 500) throw new TypeError(`a proxy responded with ${response.status}`);
+  return new ApiError(response.status, { code: 'PROXY_ERROR', message: 'a proxy rejected the request' });
 }
 
 /** Template tag that URL-encodes each value of a path: at`claims/${key}/revoke`. */
@@ -56,6 +65,8 @@ export const exactNumbers = (_, value, context) =>
   typeof value === 'number' && context && context.source !== String(value) ? JSON.rawJSON(context.source) : value;
 
 export async function get(path, query, reviver) {
+  // No ID has a slash or is a dot segment. A proxy or the browser could turn such a path into that of another record.
+  if (/%2F|(^|\/)\.\.?(\/|$)/.test(path)) throw new ApiError(404, { code: 'NOT_FOUND', message: 'invalid ID' });
   const body = JSON.parse(await (await send('GET', inSpace(path, query))).text(), reviver);
   syncClock(body.now);
   return body;
@@ -83,10 +94,18 @@ export async function all(path, name, query, most = 1000) {
   return found;
 }
 
-/** Send a write. The idempotency key makes it safe to retry. */
+/** Send a write. The idempotency key makes it safe to retry. A path with escapes travels in the body of a batch,
+ *  because some proxies decode and normalize the path of a request. */
 export async function change(method, path, body, idempotencyKey) {
-  return (await send(method, inSpace(path), { body, idempotencyKey })).json();
+  if (!path.includes('%')) return (await send(method, inSpace(path), { body, idempotencyKey })).json();
+  const operations = [{ method, path: `/${path}`, body, idempotencyKey }];
+  const [result] = (await (await send('POST', inSpace('batch'), { body: { operations } })).json()).results;
+  if (result.status >= 400) throw new ApiError(result.status, result.body.error);
+  return result.body;
 }
+
+/** A new idempotency key. `crypto.randomUUID` is missing from a page that another host serves over plain HTTP. */
+export const newIdempotencyKey = () => crypto.getRandomValues(new Uint32Array(4)).join('-');
 
 /** Validate an API key and store it. Throws ApiError if the node rejects it. */
 export async function signIn(key) {

@@ -5,7 +5,7 @@ import { h } from './html.js';
 let offset = 0; // cluster time minus browser time, in ms
 let exact = false;
 
-/** Set the offset from a response. text: RFC 3339, or the Date header if `whole` (it has only whole seconds). */
+/** Set the offset from a response. text: RFC 3339, or an HTTP date if `whole` (it has only whole seconds). */
 export function syncClock(text, whole = false) {
   if (!text || (whole && exact)) return;
   offset = Date.parse(text) - Date.now();

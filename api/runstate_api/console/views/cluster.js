@@ -15,8 +15,9 @@ async function load() {
 /** Fetch `/readyz`. A 503 response has the same body as a 200. */
 async function readiness() {
   const response = await fetch('readyz', { cache: 'no-store' });
+  const body = await response.json().catch(() => Promise.reject(new TypeError('a proxy responded instead of a node')));
   session.lastResponseAt = Date.now();
-  return response.json();
+  return body;
 }
 
 const TITLES = { HEALTHY: 'Healthy', DEGRADED: 'Degraded', NO_LEADER: 'No leader' };
@@ -60,11 +61,15 @@ function show({ cluster, ready, operator }) {
     cluster ? faultTolerance(cluster) : ''}`;
   const unreachable = cluster?.members.filter((one) => one.state === 'unreachable').map((one) => one.id) ?? [];
   const learners = cluster?.members.filter((one) => one.counts === false).map((one) => one.id) ?? [];
+  const lowMemory = cluster?.members.filter((one) => one.memory && one.memory !== 'OK').map((one) => one.id) ?? [];
   const applied = ready.commit ? (ready.applied / ready.commit) * 100 : 100;
   return h`${head(title, sub, operator && cluster?.members.length > 1 && leader && button('transferLeadership',
     'Transfer leadership…', '', [leader]))}
-${cluster?.refusesNewWork && banner(h`<b>New work is rejected</b> because a disk is nearly full. Workers can still
+${cluster?.refusesNewWork && banner(h`<b>New work is rejected</b> because ${
+  cluster.shortage === 'MEMORY' ? 'memory' : 'a disk'} is nearly full. Workers can still
 renew leases, release them and submit results.`, 'bad')}
+${lowMemory.length > 0 && banner(h`<b>${joinNames(lowMemory)}</b>: low on memory. Finish or cancel queued tasks, purge
+ended runs with <code>runstate purge --all</code>, or raise the memory limit.`)}
 ${unreachable.length > 0 && banner(h`<b>${joinNames(unreachable)}</b> ${
   unreachable.length === 1 ? 'is' : 'are'} unreachable. ${
   cluster.members.length - unreachable.length} of ${cluster.members.length} nodes are reachable.`)}
