@@ -8,7 +8,7 @@ from hypothesis import is_hypothesis_test, settings
 
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
-SLOW_FOLDERS = {TESTS / "clients", TESTS / "console", TESTS / "frameworks", TESTS / "ops"}
+SLOW_FOLDERS = {TESTS / "clients", TESTS / "console", TESTS / "frameworks", TESTS / "nginx", TESTS / "ops"}
 
 # Both tiers draw the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.
 _seeded = settings(stateful_step_count=40, deadline=None, print_blob=True, derandomize=True, database=None)

@@ -2,6 +2,7 @@
 
 The Python SDK guide is tested in `tests/sdk/test_readme.py`, and all TypeScript in `tests/typescript/test_docs.py`.
 The page on agent frameworks needs an LLM provider, and is tested in `tests/frameworks`.
+The nginx configuration is tested in `tests/nginx`.
 """
 
 import os
@@ -39,7 +40,7 @@ SHOWN = {
     if name not in GENERATED and name != "frameworks"
 }
 TO_RUN = {
-    name: [block for block in shown if block.note is None and block.language not in ("ts", "json", "toml")]
+    name: [block for block in shown if block.note is None and block.language not in ("ts", "json", "toml", "nginx")]
     for name, shown in SHOWN.items()
 }
 (BEGIN, *_) = (block.text for block in SHOWN["http"])

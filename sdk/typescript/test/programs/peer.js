@@ -59,6 +59,23 @@ const actions = {
 
   together: ({ name, count }) => rs.together(name, count),
 
+  /** Creates a pool and holds a claim with each name, and tries an ID that a proxy would resolve to the run's. */
+  async useNames({ names, deadline }) {
+    const runId = await rs.run('names', { deadline }).runId();
+    const [pools, leases] = [[], []];
+    for (const name of names) {
+      pools.push((await rs.pools.ensure(name, { capacity: 1 })).name);
+      leases.push(await rs.scope(runId).claim(name).acquire());
+    }
+    for (const lease of leases) {
+      await lease.renew();
+      await lease.release();
+    }
+    const moved = rs.scope(`x/../${runId}`);
+    const movedId = await Promise.all([moved.status(), moved.cancel()].map((call) => call.catch(({ name }) => name)));
+    return { runId, pools, movedId };
+  },
+
   /** Holds a claim, and blocks the event loop until a file exists. */
   async block({ leaseSeconds, untilFile }) {
     const runId = await rs.runId();
