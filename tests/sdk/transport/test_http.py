@@ -44,3 +44,24 @@ def test_a_timeout_retires_idle_connections_and_spares_requests_in_flight() -> N
             await wire.close()
 
     asyncio.run(asyncio.wait_for(scenario(), 20))
+
+
+def test_a_put_to_a_node_that_dies_before_responding_may_have_been_applied() -> None:
+    async def scenario() -> None:
+        async def respond_then_die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+            await reader.readuntil(b"\r\n\r\n")
+            server.close()
+            writer.close()
+
+        server = await asyncio.start_server(respond_then_die, "127.0.0.1", 0)
+        wire, url = HttpClient(), f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        try:
+            await wire.send("GET", url, "/", {}, None, 30)
+            with pytest.raises(NoResponse):
+                await wire.send("PUT", url, "/", {}, b"{}", 30)
+        finally:
+            await wire.close()
+
+    asyncio.run(scenario())
