@@ -1,4 +1,4 @@
-"""File system helpers: durable writes, disk space, and detection of network file systems.
+"""File system helpers: durable writes, disk space, and detection of unsuitable file systems.
 
 Make data durable only with these functions. On macOS, `os.fsync` leaves it in the drive's volatile cache.
 """
@@ -7,11 +7,18 @@ import errno
 import fcntl
 import os
 from pathlib import Path
+from typing import NamedTuple
 
 # These do not give the fsync and locking guarantees of a local disk.
-NETWORK_FILE_SYSTEMS = frozenset(
+_NETWORK = frozenset(
     ("afs", "beegfs", "ceph", "cifs", "fuse.s3fs", "fuse.sshfs", "glusterfs", "lustre", "nfs", "nfs4", "smb3", "smbfs")
 )
+# Neither do these. Earlier releases accepted them, so an existing data directory must still open.
+_NETWORK_FUSE = frozenset(
+    f"fuse.{name}" for name in ("blobfuse", "blobfuse2", "ceph-fuse", "gcsfuse", "glusterfs", "juicefs", "rclone")
+)
+_IN_MEMORY = frozenset(("ramfs", "tmpfs"))
+_SHARED_WITH_HOST = frozenset(("9p", "drvfs", "prl_fs", "vboxsf", "virtiofs"))
 _MOUNTS = Path("/proc/self/mountinfo")  # only on Linux
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 _FILL_CHUNK_BYTES = 1 << 20
@@ -104,8 +111,33 @@ def preallocate(path: Path, size_bytes: int) -> None:
         os.close(descriptor)
 
 
-def network_file_system(path: Path, mounts: Path = _MOUNTS) -> str | None:
-    """Return the type of the network file system that holds `path`, or None if it is local or unknown."""
+class Unsuitable(NamedTuple):
+    """Why a file system may lose acknowledged writes, and whether a node must refuse to start on it."""
+
+    reason: str
+    refused: bool
+
+
+def check_file_system(kind: str | None, *, in_use: bool) -> Unsuitable | None:
+    """Check a type of file system for a data directory. `in_use` is whether a node has already started there."""
+    if kind is None:
+        return None
+    if kind in _NETWORK or kind in _NETWORK_FUSE:
+        refused = kind in _NETWORK or not in_use
+        return Unsuitable(f"is on {kind}, where fsync is unreliable: the WAL needs a local disk", refused)
+    if kind in _IN_MEMORY:
+        risk = "which is lost when the machine restarts"
+    elif kind in _SHARED_WITH_HOST:
+        risk = "where the host decides whether fsync reaches the disk"
+    elif kind.partition(".")[0] in ("fuse", "fuseblk"):
+        risk = "where a FUSE program decides whether fsync reaches a disk"
+    else:
+        return None
+    return Unsuitable(f"is on {kind}, {risk}: in production, the WAL needs a local disk", refused=False)
+
+
+def file_system_type(path: Path, mounts: Path = _MOUNTS) -> str | None:
+    """Return the type of the file system that holds `path`, or None if it is unknown."""
     try:
         lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
@@ -121,4 +153,4 @@ def network_file_system(path: Path, mounts: Path = _MOUNTS) -> str | None:
         # If several file systems share a mount point, the last one is visible.
         if resolved.is_relative_to(mounted) and len(mounted.parts) >= best:
             best, kind = len(mounted.parts), rest.split()[0]
-    return kind if kind in NETWORK_FILE_SYSTEMS else None
+    return kind or None

@@ -11,8 +11,10 @@ second incarnation.
 
 import fcntl
 import json
+import logging
 import os
 import secrets
+import sys
 import zlib
 from pathlib import Path
 from typing import Any
@@ -20,13 +22,22 @@ from typing import Any
 import msgspec
 
 from runstate_cluster.runtime.failpoints import Failpoints
-from runstate_cluster.runtime.filesystem import make_directory, network_file_system, sync_directory, write_durably
+from runstate_cluster.runtime.filesystem import (
+    Unsuitable,
+    check_file_system,
+    file_system_type,
+    make_directory,
+    sync_directory,
+    write_durably,
+)
 from runstate_cluster.wal.log import FORMAT, Wal, WalError, WalIdentity
 from runstate_cluster.wal.records import REPLACE_NODE_ADVICE
 from runstate_cluster.wal.segments import has_legacy_wal, segment_sizes
 from runstate_cluster.wal.store import WalStore
 from runstate_statemachine.membership.genesis import Genesis
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, FormatError, decode_entry, decode_operation
+
+log = logging.getLogger("cluster.node")
 
 IDENTITY_FILE = "identity.json"
 LOCK_FILE = "lock"
@@ -100,6 +111,13 @@ def cluster_of(path: Path) -> str | None:
         return None
 
 
+def check_location(path: Path) -> Unsuitable | None:
+    """Return why this machine or file system is unsuitable for a data directory at `path`, if it is."""
+    if sys.maxsize < 2**32:  # `lmdb.verify` reads only 64-bit files, so no snapshot would open again
+        return Unsuitable("cannot be used by a 32-bit Python: run the node with a 64-bit one", refused=True)
+    return check_file_system(file_system_type(path), in_use=os.path.exists(path / IDENTITY_FILE))
+
+
 def open_data_directory(path: str | Path, node_id: str, *, recovering: bool = False) -> "DataDirectory":
     """Lock the directory, creating it if necessary, and check that it belongs to this node.
 
@@ -126,8 +144,10 @@ class DataDirectory:
                 "user can write to"
             ) from error
         try:
-            if (kind := network_file_system(path)) is not None:
-                raise DataDirectoryError(f"{path} is on {kind}, where fsync is unreliable: the WAL needs a local disk")
+            if (unsuitable := check_location(path)) is not None:
+                if unsuitable.refused:
+                    raise DataDirectoryError(f"{path} {unsuitable.reason}")
+                log.warning("%s %s", path, unsuitable.reason)
             self._identity = self._load()
             self._check_identity(self._read_wal_identity())
         except BaseException:

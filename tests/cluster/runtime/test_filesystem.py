@@ -1,4 +1,4 @@
-"""Durable file writes, and detection of network file systems."""
+"""Durable file writes, and detection of unsuitable file systems."""
 
 import errno
 import fcntl
@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from runstate_cluster.runtime.filesystem import (
+    check_file_system,
+    file_system_type,
     make_directory,
-    network_file_system,
     preallocate,
     sync_data,
     write_durably,
@@ -31,27 +32,39 @@ a line of another kernel
 @pytest.mark.parametrize(
     ("path", "kind"),
     [
-        ("/data", None),
+        ("/data", "ext4"),
         ("/net", "nfs4"),
         ("/net/data", "nfs4"),
-        ("/network", None),
-        ("/net/local/data", None),
+        ("/network", "ext4"),
+        ("/net/local/data", "xfs"),
         ("/with space/data", "cifs"),
         ("/twice/data", "fuse.sshfs"),
     ],
 )
-def test_a_network_file_system_is_known_by_its_mount(tmp_path: Path, path: str, kind: str | None) -> None:
+def test_a_file_system_is_known_by_its_mount(tmp_path: Path, path: str, kind: str | None) -> None:
     mounts = tmp_path / "mountinfo"
     mounts.write_text(MOUNTS)
-    assert network_file_system(Path(path), mounts) == kind
+    assert file_system_type(Path(path), mounts) == kind
 
 
 def test_where_mounts_cannot_be_read_nobody_can_tell(tmp_path: Path) -> None:
-    assert network_file_system(tmp_path, tmp_path / "none") is None
+    assert file_system_type(tmp_path, tmp_path / "none") is None
 
 
-def test_this_very_disk_is_local(tmp_path: Path) -> None:
-    assert network_file_system(tmp_path) is None
+@pytest.mark.parametrize(
+    ("kinds", "when_new", "when_in_use"),
+    [
+        ("ext4 xfs zfs overlay", "accepted", "accepted"),
+        ("nfs4 cifs fuse.sshfs", "refused", "refused"),
+        ("fuse.glusterfs fuse.ceph-fuse fuse.gcsfuse fuse.juicefs", "refused", "warning"),
+        ("tmpfs 9p virtiofs fuse fuseblk fuse.unheard-of", "warning", "warning"),
+    ],
+)
+def test_an_unsuitable_file_system_is_refused_or_gets_a_warning(kinds: str, when_new: str, when_in_use: str) -> None:
+    for kind in kinds.split():
+        for in_use, expected in ((False, when_new), (True, when_in_use)):
+            found = check_file_system(kind, in_use=in_use)
+            assert ("accepted" if found is None else "refused" if found.refused else "warning") == expected, kind
 
 
 def test_a_file_is_replaced_whole(tmp_path: Path) -> None:

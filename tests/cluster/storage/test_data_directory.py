@@ -289,3 +289,21 @@ def test_a_crash_between_journal_and_identity_is_taken_up(data: Path) -> None:
     assert (again.cluster_id, again.incarnation) == ("cluster-a", incarnation)
     assert json.loads(file.read_text())["clusterId"] == "cluster-a"
     again.close()
+
+
+def test_a_network_file_system_is_refused_unless_an_earlier_release_started_there(
+    data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    open_data_directory(data, "n1").close()
+    monkeypatch.setattr("runstate_cluster.storage.data_directory.file_system_type", lambda path: "fuse.glusterfs")
+    open_data_directory(data, "n1").close()
+    assert f"{data} is on fuse.glusterfs, where fsync is unreliable" in caplog.text
+    for _ in range(2):  # a refused start must not make the directory count as used
+        with pytest.raises(DataDirectoryError, match="the WAL needs a local disk"):
+            open_data_directory(tmp_path / "new", "n1")
+
+
+def test_a_32_bit_python_is_refused(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "maxsize", 2**31 - 1)
+    with pytest.raises(DataDirectoryError, match="run the node with a 64-bit one"):
+        open_data_directory(data, "n1")

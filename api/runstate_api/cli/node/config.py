@@ -6,6 +6,7 @@ The command reads the same files as a starting node and changes nothing. It prin
 import argparse
 import json
 import os
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -35,9 +36,13 @@ def register(commands: "Commands") -> None:
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    from runstate_cluster.storage.data_directory import check_location
+
     found = node_config_with_origins(arguments)
     if problems := list(find_problems(found.config)):
         raise CommandError("invalid node configuration:\n  " + "\n  ".join(problems), EXIT_USAGE)
+    if (unsuitable := check_location(found.config.data)) is not None:
+        print(f"runstate: warning: data = {str(found.config.data)!r}: {unsuitable.reason}", file=sys.stderr)
     values = msgspec.to_builtins(found.config, enc_hook=str)
     if arguments.json:
         print(json.dumps({name: {"value": values[name], "from": found.origins[name]} for name in values}, indent=2))
@@ -70,10 +75,10 @@ def find_problems(config: "NodeConfig") -> Iterator[str]:
 
 
 def _check_data_directory(path: Path) -> Iterator[str]:
-    from runstate_cluster.runtime.filesystem import network_file_system
+    from runstate_cluster.storage.data_directory import check_location
 
-    if (kind := network_file_system(path)) is not None:
-        yield f"data = {str(path)!r}: is on {kind}: the WAL needs a local disk that honours fsync"
+    if (unsuitable := check_location(path)) is not None and unsuitable.refused:
+        yield f"data = {str(path)!r}: {unsuitable.reason}"
     existing = next(folder for folder in (path, *path.parents) if folder.exists())
     if not os.access(existing, os.W_OK | os.X_OK):
         yield f"data = {str(path)!r}: no write permission for {existing}; run this command as the node's user"

@@ -63,3 +63,12 @@ def test_all_options_that_are_wrong_are_told(file: str, capsys: pytest.CaptureFi
     assert main(["config", "check", "--config", file, *wrong]) == EXIT_USAGE
     told = capsys.readouterr().err
     assert {"heartbeat_ms", "disk_stop_mib", "id", "peers"} <= {line.split()[0] for line in told.splitlines()[1:]}
+
+
+@pytest.mark.parametrize(("kind", "status"), [("tmpfs", 0), ("fuse.juicefs", EXIT_USAGE)])
+def test_an_unsuitable_file_system_is_reported(
+    file: str, kind: str, status: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("runstate_cluster.storage.data_directory.file_system_type", lambda path: kind)
+    assert main(["config", "check", "--config", file]) == status
+    assert f"is on {kind}" in capsys.readouterr().err
