@@ -21,7 +21,7 @@ from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.limits import LEADER_WAIT_SECONDS
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler
-from runstate_api.http.body import BodyBudget, read_body
+from runstate_api.http.body import BodyBudget, encoding_error, read_body
 from runstate_api.http.connection import Connection
 from runstate_api.http.endpoint import Endpoint, NoResponse
 from runstate_api.http.request import Call
@@ -108,6 +108,8 @@ class RequestHandler:
                 call.body = body
             else:
                 keep_alive = await self._read_body(call, request.content) and keep_alive
+            if "Content-Encoding" in headers:
+                call.invalid = call.invalid or encoding_error(headers["Content-Encoding"], call.body)
             self._rate_limiter.admit(call, endpoint)
             if call.body and endpoint.access is not None:
                 await self._guard.admit(call, endpoint.access)

@@ -60,6 +60,7 @@ CODES: Mapping[str, Code] = {
     "LEASE_RENEWALS_EXHAUSTED": Code(409, LeaseLostError),
     "DEADLOCK": Code(409, DeadlockError),
     "CURSOR_EXPIRED": Code(410, CursorExpiredError),
+    "UNSUPPORTED_MEDIA_TYPE": Code(415, ValidationError),
     "RATE_LIMITED": Code(429, RateLimitError),
     "SERVICE_RATE_LIMITED": Code(429, RateLimitError),
     "ALLOWANCE_EXHAUSTED": Code(429, RateLimitError),

@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 from aiohttp import StreamReader, web
 from aiohttp.http import HttpProcessingError
 
 from runstate_api.core.limits import BODIES_BYTES, BODY_BYTES, BODY_BYTES_FREE, BODY_SECONDS
 from runstate_api.http.request import Call
-from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.errors import (
+    SERVICE_RATE_LIMITED,
+    UNSUPPORTED_MEDIA_TYPE,
+    VALIDATION_FAILED,
+    ApiError,
+)
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+_PLAIN = re.compile(rb'\s*(?:\{\s*["}]|\Z)')  # the start of a JSON object, or no body
 
 
 class BodyBudget:
@@ -69,6 +76,16 @@ async def read_body(call: Call, content: StreamReader, budget: BodyBudget) -> by
     except (web.RequestPayloadError, HttpProcessingError):  # their text may quote the request
         raise ApiError(VALIDATION_FAILED, "body: invalid chunked encoding") from None
     return b"".join(parts)
+
+
+def encoding_error(encoding: str, body: bytes) -> ApiError | None:
+    """Return the error for a body with this `Content-Encoding`, unless it is plain JSON.
+
+    The header alone is not enough, because some clients put a charset there.
+    """
+    if encoding.strip().lower() in ("", "identity", "utf-8") or _PLAIN.match(body):
+        return None
+    return ApiError(UNSUPPORTED_MEDIA_TYPE, "body: Content-Encoding is not supported; send uncompressed JSON")
 
 
 def _too_long() -> ApiError:

@@ -24,6 +24,7 @@ const CLASSES: Readonly<Record<string, new (message: string, fields: errors.Erro
   INSUFFICIENT_BUDGET: errors.BudgetExceededError,
   LEASE_RENEWALS_EXHAUSTED: errors.LeaseLostError,
   CURSOR_EXPIRED: errors.CursorExpiredError,
+  UNSUPPORTED_MEDIA_TYPE: errors.ValidationError,
   RATE_LIMITED: errors.RateLimitError,
   SERVICE_RATE_LIMITED: errors.RateLimitError,
   ALLOWANCE_EXHAUSTED: errors.RateLimitError,

@@ -85,6 +85,7 @@ INSUFFICIENT_BUDGET      = _declare("INSUFFICIENT_BUDGET", 409, Retry.NEVER, "th
 LEASE_RENEWALS_EXHAUSTED = _declare("LEASE_RENEWALS_EXHAUSTED", 409, Retry.NEVER, "the lease has been held for the space's `maxHoldSeconds` and cannot be renewed")
 DEADLOCK                 = _declare("DEADLOCK", 409, Retry.NEVER, "the wait would never end, because the work waits on itself")
 CURSOR_EXPIRED           = _declare("CURSOR_EXPIRED", 410, Retry.NEVER, "the cursor is older than the oldest retained event")
+UNSUPPORTED_MEDIA_TYPE   = _declare("UNSUPPORTED_MEDIA_TYPE", 415, Retry.NEVER, "the request body is compressed")
 RATE_LIMITED             = _declare("RATE_LIMITED", 429, Retry.LATER, "the API key or the space has exceeded its request rate limit")
 SERVICE_RATE_LIMITED     = _declare("SERVICE_RATE_LIMITED", 429, Retry.LATER, "the node is overloaded, or the space's idempotency store is full")
 ALLOWANCE_EXHAUSTED      = _declare("ALLOWANCE_EXHAUSTED", 429, Retry.LATER, "the quota is exhausted for now, or other clients are ahead in its wait queue")

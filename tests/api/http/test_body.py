@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
+import zlib
 
 import pytest
 
@@ -21,6 +23,17 @@ async def test_the_bound_on_bodies(api: Api) -> None:
         reply = await api.call("POST", "/scopes", body)
         assert (reply.status, reply.code) == (400, "VALIDATION_FAILED")
         assert reply.error["message"] == "body exceeds 1048576 bytes"
+
+
+@served
+async def test_a_compressed_body_gets_415_and_a_mislabelled_plain_one_is_served(api: Api) -> None:
+    plain = b'{"name":"x"}'
+    for encoding, body in (("gzip", gzip.compress(plain)), ("deflate", zlib.compress(plain))):
+        for call, path in ((api.call, "/scopes"), (api.call, "/batch"), (api.operate, "/spaces")):
+            reply = await call("POST", path, body, headers={"Content-Encoding": encoding})
+            assert (reply.status, reply.code) == (415, "UNSUPPORTED_MEDIA_TYPE")
+    assert (await api.call("POST", "/scopes", plain, headers={"Content-Encoding": "UTF8"})).status == 201
+    assert (await api.call("POST", "/scopes", b"[", headers={"Content-Encoding": "identity"})).status == 400
 
 
 @served
