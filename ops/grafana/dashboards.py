@@ -124,6 +124,13 @@ CLUSTER = Dashboard(
                 "bytes",
             ),
             Panel(
+                "Memory until new work is rejected",
+                "Each node's own memory, without page cache, as a share of its high mark. An alert fires at 80%. When "
+                "a voter reaches 100%, the cluster rejects new work.",
+                {EACH: "runstate_raft_memory_used_bytes / runstate_raft_memory_high_mark_bytes"},
+                "percentunit",
+            ),
+            Panel(
                 "Requests in flight",
                 "Long polls, and other requests that are waiting for their result.",
                 {

@@ -1,26 +1,78 @@
 # The "Alerts" section of ops/RUNBOOK.md explains each alert and how to respond to it.
-# The leader exports the metrics of queues, budgets and other resources. The `job` label identifies the cluster.
+# The leader exports the metrics of queues, budgets and other resources.
+#
+# The `job` label identifies a cluster. Where one job scrapes all annotated pods, such as `kubernetes-pods`, the labels
+# `namespace` and `app_kubernetes_io_instance` (the Helm release) tell its clusters apart.
 
 groups:
   - name: runstate-cluster
     rules:
+      # `up` of the targets that are nodes: by job name, by pod label, or because they have exported a node's metrics.
+      - record: runstate:up
+        expr: |
+          up{job=~"runstate.*"} or up{app_kubernetes_io_name="runstate", app_kubernetes_io_component="node"}
+            or (up and last_over_time(runstate_raft_term[1d]))
+      # Only the leader's view of the members is current. A removed or partitioned node keeps an old one.
+      - record: runstate:member_connected
+        expr: |
+          max by (job, namespace, app_kubernetes_io_instance, node) (
+            runstate_member_connected and ignoring (node) runstate_raft_is_leader == 1
+          )
+      - alert: RunstateClusterDown
+        # Targets that have vanished have no `up`, so a cluster is remembered for a day.
+        expr: |
+          group by (job, namespace, app_kubernetes_io_instance) (last_over_time(runstate:up[1d]))
+            unless group by (job, namespace, app_kubernetes_io_instance) (runstate:up == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "no node of {{ or $labels.app_kubernetes_io_instance $labels.job }} is reachable"
+      - alert: RunstateNoTargets
+        expr: absent_over_time(runstate:up[1d])
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus has no runstate node among its targets"
       - alert: RunstateNoLeader
-        expr: sum by (job) (runstate_raft_is_leader) == 0
+        expr: sum by (job, namespace, app_kubernetes_io_instance) (runstate_raft_is_leader) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader and is not serving requests"
+          summary: "{{ or $labels.app_kubernetes_io_instance $labels.job }} has no leader and is not serving requests"
       - alert: RunstateNodeDown
-        expr: up{job=~"runstate.*"} == 0
+        # If all members are connected and as many targets are up, a target that is down was removed from the cluster.
+        expr: |
+          runstate:up == 0 unless on (job, namespace, app_kubernetes_io_instance) (
+            min without (node) (runstate:member_connected) == 1
+              and count without (node) (runstate:member_connected)
+                <= sum by (job, namespace, app_kubernetes_io_instance) (runstate:up)
+          )
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is unreachable"
-      - alert: RunstateNewWorkRefused
-        expr: runstate_raft_disk_exhausted == 1
+          summary: "{{ $labels.instance }} of {{ or $labels.app_kubernetes_io_instance $labels.job }} is unreachable"
+      - alert: RunstateMemberDisconnected
+        expr: runstate:member_connected == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} of {{ or $labels.app_kubernetes_io_instance $labels.job }} is not connected to the leader"
+      - alert: RunstateMemoryExhausted
+        expr: runstate_raft_memory_exhausted == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} is rejecting new work because disks are nearly full"
+          summary: "{{ or $labels.app_kubernetes_io_instance $labels.job }} is rejecting new work because a node is nearly out of memory"
+      - alert: RunstateMemoryFills
+        expr: runstate_raft_memory_used_bytes / runstate_raft_memory_high_mark_bytes and runstate_raft_memory_low == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the memory at which new work is rejected"
+      - alert: RunstateNewWorkRefused
+        expr: runstate_raft_disk_exhausted == 1 unless runstate_raft_memory_exhausted == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ or $labels.app_kubernetes_io_instance $labels.job }} is rejecting new work because disks are nearly full"
       - alert: RunstateDiskFills
         expr: runstate_raft_disk_free_bytes < 2 * runstate_raft_disk_low_mark_bytes
         for: 5m
@@ -29,58 +81,61 @@ groups:
           summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space"
       - alert: RunstateDiskSlow
         expr: |
-          histogram_quantile(0.9, sum by (job, instance, le) (rate(runstate_raft_sync_seconds_bucket[5m]))) > 0.05
+          histogram_quantile(0.9, rate(runstate_raft_sync_seconds_bucket[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "p90 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
       - alert: RunstateLeaderChanges
-        expr: sum by (job) (increase(runstate_raft_leaderships_total[15m])) > 3
+        expr: sum by (job, namespace, app_kubernetes_io_instance) (increase(runstate_raft_leaderships_total[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.job }} elected a leader {{ printf "%.0f" $value }} times in 15 minutes'
+          summary: '{{ or $labels.app_kubernetes_io_instance $labels.job }} elected a leader {{ printf "%.0f" $value }} times in 15 minutes'
       - alert: RunstateFollowerBehind
         expr: runstate_raft_follower_lag > 5000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.job }} is {{ printf "%.0f" $value }} log entries behind'
+          summary: '{{ $labels.node }} of {{ or $labels.app_kubernetes_io_instance $labels.job }} is {{ printf "%.0f" $value }} log entries behind'
       - alert: RunstateMemberDoesNotCount
-        expr: max by (job, node) (runstate_member_counts) == 0
-        for: 15m
+        expr: |
+          max by (job, namespace, app_kubernetes_io_instance, node) (
+            runstate_member_counts and ignoring (node) runstate_raft_is_leader == 1
+          ) == 0
+        for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} of {{ $labels.job }} has a new disk and is not a voter yet"
+          summary: "{{ $labels.node }} of {{ or $labels.app_kubernetes_io_instance $labels.job }} is a learner and does not vote"
       - alert: RunstateClocksApart
         expr: runstate_raft_wall_clock_alarm == 1 or abs(runstate_raft_member_clock_offset_seconds) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the node clocks of {{ $labels.job }} are out of sync"
+          summary: "the node clocks of {{ or $labels.app_kubernetes_io_instance $labels.job }} are out of sync"
       - alert: RunstateCertificateEnds
-        expr: min by (job, node) (runstate_certificate_expires_seconds) - time() < 30 * 86400
+        expr: min by (job, namespace, app_kubernetes_io_instance, node) (runstate_certificate_expires_seconds) - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: "the peer certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}"
       - alert: RunstateBackupOld
         expr: |
-          time() - max by (job) (runstate_raft_backup_seconds)
-            > 2 * max by (job) (runstate_raft_backup_every_seconds > 0)
+          time() - max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_seconds)
+            > 2 * max by (job, namespace, app_kubernetes_io_instance) (runstate_raft_backup_every_seconds > 0)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the last backup of {{ $labels.job }} is {{ $value | humanizeDuration }} old"
+          summary: "the last backup of {{ or $labels.app_kubernetes_io_instance $labels.job }} is {{ $value | humanizeDuration }} old"
       - alert: RunstateHttpsCertificateEnds
         expr: runstate_https_certificate_expires_seconds - time() < 30 * 86400
         labels: {severity: warning}
         annotations:
           summary: "the HTTPS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
       - alert: RunstateDueWorkLate
-        expr: min by (job, clock) (runstate_machine_due_late_seconds) > 10
+        expr: min by (job, namespace, app_kubernetes_io_instance, clock) (runstate_machine_due_late_seconds) > 10
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "lease expiries or timers in {{ $labels.job }} are {{ $value | humanizeDuration }} overdue"
+          summary: "lease expiries or timers in {{ or $labels.app_kubernetes_io_instance $labels.job }} are {{ $value | humanizeDuration }} overdue"
       - alert: RunstateDefect
         expr: increase(runstate_machine_defects_total[1h]) > 0
         labels: {severity: warning}
@@ -88,12 +143,12 @@ groups:
           summary: "{{ $labels.instance }} hit an internal error"
       - alert: RunstateRequestsFail
         expr: |
-          sum by (job) (rate(runstate_requests_total{status=~"5..", operation!~"readyz|healthz|metrics"}[5m]))
-            / sum by (job) (rate(runstate_requests_total{operation!~"readyz|healthz|metrics"}[5m])) > 0.02
+          sum by (job, namespace, app_kubernetes_io_instance) (rate(runstate_requests_total{status=~"5..", operation!~"readyz|healthz|metrics"}[5m]))
+            / sum by (job, namespace, app_kubernetes_io_instance) (rate(runstate_requests_total{operation!~"readyz|healthz|metrics"}[5m])) > 0.02
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} are failing"
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ or $labels.app_kubernetes_io_instance $labels.job }} are failing"
 
   - name: runstate-work
     rules:
@@ -117,10 +172,10 @@ groups:
         annotations:
           summary: '{{ printf "%.0f" $value }} dead letters in {{ or $labels.queue "some queues" }}'
       - alert: RunstateLeasesLost
-        expr: sum by (job, space) (increase(runstate_events_total{type=~".+[.]lapsed"}[10m])) > 20
+        expr: sum by (job, namespace, app_kubernetes_io_instance, space) (increase(runstate_events_total{type=~".+[.]lapsed"}[10m])) > 20
         labels: {severity: warning}
         annotations:
-          summary: '{{ printf "%.0f" $value }} leases expired in {{ or $labels.space $labels.job }} within 10 minutes'
+          summary: '{{ printf "%.0f" $value }} leases expired in {{ or $labels.space $labels.app_kubernetes_io_instance $labels.job }} within 10 minutes'
       - alert: RunstateBudgetNearlySpent
         expr: runstate_budget_used_ratio > 0.9
         labels: {severity: warning}

@@ -4,6 +4,165 @@ rule_files: [RULES]
 evaluation_interval: 15s
 
 tests:
+  - name: a cluster whose targets are all down raises a critical alert until one returns, and another cluster does not hide it
+    interval: 1m
+    input_series:
+      - {series: 'up{job="runstate", instance="a"}', values: "1x4 0x9 1x5"}
+      - {series: 'up{job="runstate", instance="b"}', values: "1 0x20"}
+      - {series: 'up{job="runstate-other", instance="c"}', values: "1x20"}
+      - {series: 'up{job="postgres", instance="d"}', values: "0x20"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RunstateClusterDown}
+      - eval_time: 7m
+        alertname: RunstateClusterDown
+        exp_alerts:
+          - exp_labels: {job: runstate, severity: critical}
+            exp_annotations: {summary: "no node of runstate is reachable"}
+      - {eval_time: 16m, alertname: RunstateClusterDown}
+      - {eval_time: 7m, alertname: RunstateNoTargets}
+
+  - name: targets that have vanished raise it too, whatever their job is called
+    interval: 1m
+    input_series:
+      - {series: 'up{job="runstate", instance="a"}', values: "1x4 stale"}
+      - {series: 'up{job="coordination", instance="b"}', values: "1x4 stale"}
+      - {series: 'runstate_raft_term{job="coordination", instance="b"}', values: "3x4 stale"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RunstateClusterDown}
+      - eval_time: 7m
+        alertname: RunstateClusterDown
+        exp_alerts:
+          - exp_labels: {job: runstate, severity: critical}
+            exp_annotations: {summary: "no node of runstate is reachable"}
+          - exp_labels: {job: coordination, severity: critical}
+            exp_annotations: {summary: "no node of coordination is reachable"}
+
+  - name: the releases that kubernetes-pods scrapes are separate clusters
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kubernetes-pods", namespace="prod", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="down", instance="a"}', values: "0x10"}
+      - {series: 'up{job="kubernetes-pods", namespace="prod", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="gone", instance="b"}', values: "1x2 stale"}
+      - {series: 'up{job="kubernetes-pods", namespace="staging", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="gone", instance="c"}', values: "1x10"}
+      - {series: 'runstate_raft_is_leader{job="kubernetes-pods", namespace="staging", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="gone", instance="c"}', values: "1x10"}
+      - {series: 'up{job="kubernetes-pods", namespace="prod", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="split", instance="d"}', values: "1x10"}
+      - {series: 'runstate_raft_is_leader{job="kubernetes-pods", namespace="prod", app_kubernetes_io_name="runstate", app_kubernetes_io_component="node", app_kubernetes_io_instance="split", instance="d"}', values: "0x10"}
+      - {series: 'up{job="kubernetes-pods", namespace="prod", app_kubernetes_io_name="web", instance="e"}', values: "0x10"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: RunstateClusterDown
+        exp_alerts:
+          - exp_labels: {job: kubernetes-pods, namespace: prod, app_kubernetes_io_instance: down, severity: critical}
+            exp_annotations: {summary: "no node of down is reachable"}
+          - exp_labels: {job: kubernetes-pods, namespace: prod, app_kubernetes_io_instance: gone, severity: critical}
+            exp_annotations: {summary: "no node of gone is reachable"}
+      - eval_time: 6m
+        alertname: RunstateNoLeader
+        exp_alerts:
+          - exp_labels: {job: kubernetes-pods, namespace: prod, app_kubernetes_io_instance: split, severity: critical}
+            exp_annotations: {summary: "split has no leader and is not serving requests"}
+      - eval_time: 6m
+        alertname: RunstateNodeDown
+        exp_alerts:
+          - exp_labels: {job: kubernetes-pods, namespace: prod, app_kubernetes_io_instance: down, app_kubernetes_io_name: runstate, app_kubernetes_io_component: node, instance: a, severity: warning}
+            exp_annotations: {summary: "a of down is unreachable"}
+
+  - name: a Prometheus that has never seen a node raises a critical alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="postgres", instance="d"}', values: "1x10"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RunstateNoTargets
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "Prometheus has no runstate node among its targets"}
+
+  - name: a member that is down raises alerts until it is removed, although it is still a target
+    interval: 1m
+    input_series:
+      - {series: 'up{job="runstate", instance="a"}', values: "1x20"}
+      - {series: 'up{job="runstate", instance="b"}', values: "1x20"}
+      - {series: 'up{job="runstate", instance="c"}', values: "1 0x20"}
+      - {series: 'runstate_raft_is_leader{job="runstate", instance="a"}', values: "1x20"}
+      - {series: 'runstate_member_connected{job="runstate", instance="a", node="n1"}', values: "1x20"}
+      - {series: 'runstate_member_connected{job="runstate", instance="a", node="n2"}', values: "1x20"}
+      - {series: 'runstate_member_connected{job="runstate", instance="a", node="n3"}', values: "1 0x8 stale"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RunstateNodeDown
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: c, severity: warning}
+            exp_annotations: {summary: "c of runstate is unreachable"}
+      - eval_time: 5m
+        alertname: RunstateMemberDisconnected
+        exp_alerts:
+          - exp_labels: {job: runstate, node: n3, severity: warning}
+            exp_annotations: {summary: "n3 of runstate is not connected to the leader"}
+      - {eval_time: 11m, alertname: RunstateNodeDown}
+      - {eval_time: 11m, alertname: RunstateMemberDisconnected}
+
+  - name: a connected member that cannot be scraped is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="runstate", instance="a"}', values: "1x9"}
+      - {series: 'up{job="runstate", instance="b"}', values: "0x9"}
+      - {series: 'runstate_raft_is_leader{job="runstate", instance="a"}', values: "1x9"}
+      - {series: 'runstate_member_connected{job="runstate", instance="a", node="n1"}', values: "1x9"}
+      - {series: 'runstate_member_connected{job="runstate", instance="a", node="n2"}', values: "1x9"}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RunstateNodeDown
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: b, severity: warning}
+            exp_annotations: {summary: "b of runstate is unreachable"}
+
+  - name: a learner raises an alert within minutes, and only the leader's view counts
+    interval: 1m
+    input_series:
+      - {series: 'runstate_raft_is_leader{job="runstate", instance="a"}', values: "1x20"}
+      - {series: 'runstate_raft_is_leader{job="runstate", instance="removed"}', values: "0x20"}
+      - {series: 'runstate_member_counts{job="runstate", instance="a", node="n2"}', values: "1 0x8 1x10"}
+      - {series: 'runstate_member_counts{job="runstate", instance="removed", node="n2"}', values: "1x20"}
+      - {series: 'runstate_member_counts{job="runstate", instance="removed", node="n4"}', values: "0x20"}
+      - {series: 'runstate_member_connected{job="runstate", instance="removed", node="n1"}', values: "0x20"}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: RunstateMemberDoesNotCount}
+      - eval_time: 4m
+        alertname: RunstateMemberDoesNotCount
+        exp_alerts:
+          - exp_labels: {job: runstate, node: n2, severity: warning}
+            exp_annotations: {summary: "n2 of runstate is a learner and does not vote"}
+      - {eval_time: 11m, alertname: RunstateMemberDoesNotCount}
+      - {eval_time: 11m, alertname: RunstateMemberDisconnected}
+
+  - name: memory raises a warning first, and its rejections are not blamed on the disk
+    interval: 1m
+    input_series:
+      - {series: 'runstate_raft_memory_used_bytes{job="runstate", instance="a"}', values: "100x4 850x4 1000x4 100x5"}
+      - {series: 'runstate_raft_memory_high_mark_bytes{job="runstate", instance="a"}', values: "1000x20"}
+      - {series: 'runstate_raft_memory_low{job="runstate", instance="a"}', values: "0x4 1x9 0x5"}
+      - {series: 'runstate_raft_memory_exhausted{job="runstate", instance="a"}', values: "0x9 1x4 0x5"}
+      - {series: 'runstate_raft_disk_exhausted{job="runstate", instance="a"}', values: "0x9 1x10"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RunstateMemoryFills}
+      - eval_time: 7m
+        alertname: RunstateMemoryFills
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: a, severity: warning}
+            exp_annotations: {summary: "a uses 85% of the memory at which new work is rejected"}
+      - {eval_time: 7m, alertname: RunstateMemoryExhausted}
+      - eval_time: 11m
+        alertname: RunstateMemoryExhausted
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: a, severity: critical}
+            exp_annotations: {summary: "runstate is rejecting new work because a node is nearly out of memory"}
+      - {eval_time: 11m, alertname: RunstateNewWorkRefused}
+      - eval_time: 16m
+        alertname: RunstateNewWorkRefused
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: a, severity: critical}
+            exp_annotations: {summary: "runstate is rejecting new work because disks are nearly full"}
+
   - name: a missing leader raises one alert, and a leader change raises none
     interval: 15s
     input_series:

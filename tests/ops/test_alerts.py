@@ -24,7 +24,7 @@ def promtool(*arguments: str | Path) -> None:
 
 @needs_promtool
 def test_prometheus_takes_the_configuration_and_the_rules() -> None:
-    promtool("check", "config", PROMETHEUS / "prometheus.yml")
+    promtool("check", "config", PROMETHEUS / "prometheus.yml", PROMETHEUS / "compose.yml")
 
 
 @needs_promtool
