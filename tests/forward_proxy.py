@@ -23,6 +23,8 @@ SILENT = 0
 class ForwardProxy(ThreadingHTTPServer):
     """Relays requests and opens tunnels for the user `ann`.
 
+    Like tinyproxy, it closes the connection after a relayed response without announcing it.
+
     Attributes:
         url: Its URL with valid credentials.
         seen: The method, target and headers of each request.
@@ -69,7 +71,10 @@ class _Handler(BaseHTTPRequestHandler):
                 if status:
                     node.recv(1)
                     return self.send_error(status)
-                _splice(self.connection, node)
+                if tunnel:
+                    return _splice(self.connection, node)
+                with node.makefile("rb") as response:
+                    self.wfile.write(response.read().replace(b"Connection: close\r\n", b"", 1))
         return None
 
     do_CONNECT = do_GET = do_PUT = do_POST = do_PATCH = do_DELETE = relay  # noqa: N815 - names of http.server

@@ -193,16 +193,18 @@ class HttpClient:
             tls = ssl.create_default_context()
             tls.load_verify_locations(self._ca_file)
             self._tls = tls
-        connector = aiohttp.TCPConnector(
-            limit=0, keepalive_timeout=IDLE_SECONDS, socket_factory=self._socket, ssl=self._tls or True
-        )
+        proxy = self._proxies.get(url)
+        # Some proxies, such as tinyproxy, close the connection after each relayed response without announcing it.
+        relayed = proxy is not None and URL(url, encoded=True).scheme == "http"
+        reuse: dict[str, Any] = {"force_close": True} if relayed else {"keepalive_timeout": IDLE_SECONDS}
+        connector = aiohttp.TCPConnector(limit=0, socket_factory=self._socket, ssl=self._tls or True, **reuse)
         session = aiohttp.ClientSession(
             connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,
             skip_auto_headers=("Accept-Encoding", "Accept", "Content-Type"),
         )
-        pool = self._current[url] = _Pool(session, self._proxies.get(url))
+        pool = self._current[url] = _Pool(session, proxy)
         self._pools.add(pool)
         return pool
 

@@ -125,6 +125,7 @@ def test_calls_errors_and_events_pass_through_the_proxy(options, scheme, proxy):
         stranger.scopes.create()
     tunnels = {(method == "CONNECT", "Authorization" not in headers) for method, _, headers in proxy.seen}
     assert tunnels == {(scheme == "https",) * 2}
+    assert scheme == "https" or all(headers["Connection"] == "close" for _, _, headers in proxy.seen)
 
 
 def test_env_is_opt_in_and_ignores_netrc(proxy, monkeypatch, tmp_path):

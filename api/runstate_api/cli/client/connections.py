@@ -94,7 +94,9 @@ class _Relay(_Proxied):
     """Sends plain requests to the proxy, which passes them on."""
 
     def putrequest(self, method: str, url: str, *arguments: Any, **options: Any) -> None:
+        self.close()  # some proxies, such as tinyproxy, close the connection after each response without announcing it
         super().putrequest(method, f"http://{self._authority}{url}", *arguments, **options)
+        self.putheader("Connection", "close")
         if self._proxy.authorization:
             self.putheader("Proxy-Authorization", self._proxy.authorization)
 

@@ -116,8 +116,9 @@ export class HttpClient {
   }
 
   #open(url: string): Pool {
-    const options = { keepAlive: true, timeout: IDLE_MS };
     const secure = new URL(url).protocol === 'https:';
+    // Some proxies, such as tinyproxy, close the connection after each relayed response without announcing it.
+    const options = { keepAlive: secure || !(url in this.#proxies), timeout: IDLE_MS };
     if (secure && this.#ca !== undefined) {
       this.#secureContext ??= tls.createSecureContext({ ca: [...defaultCertificates(), this.#ca] });
     }

@@ -95,6 +95,7 @@ for (const scheme of ['http', 'https']) {
       // The renewal thread has its own connections.
       if (scheme === 'https') assert.ok(proxy.seen.length >= 2 && proxy.seen.every((r) => !r.headers.authorization));
       else assert.ok(proxy.seen.some(({ url }) => url.includes('renew')));
+      if (scheme === 'http') assert.ok(proxy.seen.every(({ headers }) => headers.connection === 'close'));
       const stranger = server.client({ endpoints, caFile, proxy: proxy.url, apiKey: 'rsk_unknown' });
       assert.equal((await rejection(stranger.scopes.create())).code, 'UNAUTHENTICATED');
       assert.doesNotMatch(inspect(rs, { depth: 9, showHidden: true }), /s3cret/);

@@ -114,6 +114,15 @@ def test_an_error_page_of_the_proxy_causes_a_failover(
     assert [str(dead) in target for _, target, _ in proxy.seen] == [True, False, True, False]
 
 
+def test_a_series_of_calls_needs_no_retry_when_the_proxy_closes_each_connection(
+    cluster: Cluster, proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runstate_api.cli.client.http.RETRY_TIMEOUT_SECONDS", -1)
+    connection = Connection(tuple(cluster.urls), proxy=find_proxy(proxy.url, {}))
+    with closing(RetryingClient(connection, operator_key(cluster), "/admin/v1")) as client:
+        assert all(client.call("GET", "/cluster")["members"] for _ in range(3))
+
+
 def test_an_unreachable_proxy_is_named(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     with closed_port() as dead:
         assert main(["space", "list", *operator_flags(cluster), "--proxy", f"http://127.0.0.1:{dead}"]) != 0
