@@ -79,6 +79,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except CommandError as error:
         print(sanitize_lines(f"runstate: {error}"), file=sys.stderr)
         return error.exit_status
+    except MemoryError as error:
+        detail = f" ({error})" if error.args else ""
+        print(f"runstate: out of memory{detail}; run the command with a higher memory limit", file=sys.stderr)
+        return EXIT_FAILED
     except BrokenPipeError:
         return EXIT_FAILED
     except KeyboardInterrupt:

@@ -6,6 +6,7 @@ restarts the node, which recovers from its snapshot and WAL. Code on this path m
 or raise.
 """
 
+import errno
 import logging
 import os
 import threading
@@ -19,7 +20,19 @@ T = TypeVar("T")
 EXIT_STATUS = 70  # EX_SOFTWARE of sysexits.h: an internal error was detected
 SYNC_TIMEOUT_S = 5.0
 
+OUT_OF_MEMORY = (
+    "out of memory. Raise the node's memory limit (cgroup, RLIMIT_DATA or RLIMIT_AS) or add memory, then restart it. "
+    "No acknowledged write is lost"
+)
+_OUT_OF_MEMORY_LINE = f"this node stops: {OUT_OF_MEMORY}\n".encode()
+
+_CAUSES_MAX = 32  # a chain of causes can be a cycle
+
 log = logging.getLogger("cluster.fatal")
+
+_reserve = [
+    bytes(4 << 20)
+]  # never touched, so not resident; freed to let the last message be formatted under an rlimit
 
 
 class InvariantViolation(Exception):
@@ -33,13 +46,30 @@ class Fatal(Protocol):
 
 
 def fatal(reason: str, error: BaseException | None = None) -> NoReturn:
-    """Log a one-line reason for the operator and exit with EXIT_STATUS."""
+    """Log a one-line reason for the operator and exit with EXIT_STATUS.
+
+    If `error` comes from a lack of memory, that is the reason, whichever component happened to allocate last.
+    """
     try:
-        log.critical("this node stops: %s", reason, exc_info=error)
+        _reserve.clear()
+        log.critical("this node stops: %s", OUT_OF_MEMORY if is_out_of_memory(error) else reason, exc_info=error)
         for handler in logging.getLogger().handlers:
             handler.flush()
+    except MemoryError:
+        os.write(2, _OUT_OF_MEMORY_LINE)
     finally:
         os._exit(EXIT_STATUS)
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an exception is a failed allocation, or was raised while one was being handled."""
+    for _ in range(_CAUSES_MAX):
+        if error is None:
+            break
+        if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
+            return True
+        error = error.__cause__ or error.__context__
+    return False
 
 
 def guarded(end: Fatal, what: str, function: Callable[P, T]) -> Callable[P, T]:
@@ -48,6 +78,8 @@ def guarded(end: Fatal, what: str, function: Callable[P, T]) -> Callable[P, T]:
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
         try:
             return function(*args, **kwargs)
+        except MemoryError as error:
+            end(OUT_OF_MEMORY, error)  # formatting a message could fail too
         except BaseException as error:
             end(f"{what} failed: {type(error).__name__}: {error}", error)
 

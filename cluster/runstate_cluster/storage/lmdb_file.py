@@ -18,6 +18,7 @@ from contextlib import contextmanager
 import lmdb
 from lmdb.verify import VerifyError, verify
 
+from runstate_cluster.runtime.fatal import is_out_of_memory
 from runstate_cluster.runtime.filesystem import flush_drive_cache
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
@@ -33,8 +34,17 @@ def first_problem(path: str) -> str | None:
         # A leaked page wastes space but loses no data.
         problems = [text for text in verify(path) if "a leak" not in text]  # type: ignore[no-untyped-call]
     except (VerifyError, OSError) as error:
+        if is_out_of_memory(error):
+            raise MemoryError(f"failed to verify {path}") from error
         return str(error)
     return problems[0] if problems else None
+
+
+def _failure(error: Exception, message: str) -> Exception:
+    """Return the exception for a failed LMDB call. A lack of memory is no SnapshotError, whose remedies are drastic."""
+    if isinstance(error, lmdb.MemoryError) or is_out_of_memory(error):
+        return MemoryError(str(error))
+    return SnapshotError(message)
 
 
 class LmdbFile:
@@ -52,8 +62,13 @@ class LmdbFile:
             raise SnapshotError(f"the snapshot in {path} is corrupt: {problem}")
         try:
             self._env = lmdb.open(path, map_size=map_size_bytes, mode=0o700, sync=not draft, max_spare_txns=1)
+        except lmdb.MemoryError as error:
+            raise MemoryError(
+                f"failed to map the snapshot in {path}: each snapshot needs {map_size_bytes >> 30} GiB of address "
+                "space, so limit memory with a cgroup or RLIMIT_DATA instead of RLIMIT_AS"
+            ) from error
         except (lmdb.Error, OSError) as error:
-            raise SnapshotError(f"failed to open the snapshot in {path}: {error}") from error
+            raise _failure(error, f"failed to open the snapshot in {path}: {error}") from error
         flags = dict(self._env.flags())
         expected = {"sync": not draft, "metasync": True, "writemap": False, "map_async": False, "lock": True}
         if wrong := {name: flags[name] for name, value in expected.items() if flags[name] is not value}:
@@ -73,9 +88,10 @@ class LmdbFile:
                 f"the snapshot in {self.path} has reached its maximum size (the LMDB map is full)"
             ) from error
         except (lmdb.Error, OSError) as error:
-            raise SnapshotError(
+            raise _failure(
+                error,
                 f"failed to write the snapshot in {self.path}: {str(error) or type(error).__name__}. "
-                "Free some space or replace the disk, then restart the node"
+                "Free some space or replace the disk, then restart the node",
             ) from error
 
     def reader(self) -> SnapshotReader:
@@ -87,14 +103,14 @@ class LmdbFile:
             self._env.sync(True)
             flush_drive_cache(self._data_file)
         except (lmdb.Error, OSError) as error:
-            raise SnapshotError(f"failed to sync the snapshot in {self.path}: {error}") from error
+            raise _failure(error, f"failed to sync the snapshot in {self.path}: {error}") from error
 
     def release_pages(self) -> None:
         """Map the file anew, so that the pages read so far no longer count as resident memory."""
         try:
             self._env.set_mapsize(self._env.info()["map_size"])
         except lmdb.Error as error:
-            raise SnapshotError(f"failed to map the snapshot in {self.path}: {error}") from error
+            raise _failure(error, f"failed to map the snapshot in {self.path}: {error}") from error
 
     def close(self) -> None:
         """Close the file. Close all readers first."""
@@ -115,7 +131,7 @@ class _Reader:
         try:
             self._transaction = env.begin(buffers=True)  # the buffers point into the map, so none may escape
         except lmdb.Error as error:
-            raise SnapshotError(f"failed to read the snapshot in {path}: {error}") from error
+            raise _failure(error, f"failed to read the snapshot in {path}: {error}") from error
 
     def meta(self) -> bytes | None:
         return self.get(META_KEY)
@@ -124,7 +140,7 @@ class _Reader:
         try:
             value = self._transaction.get(key)
         except lmdb.Error as error:
-            raise SnapshotError(f"failed to read the snapshot in {self._path}: {error}") from error
+            raise _failure(error, f"failed to read the snapshot in {self._path}: {error}") from error
         return None if value is None else bytes(value[start:end])
 
     def after(self, name: bytes | None, max_bytes: int) -> list[tuple[bytes, bytes]]:
@@ -138,7 +154,7 @@ class _Reader:
                     if max_bytes <= 0:
                         break
         except lmdb.Error as error:
-            raise SnapshotError(f"failed to read the snapshot in {self._path}: {error}") from error
+            raise _failure(error, f"failed to read the snapshot in {self._path}: {error}") from error
         return records
 
     def close(self) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from runstate_cluster.runtime.fatal import OUT_OF_MEMORY, is_out_of_memory
 from runstate_cluster.runtime.interfaces import InstallMark
 
 FORMAT = 2
@@ -28,6 +29,8 @@ class WalError(Exception):
 
 def write_error(path: str, error: BaseException) -> WalError:
     """Build the error for a failed write or fsync."""
+    if is_out_of_memory(error):
+        return WalError(f"failed to write the WAL in {path}: {OUT_OF_MEMORY}.")
     return WalError(
         f"failed to write the WAL in {path}: {str(error) or type(error).__name__}. "
         "Free some space or replace the disk, then restart the node. No unsynced write was acknowledged."

@@ -169,6 +169,8 @@ class Rows(Generic[R]):
         try:
             for step in steps:
                 step(key, old, new)
+        except MemoryError:  # the node stops; undoing a half-done step could raise an error that looks deterministic
+            raise
         except Exception:  # a duplicate unique value, or a bug in an index function
             for back in self._steps[after, before][: steps.index(step)]:
                 back(key, new, old)

@@ -27,7 +27,7 @@ class End:
         raise _Ended(reason) from error
 
 
-@pytest.mark.parametrize("error", [ValueError("x"), MemoryError(), KeyboardInterrupt(), SystemExit(0)])
+@pytest.mark.parametrize("error", [ValueError("x"), KeyboardInterrupt(), SystemExit(0)])
 def test_any_exception_ends_the_node(error: BaseException) -> None:
     def fail() -> None:
         raise error
@@ -58,6 +58,28 @@ def test_fatal_says_why_and_leaves_without_cleaning_up() -> None:
     assert "this node stops: the reason" in done.stderr
     assert "ZeroDivisionError" in done.stderr
     assert done.stdout == ""
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [
+        "hoard = []\n  while True: hoard.append(bytes(100))",
+        "try: bytes(1 << 40)\n  except MemoryError: raise OSError('the disk')",
+        "mmap.mmap(-1, 1 << 40, mmap.MAP_PRIVATE)",
+    ],
+    ids=["no memory is left", "wrapped", "ENOMEM"],
+)
+@pytest.mark.skipif(sys.platform != "linux", reason="needs RLIMIT_DATA")
+def test_fatal_reports_a_failed_allocation_as_lack_of_memory(failure: str) -> None:
+    program = (
+        "import logging, mmap, resource; from runstate_cluster.runtime.fatal import fatal\n"
+        "logging.basicConfig(); resource.setrlimit(resource.RLIMIT_DATA, (64 << 20, 64 << 20))\n"
+        f"try:\n  {failure}\nexcept Exception as error:\n  fatal('replace the disk', error)"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == EXIT_STATUS
+    assert "this node stops: out of memory. Raise the node's memory limit" in done.stderr
+    assert "this node stops: replace the disk" not in done.stderr
 
 
 def test_a_sync_that_hangs_ends_the_node() -> None:
