@@ -10,6 +10,9 @@ the loaded store.
 Steps 3 and 4 run in one iteration of the Raft loop, with nothing in between. At startup, `storage.crash_recovery`
 completes an installation that had passed step 3 and discards any other.
 
+If both states do not fit in memory, step 2 only verifies the snapshot, and the node exits after step 3. Its next start
+loads the new state alone.
+
 Invariants: a snapshot at or below the commit index, or whose last entry is in the log, changes nothing; the follower
 acknowledges what it already has. The commit, applied and acknowledged indexes never decrease.
 """
@@ -17,23 +20,25 @@ acknowledges what it already has. The commit, applied and acknowledged indexes n
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from typing import NoReturn
 
 import msgspec
 
 from runstate_cluster.raft.follower import AppendHandler
 from runstate_cluster.raft.messages import InstallChunk, InstallProgress, InstallSnapshot
 from runstate_cluster.raft.outbox import Outbox
-from runstate_cluster.raft.state import RaftState
+from runstate_cluster.raft.state import GENESIS_INDEX, RaftState
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.background_tasks import BackgroundTasks
 from runstate_cluster.runtime.fatal import Fatal, InvariantViolation
-from runstate_cluster.runtime.interfaces import InstallMark
+from runstate_cluster.runtime.interfaces import InstallMark, Pressure
 from runstate_cluster.snapshotting.writer import SnapshotWriter
 from runstate_cluster.storage.crash_recovery import SnapshotResources, align_log, has_entry, next_name
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_format import SnapshotError, SnapshotMeta, decode_meta
-from runstate_cluster.storage.snapshot_loader import drop_store, load_snapshot
+from runstate_cluster.storage.snapshot_loader import drop_store, load_snapshot, verify_snapshot
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.tables import Store
 
@@ -52,6 +57,10 @@ log = logging.getLogger("cluster.install")
 _records = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]])
 
 
+class _NoRoomError(Exception):
+    """The received state does not fit in memory next to the live one."""
+
+
 class IncomingSnapshot:
     """A snapshot that is being received. The snapshot thread writes its chunks in order; then it is synced and loaded.
 
@@ -59,10 +68,12 @@ class IncomingSnapshot:
         frame: The leader's offer.
         mark: The install marker in the WAL.
         on_progress: Called with the numbers of chunks written and records loaded.
-        on_ready: Called once `loaded` or `failure` is set.
+        on_ready: Called once `loaded`, `verified` or `failure` is set.
+        has_room: Returns whether loading may continue.
 
     Attributes:
         heard_at: When the latest chunk arrived.
+        verified: The snapshot is intact, but was not loaded for lack of memory.
     """
 
     def __init__(
@@ -77,6 +88,7 @@ class IncomingSnapshot:
         *,
         on_progress: Callable[[int, int], None],
         on_ready: Callable[[], None],
+        has_room: Callable[[], bool],
     ) -> None:
         self.leader_id = leader_id
         self.frame = frame
@@ -85,7 +97,9 @@ class IncomingSnapshot:
         self.heard_at = now
         self.complete = False  # the last chunk has arrived
         self.loaded: tuple[Snapshot, SnapshotMeta, Store] | None = None
+        self.verified = False
         self.failure: str | None = None
+        self._has_room = has_room
         self._resources = resources
         self._tasks = tasks
         self._on_progress = on_progress
@@ -135,8 +149,17 @@ class IncomingSnapshot:
                 raise SnapshotError("the installation was aborted")
             self._on_progress(self._chunks, records)
 
+        def progress_while_room(records: int) -> None:
+            progress(records)
+            if not self._has_room():
+                raise _NoRoomError
+
         try:
-            self.loaded = snapshot, *await load_snapshot(snapshot, self._resources.worker, progress)
+            with suppress(_NoRoomError):
+                self.loaded = snapshot, *await load_snapshot(snapshot, self._resources.worker, progress_while_room)
+            if self.loaded is None:
+                await verify_snapshot(snapshot, self._resources.worker, progress)
+                self.verified = True
         except SnapshotError as error:
             self.failure = str(error)
         self._loading = None
@@ -200,6 +223,7 @@ class SnapshotInstaller:
         self._on_installed = on_installed
         self._on_offered = on_offered
         self._schedule = schedule
+        self._fatal = fatal
         self._incoming: IncomingSnapshot | None = None
         self._tasks = BackgroundTasks(fatal, "installing a snapshot")
 
@@ -250,6 +274,7 @@ class SnapshotInstaller:
             self._tasks,
             on_progress=lambda chunks, records: self._report_progress(node_id, frame.transfer, chunks, records),
             on_ready=self._schedule,
+            has_room=self._has_room,
         )
         self._state.wal.set_mark(mark)
         self._on_offered(frame.commit_index)
@@ -257,6 +282,11 @@ class SnapshotInstaller:
         log.warning(
             "this node is too far behind for the log; receiving the snapshot at index %d from %s", mark.index, node_id
         )
+
+    def _has_room(self) -> bool:
+        """Return False if memory is full and a restart would help, because it drops the live state."""
+        reading = self._resources.read_memory()
+        return reading is None or reading.pressure < Pressure.FULL or self._state.applied_index <= GENESIS_INDEX
 
     def on_chunk(self, node_id: str, frame: InstallChunk, now: float) -> None:
         """Handle a chunk of the offered snapshot. Chunks of other transfers are dropped."""
@@ -282,7 +312,7 @@ class SnapshotInstaller:
             self._report_progress(incoming.leader_id, incoming.frame.transfer, -1)
             self._abandon(incoming, incoming.failure)
             return
-        if incoming is None or incoming.loaded is None:
+        if incoming is None or (incoming.loaded is None and not incoming.verified):
             return
         state, mark = self._state, incoming.mark
         if state.is_leader or mark.index <= state.commit_index or has_entry(state.wal, mark.index, mark.term):
@@ -293,7 +323,16 @@ class SnapshotInstaller:
                     f"entry {mark.index} of term {mark.term} is committed, but this node acknowledged a different "
                     "entry there"
                 )
+            if incoming.verified:
+                self._install_by_restart(mark)
             self._install(incoming)
+
+    def _install_by_restart(self, mark: InstallMark) -> NoReturn:
+        self._resources.folder.switch(mark.folder)
+        self._fatal(
+            f"not enough memory to load the snapshot at index {mark.index} next to the current state. The snapshot is "
+            "saved: restart the node to finish installing it"
+        )
 
     def _install(self, incoming: IncomingSnapshot) -> None:
         assert incoming.loaded is not None

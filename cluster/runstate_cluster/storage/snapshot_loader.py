@@ -21,7 +21,14 @@ from runstate_cluster.storage.segments.format import (
     read_heads,
 )
 from runstate_cluster.storage.snapshot import Snapshot
-from runstate_cluster.storage.snapshot_format import NewerSnapshotError, SnapshotError, SnapshotMeta, data_of, hash_of
+from runstate_cluster.storage.snapshot_format import (
+    NewerSnapshotError,
+    SnapshotError,
+    SnapshotMeta,
+    data_of,
+    hash_of,
+    seal,
+)
 from runstate_statemachine.store.locators import attach
 from runstate_statemachine.store.snapshot import (
     LOADED_AT_ONCE,
@@ -63,15 +70,40 @@ async def load_snapshot(
         raise SnapshotError(str(error)) from error
     finally:
         worker.submit(reader.close)
-    if (loader.content.digest, loader.content.records) != (meta.content, meta.records):
-        raise SnapshotError(
-            f"the snapshot is corrupt: it has {loader.content.records} records with digest "
-            f"{loader.content.digest.hex()[:16]}, expected {meta.records} with digest {meta.content.hex()[:16]}"
-        )
+    _check_digest(loader.content, meta)
     await worker.run(snapshot.release_pages)
     snapshot.source.refresh()
     attach(loader.store, snapshot.source.read)
     return meta, loader.store
+
+
+async def verify_snapshot(snapshot: Snapshot, worker: Worker, progress: Callable[[int], object]) -> None:
+    """Check a snapshot's release, hashes and digest like `load_snapshot`, but keep no record in memory."""
+    meta, reader = await worker.run(snapshot.reader)
+    content = ContentDigest()
+    try:
+        _check_release(meta)
+        while records := await worker.run(partial(reader.take, READ_BYTES)):
+            for name, stored in records:
+                if seal(name, data_of(stored))[0] != hash_of(stored):
+                    raise _corrupt(name)
+                content.add(hash_of(stored))
+            progress(content.records)
+    finally:
+        worker.submit(reader.close)
+    _check_digest(content, meta)
+
+
+def _corrupt(name: bytes) -> SnapshotError:
+    return SnapshotError(f"snapshot record {name[:80]!r} is corrupt: hash mismatch")
+
+
+def _check_digest(content: ContentDigest, meta: SnapshotMeta) -> None:
+    if (content.digest, content.records) != (meta.content, meta.records):
+        raise SnapshotError(
+            f"the snapshot is corrupt: it has {content.records} records with digest "
+            f"{content.digest.hex()[:16]}, expected {meta.records} with digest {meta.content.hex()[:16]}"
+        )
 
 
 async def _load_loose(
@@ -81,7 +113,7 @@ async def _load_loose(
     while records := await worker.run(partial(reader.after, name, READ_BYTES)):
         for place, (name, stored) in enumerate(records, start=1):
             if loader.add(name, data_of(stored)) != hash_of(stored):
-                raise SnapshotError(f"snapshot record {name[:80]!r} is corrupt: hash mismatch")
+                raise _corrupt(name)
             if place % STEP_RECORDS == 0:
                 await asyncio.sleep(0)
         progress(loader.content.records)

@@ -10,7 +10,7 @@ import pytest
 
 from runstate_cluster.node import OutcomeUnknown
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, InstallChunk, InstallProgress
-from runstate_cluster.runtime.interfaces import LogRecord
+from runstate_cluster.runtime.interfaces import LogRecord, MemoryReading, Pressure
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.machine import Machine
 from tests.cluster.support.snapshot_offers import Offer, run
@@ -72,6 +72,23 @@ def test_an_image_takes_the_place_and_the_log_goes_on_from_it() -> None:
         assert node.replica.machine.index >= 50
 
     alone(scenario)
+
+
+def test_a_snapshot_that_does_not_fit_next_to_the_state_is_installed_by_a_restart() -> None:
+    async def scenario(node: SingleNode) -> None:
+        offer = Offer()
+        await node.tell("n2", follow(node, offer.log[1:10]))
+        node.memory.reading = MemoryReading(450 << 20, 512 << 20, Pressure.FULL, "RLIMIT_DATA")
+        await offered(node, offer)
+        for chunk in offer.chunks():
+            node.give("n2", chunk)
+            await pass_by(node, 60)
+        assert "restart the node to finish installing" in str(node.ended)
+        await node.restart()
+        assert state(node) == (50, 50, 50, 50)
+        assert same(node.replica.machine, run_to(offer, 50))
+
+    alone(scenario, may_end=True)
 
 
 def run_to(offer: Offer, index: int) -> Machine:
