@@ -28,6 +28,7 @@ from runstate_api.endpoints.console import ConsolePage
 from runstate_api.endpoints.event_stream import EventStream
 from runstate_api.endpoints.probes import ProbeEndpoints
 from runstate_api.handler import RequestHandler
+from runstate_api.http.body import BodyBudget
 from runstate_api.http.connection import Connections
 from runstate_api.http.connection_limits import ConnectionLimiter, connections_allowed
 from runstate_api.http.endpoint import Endpoint
@@ -97,8 +98,9 @@ class HttpServer:
         rate_limiter = RateLimiter(limits, Authorizer(replica).key_of, self.endpoints)
         batches.bind(router, not_found, rate_limiter)
         pages.bind(self.endpoints)
+        body_budget = BodyBudget(free_memory=lambda: replica.metrics.free_memory_bytes)
         self.handler = RequestHandler(
-            router, not_found, Authenticator(credentials), rate_limiter, guard, responder, counters
+            router, not_found, Authenticator(credentials), rate_limiter, guard, responder, counters, body_budget
         )
         limiter = ConnectionLimiter(connections_allowed(limits.connections), limits.connections_of_address)
         self._http = Connections(self.handler.handle, responder, self.handler.request_id, limiter)

@@ -54,6 +54,7 @@ class RequestHandler:
         guard: BodyGuard,
         responder: Responder,
         counters: HttpCounters,
+        body_budget: BodyBudget,
     ) -> None:
         self._router = router
         self._not_found = not_found
@@ -67,7 +68,7 @@ class RequestHandler:
         self._now = asyncio.get_running_loop().time
         self.draining = False
         self.in_flight = 0
-        self.body_budget = BodyBudget()
+        self.body_budget = body_budget
         self._idle: asyncio.Future[None] | None = None
 
     def request_id(self) -> str:

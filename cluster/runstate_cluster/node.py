@@ -218,7 +218,10 @@ class Replica:
         raft, deadline = await self._wait_started(deadline)
         future = raft.proposer.submit(operation, urgent, deadline)
         raft.schedule()
-        return await future
+        try:
+            return await future
+        finally:
+            del future  # a failed future refers to this frame, and that cycle would keep the request's body in memory
 
     async def transfer(self, node_id: str | None, deadline: float) -> str:
         """Transfer leadership to `node_id`, or to the most up-to-date follower. Returns the new leader's ID.

@@ -13,9 +13,13 @@ _log = logging.getLogger("runstate.http")
 def to_api_error(error: Exception, request_id: str) -> ApiError:
     """Return the API error for an exception.
 
-    A full disk is RESOURCE_EXHAUSTED, and a missing leader is UNAVAILABLE. An unexpected exception is logged with the
-    request ID and reported as INTERNAL.
+    A lack of disk space or memory in the cluster is RESOURCE_EXHAUSTED, and a missing leader is UNAVAILABLE. An
+    unexpected exception is logged with the request ID and reported as INTERNAL.
     """
+    if isinstance(error, ApiError | Unavailable):
+        # The frames hold the request's body and often the error itself. Full collections are off, so such cycles
+        # would let rejected requests fill the memory.
+        error.__traceback__ = None
     match error:
         case ApiError():
             return error
@@ -23,6 +27,13 @@ def to_api_error(error: Exception, request_id: str) -> ApiError:
             return ApiError(RESOURCE_EXHAUSTED, str(error))
         case Unavailable():
             return ApiError(UNAVAILABLE, f"{error}; nothing was changed")
+        case MemoryError():  # not RESOURCE_EXHAUSTED, which promises that nothing was changed
+            _log.error("failed to handle a request: out of memory", exc_info=error, extra={"request_id": request_id})
+            return ApiError(
+                INTERNAL,
+                "the node ran out of memory, and the request may have been applied; ask the operator to raise the "
+                "node's memory limit",
+            )
         case _:
             _log.error("failed to handle a request: internal error", exc_info=error, extra={"request_id": request_id})
             return ApiError(INTERNAL, f"internal server error ({type(error).__name__}); see the node's log")

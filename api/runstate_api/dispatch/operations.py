@@ -191,7 +191,7 @@ class OperationEndpoint:
                 return await self._execute(call, decoded, running)
         except DiskExhausted:
             # The operation never reached the state machine. An authorization error or a stored response takes
-            # precedence over the disk error.
+            # precedence over this error.
             stored = await self._writes.authorizer.admit(call, self.declared)
             if stored is None:
                 raise

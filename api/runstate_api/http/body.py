@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 
 from aiohttp import StreamReader, web
 from aiohttp.http import HttpProcessingError
@@ -18,20 +19,30 @@ from runstate_statemachine.schema.errors import (
 )
 
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+_COPIES = 8  # a generous count of the copies of a body between the socket and the snapshot
 _PLAIN = re.compile(rb'\s*(?:\{\s*["}]|\Z)')  # the start of a JSON object, or no body
 
 
 class BodyBudget:
-    """The memory that the large bodies of all requests hold together, limited to `bytes_max`."""
+    """The memory that the large bodies of all requests hold together, limited to `bytes_max`.
 
-    def __init__(self, bytes_max: int = BODIES_BYTES) -> None:
+    Args:
+        free_memory: Returns the bytes that the node has left, if it knows. The budget shrinks with them, because a
+            request holds several copies of its body, even one that is rejected later.
+    """
+
+    def __init__(self, bytes_max: int = BODIES_BYTES, free_memory: Callable[[], int | None] = lambda: None) -> None:
         self.bytes = 0
+        self._free_memory = free_memory
         self._bytes_max = bytes_max
 
     def acquire(self, more: int) -> None:
         """Reserve `more` bytes, or raise SERVICE_RATE_LIMITED and reserve nothing."""
-        if self.bytes + more > self._bytes_max:
-            text = f"this node is buffering its maximum of {self._bytes_max} bytes of large bodies; retry later"
+        bytes_max = self._bytes_max
+        if (free := self._free_memory()) is not None:
+            bytes_max = min(bytes_max, max(2 * BODY_BYTES, free // _COPIES))
+        if self.bytes + more > bytes_max:
+            text = f"this node is buffering its maximum of {bytes_max} bytes of large bodies; retry later"
             raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=1000)
         self.bytes += more
 

@@ -6,7 +6,6 @@ it as used would reject new work until its restart.
 """
 
 import ctypes
-import gc
 import sys
 from typing import NamedTuple
 
@@ -46,8 +45,7 @@ class Allocator:
         self._peak = (0, 0)  # the most small objects seen, and the mappings outside the C heap at that time
 
     def release(self) -> None:
-        """Collect the garbage of recent requests, and give the C heap's free pages back."""
-        gc.collect(1)  # a full collection would stall the node
+        """Give the C heap's free pages back."""
         if self._trim is not None:
             self._trim(0)
 

@@ -86,3 +86,8 @@ class Metrics:
     follower_lag: dict[str, int] = field(default_factory=dict)
     follower_free_bytes: dict[str, int] = field(default_factory=dict)
     member_clock_offset_seconds: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def free_memory_bytes(self) -> int | None:
+        """The memory left below this node's limit, or None if it is not measured. Not exported."""
+        return self.memory_limit_bytes - self.memory_used_bytes if self.memory_limit_bytes else None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import weakref
 
 import pytest
 
@@ -25,6 +26,30 @@ def test_want_of_a_leader_says_that_nothing_was_changed() -> None:
 def test_want_of_disk_space_is_told_as_it_is() -> None:
     refused = to_api_error(DiskExhausted("n1 has 3 MiB"), "req_1")
     assert (refused.error, refused.message) == (RESOURCE_EXHAUSTED, "n1 has 3 MiB")
+
+
+def test_a_rejected_request_is_freed_without_the_garbage_collector() -> None:
+    class Request:
+        error = None
+
+    def handle(request: Request) -> None:
+        request.error = DiskExhausted("not enough memory")  # type: ignore[assignment]
+        raise request.error  # type: ignore[misc]
+
+    request = Request()
+    alive = weakref.ref(request)
+    try:
+        handle(request)
+    except DiskExhausted as error:
+        to_api_error(error, "req_1")
+    del request
+    assert alive() is None
+
+
+def test_a_failed_allocation_names_memory_and_promises_nothing() -> None:
+    failed = to_api_error(MemoryError(), "req_1")
+    assert failed.error == INTERNAL
+    assert "ran out of memory, and the request may have been applied" in failed.message
 
 
 def test_everything_else_is_a_defect_that_is_logged_but_not_told(caplog: pytest.LogCaptureFixture) -> None:

@@ -11,6 +11,7 @@ import pytest
 from runstate_api.core.limits import BODY_BYTES, BODY_BYTES_FREE
 from runstate_api.http import body as http_body
 from runstate_api.http.body import BodyBudget
+from runstate_statemachine.schema.errors import ApiError
 from tests.api.support.server import Api, served
 
 
@@ -80,6 +81,17 @@ async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch
     answer = await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")
     assert b"body: not received within 0.05 s" in answer
+
+
+def test_the_budget_for_large_bodies_shrinks_with_free_memory() -> None:
+    free = [64 * BODY_BYTES]
+    budget = BodyBudget(free_memory=lambda: free[0])
+    budget.acquire(8 * BODY_BYTES)
+    with pytest.raises(ApiError, match=f"maximum of {8 * BODY_BYTES} bytes"):
+        budget.acquire(1)
+    budget.release(8 * BODY_BYTES)
+    free[0] = -1
+    budget.acquire(BODY_BYTES)  # results can always be delivered
 
 
 @served
