@@ -45,7 +45,7 @@ DRAINING = frozenset(
     }
 )
 
-log = logging.getLogger("cluster.disk_space")
+disk_log, memory_log = logging.getLogger("cluster.disk_space"), logging.getLogger("cluster.memory")
 
 
 def _is_administrative(operation: bytes) -> bool:
@@ -109,9 +109,10 @@ class ExhaustionGuard:
         if self._state.is_leader and (reason := self._disk_monitor.rejection_reason(now)) is None:
             reason, exempt = self._memory_rejection(now)
         if reason is not None and (self._queue.exhausted is None or exempt is not self._queue.exempt):
-            log.warning("rejecting new work: %s", reason)
+            (disk_log if exempt is None else memory_log).warning("rejecting new work: %s", reason)
         elif reason is None and self.exhausted is not None:
-            log.warning("accepting new work again: enough %s is free", "memory" if self._queue.exempt else "disk space")
+            log, what = (disk_log, "disk space") if self._queue.exempt is None else (memory_log, "memory")
+            log.warning("accepting new work again: enough %s is free", what)
         self._queue.exhausted, self._queue.exempt = reason, exempt
         metrics = self._metrics
         metrics.disk_exhausted, metrics.memory_exhausted = int(reason is not None), int(exempt is not None)
@@ -137,8 +138,8 @@ class ExhaustionGuard:
         if me in critical or (critical and not self._quorum.is_majority({me, *responsive} - critical)):
             return (
                 f"{MEMORY_SHORTAGE}: {nodes}, so deliveries have stopped too; cancel runs, purge ended runs with "
-                "`runstate purge --all`, or give the nodes more memory. Reads, renewals, releases, acks and nacks still "
-                "work"
+                "`runstate purge --all`, or give the nodes more memory. Reads, renewals, releases, acks and nacks "
+                "still work"
             ), _is_administrative
         return (
             f"{MEMORY_SHORTAGE}: {nodes}; {REMEDY}. Reads, deliveries, renewals, releases, acks and nacks still work"

@@ -13,7 +13,7 @@ from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Response, time_text
 
 Kind: TypeAlias = Literal[
-    "DISK", "NODE", "FAILED", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
+    "DISK", "MEMORY", "NODE", "FAILED", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
 ]
 SECOND_MS = 1_000
 MINUTE_MS = 60_000

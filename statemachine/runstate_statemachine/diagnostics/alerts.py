@@ -1,10 +1,11 @@
 """The query that lists the active alerts of a space, for the console and the CLI.
 
 Alerts are computed from indexes on each request. They are sorted by severity, then by kind in the order below, then
-oldest first. DISK and NODE do not come from the replicated state: the node that serves the request adds them
+oldest first. DISK, MEMORY and NODE do not come from the replicated state: the node that serves the request adds them
 (`runstate_api.endpoints.cluster_health`).
 
     DISK       New work is rejected because the cluster's disks are nearly full.
+    MEMORY     New work is rejected for lack of memory, or a node's memory is low.
     NODE       A node is unreachable or is not a voter.
     FAILED     A queue has failed tasks that can be retried.
     STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.

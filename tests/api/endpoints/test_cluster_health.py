@@ -18,13 +18,39 @@ async def test_a_key_that_may_read_is_told_who_is_there(api: Api) -> None:
         "health": "DEGRADED",
         "mayLose": 0,
         "refusesNewWork": False,
+        "shortage": None,
         "members": [
-            {"id": "n1", "url": api.url, "state": "leader", "lag": 0, "counts": True},
-            {"id": "n2", "url": None, "state": "unreachable", "lag": 1, "counts": None},
+            {
+                "id": "n1",
+                "url": api.url,
+                "state": "leader",
+                "lag": 0,
+                "counts": True,
+                "memory": None,
+                "membership": "voter",
+            },
+            {
+                "id": "n2",
+                "url": None,
+                "state": "unreachable",
+                "lag": 1,
+                "counts": None,
+                "memory": None,
+                "membership": "voter",
+            },
         ],
     }
     api.replica.exhausted = "the disk is full"
     assert (await api.call("GET", "/ops/cluster"))["refusesNewWork"]
+
+
+@served
+async def test_health_and_alerts_name_what_is_lacking(api: Api) -> None:
+    for reason, kind in (("not enough free disk space: n1", "DISK"), ("not enough memory: n1", "MEMORY")):
+        api.replica.exhausted = reason
+        assert (await api.call("GET", "/ops/cluster"))["shortage"] == kind
+        alerts = (await api.call("GET", "/ops/attention"))["attention"]
+        assert [alert["kind"] for alert in alerts if alert["severity"] == "bad"] == [kind]
 
 
 @served

@@ -129,7 +129,10 @@ def _cluster(overview: Overview) -> list[Line]:
     health = cluster["health"].lower().replace("_", " ")
     heading = f"cluster {health}; tolerates {may_lose} more node failure{'s' * (may_lose != 1)}"
     if cluster["refusesNewWork"]:
-        heading += "; rejecting new work because disk space is low"
+        lacking = "memory" if cluster.get("shortage") == "MEMORY" else "disk space"
+        heading += f"; rejecting new work because {lacking} is low"
+    elif low := [member["id"] for member in cluster["members"] if member.get("memory") not in (None, "OK")]:
+        heading += f"; memory is low on {', '.join(low)}"
     return [("strong" if cluster["health"] == "HEALTHY" else "bad", heading), ("", members)]
 
 

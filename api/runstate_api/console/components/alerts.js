@@ -21,6 +21,7 @@ export const countAlerts = (report) => Object.values(report?.counts ?? {}).reduc
 
 const TITLES = {
   DISK: () => 'Low disk space: new work is rejected',
+  MEMORY: (n) => (n.severity === 'bad' ? 'Low memory: new work is rejected' : `Node ${n.name} is low on memory`),
   NODE: (n) => `Node ${n.name} is unreachable or not voting`,
   FAILED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'failed job')} to retry`,
   STUCK: (n) => `${taskName(n)} may be stuck`,
@@ -60,7 +61,7 @@ const DETAILS = {
 
 function urlOf(alert) {
   const lost = alert.lost?.[0];
-  if (alert.kind === 'NODE' || alert.kind === 'DISK') return to('cluster');
+  if (['NODE', 'DISK', 'MEMORY'].includes(alert.kind)) return to('cluster');
   switch (alert.id.split('_')[0]) {
     case 'tsk':
       return to('tasks', alert.id);

@@ -43,6 +43,10 @@ const size = (bytes) => (bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MB` :
 export const memberDetails = (member) =>
   member && [
     member.freeBytes != null && ['Free disk space', hot(size(member.freeBytes), member.freeBytes < LOW_BYTES)],
+    member.memory && [
+      'Memory',
+      hot(`${size(member.memory.usedBytes)} of ${size(member.memory.limitBytes)}`, member.memory.pressure !== 'OK'),
+    ],
     member.clockOffsetMs != null && [
       'Clock offset',
       hot(`${member.clockOffsetMs} ms`, Math.abs(member.clockOffsetMs) > FAR_MS),
