@@ -1,14 +1,66 @@
-{{/* Templates shared by the node pods and the bootstrap pod. */}}
+{{/*
+Templates shared by the node pods and the bootstrap pod.
+
+`helm upgrade --reuse-values` omits the defaults that a release's chart did not have, so templates must work without them.
+*/}}
 
 {{- define "runstate.selector" -}}
 app.kubernetes.io/name: runstate
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{- define "runstate.labels" -}}
+{{- define "runstate.nodeLabels" -}}
 {{ include "runstate.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{/* The chart's own labels take precedence, because selectors depend on them. */}}
+{{- define "runstate.labels" -}}
+{{- $own := dict "app.kubernetes.io/version" .Chart.AppVersion "app.kubernetes.io/managed-by" .Release.Service }}
+{{- merge (include "runstate.selector" . | fromYaml) $own (.Values.commonLabels | default dict) | toYaml }}
+{{- end }}
+
+{{/* Takes a list of the root context and the component. */}}
+{{- define "runstate.podLabels" -}}
+{{- $root := first . }}
+{{- $labels := include "runstate.labels" $root | fromYaml }}
+{{- merge (dict "app.kubernetes.io/component" (last .)) $labels ($root.Values.podLabels | default dict) | toYaml }}
+{{- end }}
+
+{{- define "runstate.serviceAccount" -}}
+{{ (.Values.serviceAccount).name | default ((.Values.serviceAccount).create | default false | ternary .Release.Name "") }}
+{{- end }}
+
+{{- define "runstate.podSpec" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{- include "runstate.podSecurity" . | nindent 2 }}
+nodeSelector: {{- toYaml .Values.nodeSelector | nindent 2 }}
+tolerations: {{- toYaml .Values.tolerations | nindent 2 }}
+{{- with include "runstate.serviceAccount" . }}
+serviceAccountName: {{ quote . }}
+{{- end }}
+{{- with .Values.imagePullSecrets }}
+imagePullSecrets: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The settings that the node and the restore before it have in common. */}}
+{{- define "runstate.nodeContainer" -}}
+image: {{ include "runstate.image" . }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+securityContext: {{- include "runstate.containerSecurity" . | nindent 2 }}
+env:
+  - name: RUNSTATE_NODE_ID
+    valueFrom: {fieldRef: {fieldPath: metadata.name}}
+  {{- include "runstate.options" . | nindent 2 }}
+resources: {{- toYaml .Values.resources | nindent 2 }}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/runstate}
+  {{- include "runstate.mounts" . | nindent 2 }}
 {{- end }}
 
 {{- define "runstate.image" -}}
@@ -37,8 +89,15 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
   value: {{ join "," $urls }}
 - name: RUNSTATE_NODE_PEERS
   value: {{ join "," $members }}
+{{- $isIPv6 := eq (toString .Values.ipFamily) "IPv6" }}
+{{- if and $isIPv6 (not (.Values.options).listen) }}
+- name: RUNSTATE_NODE_LISTEN
+  value: "[::]:7070"
+{{- end }}
+{{- if not (.Values.options).peer_listen }}
 - name: RUNSTATE_NODE_PEER_LISTEN
-  value: 0.0.0.0:7080
+  value: "{{ $isIPv6 | ternary "[::]" "0.0.0.0" }}:7080"
+{{- end }}
 - name: RUNSTATE_NODE_ADVERTISE
   value: {{ include "runstate.scheme" . }}://$(RUNSTATE_NODE_ID).{{ include "runstate.domain" . }}:7070
 - name: RUNSTATE_NODE_OPERATOR_KEY_FILE
@@ -64,6 +123,9 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 - name: RUNSTATE_NODE_{{ upper $name }}
   value: {{ kindIs "float64" $value | ternary (int64 $value) $value | toString | quote }} # int64 keeps 1000000 from rendering as 1e+06
 {{- end }}
+{{- with .Values.extraEnv }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{- define "runstate.mounts" -}}
@@ -73,6 +135,9 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 {{- if .Values.https.secret }}
 - {name: https, mountPath: /etc/runstate/https, readOnly: true}
+{{- end }}
+{{- with .Values.extraVolumeMounts }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 
@@ -86,6 +151,9 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- if .Values.https.secret }}
 - name: https
   secret: {secretName: {{ .Values.https.secret }}, defaultMode: 0440}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 

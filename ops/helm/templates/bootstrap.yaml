@@ -1,15 +1,12 @@
 {{- define "runstate.bootstrapPod" -}}
 metadata:
-  labels:
-    {{- include "runstate.labels" . | nindent 4 }}
-    app.kubernetes.io/component: bootstrap
+  labels: {{- include "runstate.podLabels" (list . "bootstrap") | nindent 4 }}
+  {{- with (.Values.bootstrap).podAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   restartPolicy: OnFailure
-  automountServiceAccountToken: false
-  enableServiceLinks: false
-  securityContext: {{- include "runstate.podSecurity" . | nindent 4 }}
-  nodeSelector: {{- toYaml .Values.nodeSelector | nindent 4 }}
-  tolerations: {{- toYaml .Values.tolerations | nindent 4 }}
+  {{- include "runstate.podSpec" . | nindent 2 }}
   containers:
     - name: bootstrap
       image: {{ include "runstate.image" . }}
@@ -24,8 +21,9 @@ spec:
       volumeMounts: {{- include "runstate.mounts" . | nindent 8 }}
   volumes: {{- include "runstate.volumes" . | nindent 4 }}
 {{- end -}}
+{{- if include "runstate.needsBootstrap" . -}}
 {{- $pod := include "runstate.bootstrapPod" . -}}
-# Bootstraps the cluster when all nodes are running. Bootstrapping is idempotent, so an upgrade may run it again.
+# Bootstraps the cluster when all nodes are running and empty.
 # A Job's pod template is immutable, so the Job's name includes a hash of the template.
 apiVersion: batch/v1
 kind: Job
@@ -35,3 +33,4 @@ metadata:
 spec:
   backoffLimit: 10
   template: {{- $pod | nindent 4 }}
+{{- end }}

@@ -4,10 +4,12 @@ kind: Service
 metadata:
   name: {{ .Release.Name }}
   labels: {{- include "runstate.labels" . | nindent 4 }}
+  {{- with (.Values.service).annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   selector:
-    {{- include "runstate.selector" . | nindent 4 }}
-    app.kubernetes.io/component: node
+    {{- include "runstate.nodeLabels" . | nindent 4 }}
   ports:
     - {name: http, port: 7070, targetPort: http}
 ---
@@ -19,11 +21,10 @@ metadata:
   labels: {{- include "runstate.labels" . | nindent 4 }}
 spec:
   clusterIP: None
-  # Peers must be able to resolve each other before they become ready.
+  # Peers must resolve each other before they become ready, and an operator must reach a learner.
   publishNotReadyAddresses: true
   selector:
-    {{- include "runstate.selector" . | nindent 4 }}
-    app.kubernetes.io/component: node
+    {{- include "runstate.nodeLabels" . | nindent 4 }}
   ports:
     - {name: http, port: 7070, targetPort: http}
     - {name: peers, port: 7080, targetPort: peers}
@@ -37,8 +38,7 @@ metadata:
 spec:
   podSelector:
     matchLabels:
-      {{- include "runstate.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
+      {{- include "runstate.nodeLabels" . | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - ports:

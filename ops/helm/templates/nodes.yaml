@@ -1,3 +1,5 @@
+{{- include "runstate.checkUpgrade" . -}}
+{{- $nodes := dict "matchLabels" (include "runstate.nodeLabels" . | fromYaml) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,24 +11,18 @@ spec:
   # No pod is ready until all are running and bootstrapped, so they must start in parallel. Updates are still rolling.
   podManagementPolicy: Parallel
   minReadySeconds: 5
-  selector:
-    matchLabels:
-      {{- include "runstate.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
+  selector: {{- toYaml $nodes | nindent 4 }}
   template:
     metadata:
-      labels:
-        {{- include "runstate.labels" . | nindent 8 }}
-        app.kubernetes.io/component: node
-      annotations: {{- toYaml .Values.podAnnotations | nindent 8 }}
+      labels: {{- include "runstate.podLabels" (list . "node") | nindent 8 }}
+      {{- $scheme := .Values.https.secret | empty | ternary dict (dict "prometheus.io/scheme" "https") }}
+      annotations: {{- merge dict (.Values.podAnnotations | default dict) $scheme | toYaml | nindent 8 }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext: {{- include "runstate.podSecurity" . | nindent 8 }}
+      {{- include "runstate.podSpec" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
-          {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (include "runstate.selector" . | fromYaml | merge (dict "app.kubernetes.io/component" "node"))) }}
+          {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $nodes }}
           {{- if eq .Values.antiAffinity "required" }}
           requiredDuringSchedulingIgnoredDuringExecution:
             {{- list $apart | toYaml | nindent 12 }}
@@ -34,17 +30,27 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             {{- list (dict "weight" 100 "podAffinityTerm" $apart) | toYaml | nindent 12 }}
           {{- end }}
-      nodeSelector: {{- toYaml .Values.nodeSelector | nindent 8 }}
-      tolerations: {{- toYaml .Values.tolerations | nindent 8 }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints:
+        {{- range . }}
+        {{- list (merge (dict "labelSelector" (.labelSelector | default $nodes)) (omit . "labelSelector")) | toYaml | nindent 8 }}
+        {{- end }}
+      {{- end }}
+      {{- if or .Values.initContainers (.Values.restore).file }}
+      initContainers:
+        {{- with .Values.initContainers }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- with (.Values.restore).file }}
+        # Restores on the first pod, and only if all pods are empty. In every other case it changes nothing.
+        - name: restore
+          args: [restore, {{ quote . }}, --if-empty, --wait, "86400"]
+          {{- include "runstate.nodeContainer" $ | nindent 10 }}
+        {{- end }}
+      {{- end }}
       containers:
         - name: node
-          image: {{ include "runstate.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          securityContext: {{- include "runstate.containerSecurity" . | nindent 12 }}
-          env:
-            - name: RUNSTATE_NODE_ID
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            {{- include "runstate.options" . | nindent 12 }}
+          {{- include "runstate.nodeContainer" . | nindent 10 }}
           ports:
             - {name: http, containerPort: 7070}
             - {name: peers, containerPort: 7080}
@@ -66,11 +72,8 @@ spec:
             failureThreshold: 2
           # Keep accepting connections until the pod's removal from the Service has propagated.
           lifecycle: {preStop: {exec: {command: [sleep, "3"]}}}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/runstate}
-            {{- include "runstate.mounts" . | nindent 12 }}
       volumes: {{- include "runstate.volumes" . | nindent 8 }}
+  # Immutable, like the selector, serviceName and podManagementPolicy: a change makes every upgrade fail.
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -81,7 +84,7 @@ spec:
         {{- end }}
         resources: {requests: {storage: {{ .Values.storage.size }}}}
 ---
-# Lets a drain evict only one node at a time.
+# Lets a drain evict a voter only while all other pods are ready. A learner is not ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -89,7 +92,14 @@ metadata:
   labels: {{- include "runstate.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
-  selector:
-    matchLabels:
-      {{- include "runstate.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
+  selector: {{- toYaml $nodes | nindent 4 }}
+{{- if (.Values.serviceAccount).create }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ include "runstate.serviceAccount" . | quote }}
+  labels: {{- include "runstate.labels" . | nindent 4 }}
+  annotations: {{- .Values.serviceAccount.annotations | default dict | toYaml | nindent 4 }}
+automountServiceAccountToken: false
+{{- end }}
