@@ -129,6 +129,8 @@ def failures(endpoint: Endpoint, codes: Iterable[ErrorCode]) -> dict[str, Any]:
     if endpoint.access is not None:
         for code in (*_ANY_CALL, *_WITH_KEY, *(_IN_SPACE if endpoint.access is Access.SPACE else ())):
             all_codes.setdefault(code.code, code)
+        if endpoint.method != "GET":
+            all_codes.setdefault(errors.UNSUPPORTED_MEDIA_TYPE.code, errors.UNSUPPORTED_MEDIA_TYPE)
     by_status: dict[int, list[ErrorCode]] = {}
     for code in all_codes.values():
         by_status.setdefault(code.status, []).append(code)
