@@ -10,8 +10,11 @@ Pages are verified before LMDB opens the file. LMDB trusts its pages, so a corru
 with SIGABRT or SIGBUS and no message.
 """
 
+import mmap
 import os
-import sys
+import re
+import resource
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -23,16 +26,51 @@ from runstate_cluster.runtime.filesystem import flush_drive_cache
 from runstate_cluster.runtime.interfaces import SnapshotReader, SnapshotTransaction
 from runstate_cluster.storage.snapshot_format import FIRST_NAME, META_KEY, SnapshotError
 
-# This reserves address space only; the file grows with its content. 32-bit machines cannot map more.
-MAP_SIZE_BYTES = 64 << 30 if sys.maxsize > 2**32 else 1 << 30
 DATA_FILE = "data.mdb"
+
+# The map limits the file's size. It reserves only address space, and the file grows with its content.
+MAP_MIN_BYTES = 64 << 30
+MAP_DISK_MAX_BYTES = 4 << 40
+_MAPS_THAT_MUST_FIT = 8  # a node has up to three snapshots open, and its heap needs room too
+
+# `verify` reports problems only as text, so pyproject.toml pins lmdb's minor version. If the text changes, a file with
+# a leak is refused; a corrupt one is never accepted.
+_LEAK = re.compile(r"\d+ page\(s\) are neither reachable nor in the freeDB -- a leak \(first: page \d+\)")
+
+
+def choose_map_bytes(path: str) -> int:
+    """Return a map size that lets the file in the directory `path` fill its disk, if the address space allows.
+
+    A map cannot grow while a reader is open, and a node always has one. The size is at least twice the file's, so a
+    restart always makes room.
+    """
+    try:
+        disk_bytes = shutil.disk_usage(path).total
+        data_file = os.path.join(path, DATA_FILE)
+        least = max(MAP_MIN_BYTES, 2 * os.path.getsize(data_file) if os.path.exists(data_file) else 0)
+    except OSError:
+        return MAP_MIN_BYTES  # `lmdb.open` creates the directory or reports the error
+    if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+        return least  # a larger map would take the heap's share of the limit
+    size = min(((disk_bytes >> 30) + 1) << 30, MAP_DISK_MAX_BYTES)
+    while size > least and not _has_address_space(size * _MAPS_THAT_MUST_FIT):  # some ARM kernels offer only 512 GiB
+        size //= 2
+    return max(size, least)
+
+
+def _has_address_space(size_bytes: int) -> bool:
+    try:
+        mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE, prot=0).close()  # inaccessible, so it commits no memory
+    except OSError:
+        return False
+    return True
 
 
 def first_problem(path: str) -> str | None:
     """Verify all pages of the file, and return the first problem or None."""
     try:
         # A leaked page wastes space but loses no data.
-        problems = [text for text in verify(path) if "a leak" not in text]  # type: ignore[no-untyped-call]
+        problems = [text for text in verify(path) if not _LEAK.fullmatch(text)]  # type: ignore[no-untyped-call]
     except (VerifyError, OSError) as error:
         if is_out_of_memory(error):
             raise MemoryError(f"failed to verify {path}") from error
@@ -50,7 +88,7 @@ def _failure(error: Exception, message: str) -> Exception:
 class LmdbFile:
     """`SnapshotFile` on disk."""
 
-    def __init__(self, path: str, *, draft: bool = False, map_size_bytes: int = MAP_SIZE_BYTES) -> None:
+    def __init__(self, path: str, *, draft: bool = False, map_size_bytes: int | None = None) -> None:
         """Verify and open the file in the directory `path`, or create it.
 
         Raises SnapshotError if it is corrupt or cannot be opened.
@@ -60,6 +98,7 @@ class LmdbFile:
         self._data_file = data_file = os.path.join(path, DATA_FILE)
         if os.path.exists(data_file) and (problem := first_problem(data_file)) is not None:
             raise SnapshotError(f"the snapshot in {path} is corrupt: {problem}")
+        map_size_bytes = map_size_bytes or choose_map_bytes(path)
         try:
             self._env = lmdb.open(path, map_size=map_size_bytes, mode=0o700, sync=not draft, max_spare_txns=1)
         except lmdb.MemoryError as error:
@@ -85,7 +124,8 @@ class LmdbFile:
                 flush_drive_cache(self._data_file)
         except lmdb.MapFullError as error:
             raise SnapshotError(
-                f"the snapshot in {self.path} has reached its maximum size (the LMDB map is full)"
+                f"the snapshot in {self.path} has reached its maximum size (the LMDB map is full). Restart the node, "
+                "which enlarges the map"
             ) from error
         except (lmdb.Error, OSError) as error:
             raise _failure(

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import random
+import resource
+import shutil
+import struct
 from pathlib import Path
+from types import SimpleNamespace
 
 import lmdb
 import pytest
+from lmdb.verify import verify
 
-from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile
+from runstate_cluster.storage import lmdb_file
+from runstate_cluster.storage.lmdb_file import DATA_FILE, LmdbFile, choose_map_bytes
 from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError
 
 
@@ -79,6 +86,59 @@ def test_a_full_map_is_told_apart(tmp_path: Path) -> None:
     with pytest.raises(SnapshotError, match="maximum size"):
         fill(file, 1000)
     file.close()
+
+
+@pytest.mark.parametrize(
+    ("disk_gib", "file_gib", "address_space_gib", "limited", "map_gib"),
+    [
+        (10, 0, 1 << 17, False, 64),
+        (1999, 0, 1 << 17, False, 2000),
+        (1 << 20, 0, 1 << 17, False, 4096),
+        (1999, 0, 512, False, 64),
+        (1999, 0, 1 << 17, True, 64),
+        (1999, 60, 1 << 17, True, 120),
+    ],
+)
+def test_the_map_covers_the_disk_where_address_space_is_plentiful(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    disk_gib: int,
+    file_gib: int,
+    address_space_gib: int,
+    limited: bool,
+    map_gib: int,
+) -> None:
+    (tmp_path / DATA_FILE).touch()
+    monkeypatch.setattr(os.path, "getsize", lambda path: file_gib << 30)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(total=disk_gib << 30))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (1 << 50 if limited else resource.RLIM_INFINITY,) * 2)
+    monkeypatch.setattr(lmdb_file, "_has_address_space", lambda size: size <= address_space_gib << 30)
+    assert choose_map_bytes(str(tmp_path)) == map_gib << 30
+
+
+def test_a_full_map_is_enlarged_when_the_file_is_opened_again(tmp_path: Path) -> None:
+    file = LmdbFile(str(tmp_path), map_size_bytes=64 << 10)
+    fill(file, 10)
+    with pytest.raises(SnapshotError, match="Restart the node"):
+        fill(file, 1000)
+    file.close()
+    file = LmdbFile(str(tmp_path))
+    with file.transaction() as transaction:
+        assert transaction.replace(b"t\x0000007", bytes(1 << 20)) == b"v" * 300
+    file.close()
+
+
+def test_a_leaked_page_is_accepted(tmp_path: Path) -> None:
+    file = LmdbFile(str(tmp_path))
+    fill(file)
+    file.close()
+    data, magic = bytearray((tmp_path / DATA_FILE).read_bytes()), struct.pack("=I", 0xBEEFC0DE)
+    first, newest = data.index(magic), data.index(magic, data.index(magic) + 1)  # the two meta pages
+    last_page_at = newest + 120
+    struct.pack_into("=Q", data, last_page_at, struct.unpack_from("=Q", data, last_page_at)[0] + 1)
+    (tmp_path / DATA_FILE).write_bytes(data + bytes(newest - first))
+    assert len(verify(str(tmp_path))) == 1  # type: ignore[no-untyped-call]
+    LmdbFile(str(tmp_path)).close()
 
 
 @pytest.mark.parametrize("cut", [0.3, 0.8])
