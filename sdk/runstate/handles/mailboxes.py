@@ -238,7 +238,7 @@ class MailboxRef(_Mailbox):
             handler: An async function, or a synchronous function, which runs in a thread.
             concurrency: The maximum number of handlers that run at once.
             lease_seconds: The lease duration, from 1 to 3600.
-            wait_ms: The duration of each long poll, in milliseconds. Capped at 30,000.
+            wait_ms: The longest duration of a long poll, in milliseconds. Capped at 30,000.
             shutdown_timeout: Seconds to wait for running handlers when stopping. Unfinished deliveries then return to
                 the queue without using an attempt.
             stop_event: An `asyncio.Event` or `threading.Event` that stops the consumer.

@@ -1,6 +1,7 @@
 """Tests for async and blocking consumers against a real cluster: concurrency, errors and shutdown."""
 
 import asyncio
+import re
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -21,6 +22,7 @@ from runstate import (
     ScopeHandle,
     UnavailableError,
 )
+from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 
 
@@ -318,3 +320,19 @@ def test_a_consumer_outlives_a_node(crashable_cluster: Any) -> None:
         stop.set()
         consumer.join(20)
         assert not consumer.is_alive()
+
+
+def test_idle_consumers_poll_for_different_durations(blocking: Runstate, shared_space: Space) -> None:
+    async def main(proxy: Proxy) -> list[int]:
+        async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:
+            box, stop = (await client.scopes.create()).mailbox("jobs"), asyncio.Event()
+            consumers = asyncio.gather(*(box.consume(print, wait_ms=60_000, stop_event=stop) for _ in range(5)))
+            while len(polls := re.findall(rb'"waitMs":(\d+)', b"".join(proxy.requests))) < 5:
+                await asyncio.sleep(0.01)
+            stop.set()
+            await consumers
+            return [int(wait_ms) for wait_ms in polls]
+
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
+        durations = asyncio.run(main(proxy))
+    assert 24_000 <= min(durations) < max(durations) <= 30_000

@@ -14,13 +14,16 @@ from dataclasses import replace
 from typing import Any
 
 from runstate._operations.consuming.completions import Completions
-from runstate._operations.deliveries import LeasedMessage, Source, admit_many, receive, withdraw_all
+from runstate._operations.deliveries import WAIT_MS_MAX, LeasedMessage, Source, admit_many, receive, withdraw_all
 from runstate._operations.long_poll import retry_transient
 from runstate._runtime.reporting import report
 from runstate._session.session import Space
 
 MIN_POLL_INTERVAL_SECONDS = 0.25  # between long polls that return nothing
 PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a backlog
+# Each long poll lasts a random share of its duration. A failover restarts the polls of all workers at once, and with
+# equal durations they would keep ending together.
+POLL_SHARE = (0.8, 1.0)
 DELIVERIES_MAX = 64  # the server's limit for one admission
 
 
@@ -80,6 +83,7 @@ class Intake:
 
     async def _poll(self) -> list[LeasedMessage]:
         source = await self._locate()
+        source = replace(source, wait_ms=min(source.wait_ms, WAIT_MS_MAX) * random.uniform(*POLL_SHARE))
         if await source.space.feature_level() < 2:
             return await _receive_each(source, 1)
         count = max(min(self._free, self._allowed(), DELIVERIES_MAX), 1)

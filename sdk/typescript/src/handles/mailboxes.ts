@@ -75,7 +75,7 @@ export interface ReceiveOptions extends Abortable {
 export interface ConsumeOptions<T = unknown> extends ReceiveOptions {
   /** Stops the consumer gracefully. `consume` then resolves. */
   signal?: AbortSignal | undefined;
-  /** The duration of each long poll. Defaults to 25,000. */
+  /** The longest duration of a long poll. Defaults to 25,000. */
   waitMs?: number | undefined;
   /** The maximum number of handlers that run at once. Defaults to 1. */
   concurrency?: number | undefined;

@@ -186,3 +186,17 @@ describe('serve', { concurrency: true }, () => {
     }
   });
 });
+
+describe('idle workers', () => {
+  it('poll for different durations', async (t) => {
+    const { proxied, serve } = await start(t);
+    const { proxy, client } = await proxied();
+    for (const name of ['a', 'b', 'c', 'd', 'e']) client.queue(name, () => name);
+    serve({}, client);
+    const polls = () => proxy.requests.filter(({ path }) => path.includes('/tasks/admit'));
+    await eventually(() => polls().length >= 5);
+    const durations = polls().map(({ body }) => JSON.parse(body).waitMs);
+    const [shortest, longest] = [Math.min(...durations), Math.max(...durations)];
+    assert.ok(20_000 <= shortest && shortest < longest && longest <= 25_000, String(durations));
+  });
+});

@@ -9,7 +9,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { hasCode, isOutage, mayHaveApplied } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
-import { type Instant, sleep } from '../../runtime/clock.js';
+import { type Instant, sleep, uniform } from '../../runtime/clock.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
 import { TimeSlice } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
@@ -197,7 +197,8 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
   const { leases } = space.connection;
   await leases.ready(signal);
   const max = admission && request.max > 1 && (await space.featureLevel(signal)) >= 2 ? request.max : 1;
-  const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX));
+  // A failover restarts the polls of all consumers at once, and with equal durations they would keep ending together.
+  const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX) * (request.automatic ? uniform(0.8, 1) : 1));
   const idempotencyKey = space.newKey();
   const withdrawal = operation('POST /messages/withdraw', { body: { idempotencyKey } });
   const withdraw = (): void => {
