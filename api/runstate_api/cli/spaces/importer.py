@@ -1,7 +1,7 @@
 """Import a space from an export, line by line.
 
-`FILE.progress` records the new space, the completed lines and the mapping from old IDs to new ones. An interrupted
-import resumes after the last recorded line.
+`FILE.progress` records the new space and its cluster, the completed lines and the mapping from old IDs to new ones. An
+interrupted import resumes after the last recorded line.
 """
 
 import fcntl
@@ -21,18 +21,21 @@ PERMISSIONS = ["work", "read", "resource_config"]
 
 
 class Importer:
-    """Imports one export file. `name` overrides the space's name.
+    """Imports one export file. `name` overrides the space's name, and `organization` is the ID of its organization.
 
     Attributes:
         skipped: The number of lines whose objects had expired.
         counted: Whether the export gave its number of lines. If not, it may be truncated.
     """
 
-    def __init__(self, connection: Connection, file: Path, name: str | None = None) -> None:
+    def __init__(
+        self, connection: Connection, file: Path, name: str | None = None, organization: str | None = None
+    ) -> None:
         self._connection = connection
         self._file = file
         self._progress = file.with_name(file.name + ".progress")
         self._name = name
+        self._organization = organization
         self._ids: dict[str, str | None] = {}
         self.skipped = 0
         self.counted = False
@@ -47,7 +50,8 @@ class Importer:
     def _run(self) -> str:
         export = check_export(self._file, LineImporter.CREATORS)
         self.counted = "lines" in export.head
-        level = operator_call(self._connection, "GET", "/admin/v1/cluster")["featureLevel"]
+        cluster = operator_call(self._connection, "GET", "/admin/v1/cluster")
+        level = cluster["featureLevel"]
         if level < export.feature_level:
             raise CommandError(
                 f"{self._file} requires feature level {export.feature_level}, but the cluster uses level {level}. "
@@ -59,10 +63,10 @@ class Importer:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise CommandError(f"{self._file} is being imported by another process") from None
-            return self._import_remaining(export.head, level, progress)
+            return self._import_remaining(export.head, cluster["clusterId"], level, progress)
 
-    def _import_remaining(self, head: Line, feature_level: int, progress: TextIO) -> str:
-        space, done = self._begin(head, progress)
+    def _import_remaining(self, head: Line, cluster_id: str, feature_level: int, progress: TextIO) -> str:
+        space, done = self._begin(head, cluster_id, progress)
         keys = f"/admin/v1/spaces/{space}/keys"
         key = new_key(self._connection, keys, {"name": "import", "permissions": PERMISSIONS})
         calls = RetryingClient(self._connection, key["key"], f"/v1/spaces/{space}")
@@ -94,13 +98,16 @@ class Importer:
         progress.write(json.dumps({"line": position, "id": line.get("id"), "made": made}) + "\n")
         progress.flush()
 
-    def _begin(self, head: Line, progress: TextIO) -> tuple[str, int]:
+    def _begin(self, head: Line, cluster_id: str, progress: TextIO) -> tuple[str, int]:
         """Create the space or load the progress file. Return the space ID and the number of completed lines."""
         recorded = self._progress.read_bytes()
         if not recorded:
             body = {"name": self._name or head["name"], "settings": head["settings"]}
+            if self._organization:
+                body["organizationId"] = self._organization
             space = operator_call(self._connection, "POST", "/admin/v1/spaces", body)["id"]
-            progress.write(json.dumps({"space": space, "of": head["id"], "takenAt": head["takenAt"]}) + "\n")
+            target = {"space": space, "clusterId": cluster_id}
+            progress.write(json.dumps({**target, "of": head["id"], "takenAt": head["takenAt"]}) + "\n")
             progress.flush()
             return str(space), 1
         whole = recorded.rfind(b"\n") + 1
@@ -110,6 +117,12 @@ class Importer:
             if (was["of"], was["takenAt"]) != (head["id"], head["takenAt"]):
                 raise CommandError(
                     f"{self._progress} belongs to another export; delete it to import this file from the start"
+                )
+            # Space IDs repeat across clusters, so the recorded one may name an unrelated space here.
+            if was.get("clusterId", cluster_id) != cluster_id:
+                raise CommandError(
+                    f"{self._progress} belongs to an import into another cluster; delete it to import this file into "
+                    "this cluster from the start"
                 )
             for step in map(json.loads, steps):
                 done = step["line"]

@@ -213,6 +213,22 @@ async def test_notes_that_a_full_disk_cut_off_are_gone_on_with(api: Api, tmp_pat
 
 
 @served
+async def test_an_import_into_another_cluster_is_not_resumed_in_a_space_with_the_same_id(
+    api: Api, tmp_path: Path
+) -> None:
+    await api.run()
+    (head, run), connection = exported(api, api.space), Connection((api.url,), OPERATOR_KEY)
+    file, progress = tmp_path / "space.jsonl", tmp_path / "space.jsonl.progress"
+    file.write_text(f"{json.dumps(head)}\n{json.dumps(run)}\n")
+    await asyncio.to_thread(Importer(connection, file).run)
+    unrelated, begun = await api.make_space(), json.loads(progress.read_text().splitlines()[0])
+    progress.write_text(json.dumps(begun | {"space": unrelated, "clusterId": f"not {begun['clusterId']}"}) + "\n")
+    with pytest.raises(CommandError, match="belongs to an import into another cluster; delete it"):
+        await asyncio.to_thread(Importer(connection, file).run)
+    assert [line["type"] for line in exported(api, unrelated)] == ["space"]
+
+
+@served
 async def test_a_payload_is_moved_as_it_was_written(api: Api, tmp_path: Path) -> None:
     payload = b"[1.10,12345678901234567890.5,1E400,-0,%b]" % (b"9" * 5000)
     run, box = await api.run(), (await api.call("POST", "/mailboxes", {"name": "m"}))["id"]
