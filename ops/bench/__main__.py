@@ -57,7 +57,7 @@ def run_part(part: str, *, quick: bool) -> Result:
     about, bench, began = machine.describe(), Bench(quick), time.monotonic()
     figures = importlib.import_module(PARTS[part]).measure(bench)
     result = Result(part, about, quick, bench.versions, bench.control_ms, figures)
-    print(table(tables.HEADER, tables.rows(figures)))
+    print("\n\n".join(table(header, rows) for header, rows in tables.build(figures)))
     print(f"{part} took {time.monotonic() - began:.0f} s. Control drift: {result.drift:.2f} (limit {MAX_DRIFT}).\n")
     sys.stdout.flush()
     return result

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+import msgspec
 import psutil
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
@@ -20,6 +21,7 @@ from chaos.harness.http import read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock
 from ops.bench.framework.paths import scratch_directory
 from runstate_api.cli.client.env_file import API_KEY, SPACE_ID, read_environment_file
+from runstate_cluster.config.node_config import NodeConfig
 
 T = TypeVar("T")
 
@@ -109,6 +111,13 @@ class BenchCluster:
 def _is_leader(node: Node) -> bool:
     state = node.readiness()
     return bool(state) and state.get("node") == state.get("leader")
+
+
+def deployed_election_timeout_ms() -> tuple[int, int]:
+    """Return a node's default election timeouts. `runstate up` sets shorter ones."""
+    defaults = {field.name: field.default for field in msgspec.structs.fields(NodeConfig)}
+    shortest, longest = defaults["election_timeout_ms"]
+    return shortest, longest
 
 
 @contextmanager

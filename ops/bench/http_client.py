@@ -13,7 +13,21 @@ from ops.bench.framework.load import UnexpectedResponse
 _CONTENT_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
 
-class SpaceConnection(Connection[tuple[int, bytes]]):
+class HttpConnection(Connection[tuple[int, bytes, bytes]]):
+    """A connection whose responses are a status, a head and a body."""
+
+    _received = b""
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        head, separator, body = self._received.partition(b"\r\n\r\n")
+        length = _CONTENT_LENGTH.search(head)
+        if separator and len(body) >= (int(length[1]) if length else 0):
+            self._received = b""
+            self.respond((int(head[9:12]), head, body))
+
+
+class SpaceConnection(HttpConnection):
     """Sends requests to paths below a space. Writes carry an idempotency key, as the SDK's do."""
 
     def __init__(self, space_path: str, api_key: str) -> None:
@@ -21,7 +35,6 @@ class SpaceConnection(Connection[tuple[int, bytes]]):
         self._headers = f"Host: localhost\r\nContent-Type: application/json\r\nAuthorization: Bearer {api_key}\r\n"
         self._name = secrets.token_hex(6)
         self._numbers = count()
-        self._received = b""
 
     def new_key(self) -> str:
         """Return a string that no connection has returned before."""
@@ -32,15 +45,7 @@ class SpaceConnection(Connection[tuple[int, bytes]]):
         content = b"" if body is None else msgspec.json.encode(body)
         key = "" if method == "GET" else f"Idempotency-Key: {self.new_key()}\r\n"
         head = f"{method} {self._space_path}{path} HTTP/1.1\r\n{self._headers}{key}Content-Length: {len(content)}"
-        status, response = await self.exchange(b"%b\r\n\r\n%b" % (head.encode(), content))
+        status, _, response = await self.exchange(b"%b\r\n\r\n%b" % (head.encode(), content))
         if status != expect:
             raise UnexpectedResponse(f"{method} {path} returned HTTP {status}: {response[:300]!r}")
         return msgspec.json.decode(response)
-
-    def data_received(self, data: bytes) -> None:
-        self._received += data
-        head, separator, body = self._received.partition(b"\r\n\r\n")
-        length = _CONTENT_LENGTH.search(head)
-        if separator and len(body) >= (int(length[1]) if length else 0):
-            self._received = b""
-            self.respond((int(head[9:12]), body))

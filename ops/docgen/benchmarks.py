@@ -1,6 +1,6 @@
-"""Generate the tables of speed.md, its chart and the README's summary from the files in ops/docs/figures.
+"""Generate the tables of speed.md and capacity.md, the chart and the README's summary from ops/docs/figures.
 
-`make bench-publish` and `make bench-llm` write those files. A part without a file is shown as not measured.
+`make bench-publish` and `make bench-llm` write its files. A part without a file is shown as not measured.
 """
 
 import re
@@ -29,14 +29,14 @@ _CAVEATS = (
 )
 
 
-def speed_page() -> str:
-    """Return speed.md with each part's figures between its markers."""
+def page(name: str) -> str:
+    """Return a page of ops/docs with each part's figures between its markers."""
 
     def fill_block(block: re.Match[str]) -> str:
         begin, part, end = block.groups()
         return "\n".join([begin.rstrip(), *(_llm_section() if part == "llm" else _part_section(part)), "", end])
 
-    return _PART_BLOCK.sub(fill_block, (DOCS / "speed.md").read_text(encoding="utf-8"))
+    return _PART_BLOCK.sub(fill_block, (DOCS / f"{name}.md").read_text(encoding="utf-8"))
 
 
 def readme() -> str:
@@ -75,8 +75,8 @@ def _part_section(part: str) -> list[str]:
     control = f"Control: {statistics.median(result.control_ms):.1f} ms, with a drift of {result.drift:.2f}."
     notes = [_circumstances(result.about), control]
     notes += [f"Versions: {versions}."] if versions else []
-    table = markdown.table(tables.HEADER, tables.rows(result.figures))
-    return [*table, "", _wrap(" ".join([*notes, f"[Data](figures/{part}.json)."]))]
+    lines = [line for header, rows in tables.build(result.figures) for line in (*markdown.table(header, rows), "")]
+    return [*lines, _wrap(" ".join([*notes, f"[Data](figures/{part}.json)."]))]
 
 
 def _llm_section() -> list[str]:

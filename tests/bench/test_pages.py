@@ -31,7 +31,7 @@ def figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def section(title: str) -> str:
-    return benchmarks.speed_page().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    return benchmarks.page("speed").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
 def test_a_table_shows_ranges_and_marks_missed_targets() -> None:
@@ -44,6 +44,20 @@ def test_a_table_shows_ranges_and_marks_missed_targets() -> None:
     ]
 
 
+def test_steps_have_their_own_table_with_a_row_each(figures: Path) -> None:
+    steps = [
+        Figure("CPU", "%", [30], step="Idle"),
+        *(Figure("CPU", "%", [60], step="80/s"), Figure("p99", "ms", [250], target=250, step="80/s")),
+        *(Figure("CPU", "%", [95], step="160/s"), Figure("p99", "ms", [900], target=250, step="160/s")),
+    ]
+    result("agents", [Figure("Calls", "/s", [80]), *steps]).publish(figures)
+    assert (
+        "| Measurement | runstate |\n| --- | --- |\n| Calls | 80/s |\n\n"
+        "| Load | CPU | p99 |\n| --- | --- | --- |\n"
+        "| Idle | 30% |  |\n| 80/s | 60% | 250 ms |\n| 160/s | 95% | 900 ms, missed |\n"
+    ) in benchmarks.page("capacity")
+
+
 def test_each_part_states_its_own_date_commit_drift_and_versions() -> None:
     claims = " ".join(section("Claims").split())
     assert "2026-12-01 at `abc1234`" in claims
@@ -54,7 +68,8 @@ def test_each_part_states_its_own_date_commit_drift_and_versions() -> None:
 def test_the_pages_are_generated_before_anything_is_published(figures: Path) -> None:
     for file in figures.iterdir():
         file.unlink()
-    assert benchmarks.speed_page().count("No figures are published yet.") == len([*PARTS, "llm"])
+    pages = benchmarks.page("speed") + benchmarks.page("capacity")
+    assert pages.count("No figures are published yet.") == len([*PARTS, "llm"])
     assert "No figures are published yet." in benchmarks.readme()
     assert ElementTree.fromstring(benchmarks.chart()).findall("{*}rect") == []
 

@@ -21,15 +21,26 @@ class Connection(asyncio.Protocol, Generic[ResponseT]):
     @asynccontextmanager
     async def open(self, port: int) -> AsyncIterator[Self]:
         """Connect to a loopback port, and close the connection on exit. Raises OSError."""
-        await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port)
+        await self.connect(port)
         try:
             yield self
         finally:
-            self._transport.close()
+            self.close()
+
+    async def connect(self, port: int) -> None:
+        """Connect to a loopback port. Raises OSError."""
+        await asyncio.get_running_loop().create_connection(lambda: self, "127.0.0.1", port)
+
+    def close(self) -> None:
+        self._transport.close()
+
+    @property
+    def closed(self) -> bool:
+        return self._transport.is_closing()
 
     def exchange(self, request: bytes) -> asyncio.Future[ResponseT]:
         """Send a request. The future raises ConnectionError if the connection closes before the response."""
-        if self._transport.is_closing():
+        if self.closed:
             raise ConnectionError("the connection is closed")
         self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)

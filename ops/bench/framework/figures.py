@@ -26,6 +26,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
         peers: Other systems or builds, measured in the same rounds.
         target: Applies to runstate's own value.
         headline: Whether the README and the chart show the figure.
+        step: The level of load, if the part measures the same labels at several. Such figures have their own table.
     """
 
     label: str
@@ -34,6 +35,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     peers: Sequence[Peer] = ()
     target: float | None = None
     headline: bool = False
+    step: str = ""
 
     @property
     def value(self) -> float:

@@ -58,18 +58,22 @@ class Bench:
     versions: dict[str, str] = field(default_factory=dict)
     control_ms: list[float] = field(default_factory=list)
 
+    def sample_control(self, samples: int = 1) -> None:
+        """Measure the control. Nothing else may load the machine meanwhile."""
+        self.control_ms += [round(self.control(), 3) for _ in range(samples)]
+
     def alternate(self, sides: Mapping[str, Turn], rounds: int = 5) -> Rounds:
         """Give each side one turn per round, and sample the control around every turn.
 
         Every other round runs in reverse order, so that no side always goes first. A quick run has one round.
         """
         measured: dict[str, list[Mapping[str, float]]] = {name: [] for name in sides}
-        self.control_ms.append(round(self.control(), 3))
+        self.sample_control()
         for number in range(1 if self.quick else rounds):
             for name in reversed(list(sides)) if number % 2 else sides:
                 values = sides[name]()
                 measured[name].append(values)
-                self.control_ms.append(round(self.control(), 3))
+                self.sample_control()
                 shown = ", ".join(f"{metric} {value:.4g}" for metric, value in values.items())
                 print(f"  round {number + 1}, {name}: {shown} (control {self.control_ms[-1]} ms)", file=sys.stderr)
         return Rounds(measured)

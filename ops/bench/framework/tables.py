@@ -7,8 +7,27 @@ from ops.bench.framework.figures import Figure
 
 HEADER = ("Measurement", "runstate", "Compared with", "Its result", "Ratio", "Target")
 
+Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # a header and rows
 
-def rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
+
+def build(figures: Sequence[Figure]) -> list[Table]:
+    """Return the table of a part's figures, and a table with a row for each step if the part has steps."""
+    single = [figure for figure in figures if not figure.step]
+    width = len(HEADER) if any(figure.peers or figure.target is not None for figure in single) else 2
+    header, *body = (row[:width] for row in (HEADER, *_rows(single)))
+    steps: dict[str, dict[str, str]] = {}
+    for figure in figures:
+        if figure.step:
+            missed = figure.target is not None and not figure.meets(figure.value, figure.target)
+            steps.setdefault(figure.step, {})[figure.label] = amount(figure.value, figure.unit) + ", missed" * missed
+    if not steps:
+        return [(header, body)]
+    labels = list(dict.fromkeys(label for cells in steps.values() for label in cells))
+    by_step = [[step, *(cells.get(label, "") for label in labels)] for step, cells in steps.items()]
+    return [(header, body), (["Load", *labels], by_step)]
+
+
+def _rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
     """Return a row for each comparison, and one for each figure that has its own target or no comparison."""
     found: list[tuple[str, ...]] = []
     for figure in figures:

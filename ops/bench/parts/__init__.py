@@ -1,7 +1,7 @@
 """The benchmark parts. Each is a module with a function `measure(bench: Bench) -> list[Figure]`."""
 
-# Modules by part name, in the order of the published page. They are imported on demand, because they need the client
-# libraries of other systems.
+# Modules by part name, in the order of the published pages. They are imported on demand, because they need the
+# client libraries of other systems.
 PARTS = {
     "calls": "ops.bench.parts.calls",
     "jobs": "ops.bench.jobs.part",
@@ -9,4 +9,5 @@ PARTS = {
     "claims": "ops.bench.parts.claims",
     "finished": "ops.bench.parts.finished",
     "failover": "ops.bench.parts.failover",
+    "agents": "ops.bench.agents.part",
 }

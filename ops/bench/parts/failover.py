@@ -4,24 +4,21 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 
-import msgspec
 import uvloop
 
 from ops.bench import workloads
-from ops.bench.cluster import local_cluster
+from ops.bench.cluster import deployed_election_timeout_ms, local_cluster
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.load import Operation
 from ops.bench.framework.rounds import OURS, Bench
 from ops.bench.workloads import Target
-from runstate_cluster.config.node_config import NodeConfig
 
 KILLS = 15
 _TIMEOUT_SECONDS = 30.0
 
 
 def measure(bench: Bench) -> list[Figure]:
-    defaults = {field.name: field.default for field in msgspec.structs.fields(NodeConfig)}
-    shortest, longest = defaults["election_timeout_ms"]  # `runstate up` would use shorter ones
+    shortest, longest = deployed_election_timeout_ms()
     with local_cluster(3, options={"election_timeout_ms": f"{shortest},{longest}"}) as cluster:
         target = Target.create(cluster)
 

@@ -1,0 +1,1 @@
+"""Measure the capacity of one cluster with thousands of simulated agents."""

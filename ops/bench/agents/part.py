@@ -1,0 +1,224 @@
+"""Find the highest call rate that one cluster sustains with 5,000 agents, and kill its leader under them."""
+
+import asyncio
+import math
+import sys
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import psutil
+import uvloop
+
+from chaos.harness.http import call
+from ops.bench.agents.agent import Shared, Timing
+from ops.bench.agents.swarm import Call, Swarm, connected_swarm
+from ops.bench.cluster import BenchCluster, deployed_election_timeout_ms, local_cluster
+from ops.bench.framework.cpu import cpu_seconds
+from ops.bench.framework.figures import Figure
+from ops.bench.framework.rounds import Bench
+
+P99_MS = 250
+_CONTROL_SAMPLES = 3
+_RECOVERED_SECONDS = 2.0  # without a slow call
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The size of a run.
+
+    Attributes:
+        calls_per_minute: Of each agent, in each step. The leader is killed at the first of these rates.
+        failover_seconds: How long the calls continue after the kill. It must exceed a lease, or no lease could expire.
+    """
+
+    agents: int
+    timing: Timing
+    calls_per_minute: Sequence[float]
+    step_seconds: float
+    failover_seconds: float
+
+    def rate(self, calls_per_minute: float) -> float:
+        return self.agents * calls_per_minute / 60
+
+
+FULL = Plan(5_000, Timing(), (1, 2, 3, 4, 6, 8, 12, 16), step_seconds=18, failover_seconds=35)
+QUICK = Plan(30, Timing(lease_seconds=3, poll_seconds=1), (30, 60), step_seconds=1, failover_seconds=4)
+
+
+def measure(bench: Bench) -> list[Figure]:
+    plan, figures = QUICK if bench.quick else FULL, []
+    shortest, longest = deployed_election_timeout_ms()
+    # Real agents have many addresses, but these share one.
+    options = {"election_timeout_ms": f"{shortest},{longest}", "connections_of_address": "0"}
+    experiments: list[Callable[[BenchCluster, Plan], Coroutine[Any, Any, list[Figure]]]] = [_raise_rate, _kill_leader]
+    bench.sample_control(_CONTROL_SAMPLES)
+    for experiment in experiments:
+        with local_cluster(3, options=options) as cluster:
+            figures += uvloop.run(experiment(cluster, plan))
+        bench.sample_control(_CONTROL_SAMPLES)
+    return figures
+
+
+@dataclass(frozen=True)
+class Step:
+    """What happened at one call rate. CPU use is in cores, and memory is in bytes at the end of the step."""
+
+    calls_per_minute: float
+    rate: float
+    calls: Sequence[Call]
+    errors: int
+    lost_leases: int
+    elections: int
+    leader_cpu: float
+    follower_cpu: float
+    generator_cpu: float
+    leader_memory: int
+    connections: float
+
+    @property
+    def passed(self) -> bool:
+        return all(figure.meets(figure.value, figure.target) for figure in self.figures() if figure.target is not None)
+
+    def figures(self) -> list[Figure]:
+        step = f"{self.rate:,.0f} calls/s ({self.calls_per_minute:g}/min per agent)" if self.calls else "Idle"
+        latencies = [("Median", 0.5, None), ("p99", 0.99, P99_MS)] if self.calls else []
+        return [
+            _figure("Leader CPU", "%", 100 * self.leader_cpu, step=step),
+            _figure("CPU per follower", "%", 100 * self.follower_cpu, step=step),
+            _figure("Generator CPU", "%", 100 * self.generator_cpu, step=step),
+            _figure("Leader memory", "MB", self.leader_memory / 1e6, step=step),
+            _figure("Leader connections", "", self.connections, step=step),
+            _figure("Errors", "", self.errors, step=step, target=0),
+            _figure("Lost leases", "", self.lost_leases, step=step, target=0),
+            _figure("Elections", "", self.elections, step=step, target=0),
+            *(
+                _figure(label, "ms", _percentile_ms(self.calls, share), step=step, target=target)
+                for label, share, target in latencies
+            ),
+        ]
+
+
+async def _raise_rate(cluster: BenchCluster, plan: Plan) -> list[Figure]:
+    rates, empty_memory = iter(plan.calls_per_minute), _memory(cluster.leader_pid())
+    async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
+        steps = [idle := await _run_step(cluster, swarm, plan, 0)]
+        records = []  # after each step that passed; after another, the cluster may have no leader to ask
+        while steps[-1].passed:
+            records.append(await asyncio.to_thread(_records, cluster))
+            if (calls_per_minute := next(rates, None)) is None:
+                break
+            steps.append(await _run_step(cluster, swarm, plan, calls_per_minute))
+    best = next((step for step in reversed(steps) if step.passed), idle)
+    figures = [
+        _figure(f"Decorated calls sustained with {plan.agents:,} agents", "/s", best.rate, headline=True),
+        _figure("Leader CPU per idle agent and second", "µs", 1e6 * idle.leader_cpu / plan.agents),
+        _figure("Leader memory per idle agent", "kB", (idle.leader_memory - empty_memory) / plan.agents / 1000),
+    ]
+    if best.calls:
+        figures += [
+            _figure("Further leader CPU per call", "ms", 1000 * (best.leader_cpu - idle.leader_cpu) / best.rate),
+            _figure("Further follower CPU per call", "ms", 1000 * (best.follower_cpu - idle.follower_cpu) / best.rate),
+            _figure("Records stored per call", "", round((records[-1] - records[-2]) / len(best.calls), 1)),
+        ]
+    return figures + [figure for step in steps for figure in step.figures()]
+
+
+async def _run_step(cluster: BenchCluster, swarm: Swarm, plan: Plan, calls_per_minute: float) -> Step:
+    tally, rate = swarm.tally, plan.rate(calls_per_minute)
+    errors, lost_leases = tally.errors.total(), tally.lost_leases
+    term, node, leader = await asyncio.to_thread(lambda: (_term(cluster), cluster.leader(), cluster.leader_pid()))
+    followers = [pid for pid in cluster.pids() if pid != leader]
+
+    def clocks() -> tuple[float, ...]:
+        return time.perf_counter(), cpu_seconds([leader]), cpu_seconds(followers) / len(followers), time.process_time()
+
+    before = clocks()
+    calls = await swarm.call(rate, plan.step_seconds)
+    seconds, leader_cpu, follower_cpu, generator_cpu = (now - then for now, then in zip(clocks(), before, strict=True))
+    step = await asyncio.to_thread(
+        lambda: Step(
+            calls_per_minute,
+            rate,
+            calls,
+            errors=tally.errors.total() - errors,
+            lost_leases=tally.lost_leases - lost_leases,
+            elections=_term(cluster) - term,
+            leader_cpu=leader_cpu / seconds,
+            follower_cpu=follower_cpu / seconds,
+            generator_cpu=generator_cpu / seconds,
+            leader_memory=_memory(leader),
+            connections=cluster.metric("runstate_connections", [node]),
+        )
+    )
+    print(f"  {rate:.0f} calls/s: {'passed' if step.passed else 'missed'}; {tally}", file=sys.stderr)
+    return step
+
+
+async def _kill_leader(cluster: BenchCluster, plan: Plan) -> list[Figure]:
+    rate = plan.rate(plan.calls_per_minute[0])
+    async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
+        await swarm.call(rate, plan.step_seconds / 4)
+        term = await asyncio.to_thread(_term, cluster)
+        killed_at = await asyncio.to_thread(cluster.kill_leader)
+        calls = await swarm.call(rate, plan.failover_seconds)
+    cluster.wait_all_ready()
+    elections = _term(cluster) - term
+    print(f"  leader kill: {swarm.tally}", file=sys.stderr)
+    served_at = min((one.scheduled_at + one.seconds for one in calls if one.succeeded), default=None)
+    moments = {"first call served": served_at, f"calls back within {P99_MS} ms": recovered_at(calls)}
+    return [
+        *(_figure(f"Leader kill: {what} after", "s", at - killed_at) for what, at in moments.items() if at is not None),
+        _figure("Leader kill: slowest call", "s", max(one.seconds for one in calls)),
+        _figure(f"Leader kill: calls slower than {P99_MS} ms", "%", 100 * sum(map(_is_slow, calls)) / len(calls)),
+        _figure("Leader kill: errors", "", swarm.tally.errors.total()),
+        _figure("Leader kill: lost leases", "", swarm.tally.lost_leases),
+        _figure("Leader kill: elections", "", elections),
+    ]
+
+
+def recovered_at(calls: Sequence[Call]) -> float | None:
+    """Return when the first call ended that began two seconds without a slow call, or None if there was none."""
+    first = None
+    for one in calls:
+        if _is_slow(one):
+            first = None
+        elif first is None:
+            first = one
+        elif one.scheduled_at - first.scheduled_at >= _RECOVERED_SECONDS:
+            return first.scheduled_at + first.seconds
+    return None
+
+
+def _is_slow(one: Call) -> bool:
+    return not one.succeeded or 1000 * one.seconds > P99_MS
+
+
+def _percentile_ms(calls: Sequence[Call], share: float) -> float:
+    return 1000 * sorted(one.seconds for one in calls)[math.ceil(share * len(calls)) - 1]
+
+
+def _figure(label: str, unit: str, value: float, **fields: Any) -> Figure:
+    return Figure(label, unit, [float(f"{value:.5g}")], **fields)
+
+
+def _shared(cluster: BenchCluster) -> Shared:
+    return Shared.create([node.url for node in cluster.nodes], cluster.space_path, cluster.api_key)
+
+
+def _term(cluster: BenchCluster) -> int:
+    """Return the highest Raft term. Unlike a readiness probe, this waits for an overloaded node."""
+    return max(int(cluster.metric("runstate_raft_term", [node])) for node in cluster.nodes)
+
+
+def _records(cluster: BenchCluster) -> int:
+    """Return the number of records that count against the space's limit."""
+    (space,) = call(cluster.leader().url, "GET", "/admin/v1/spaces", key=cluster.operator_key).body["spaces"]
+    return int(space["records"])
+
+
+def _memory(pid: int) -> int:
+    """Return a process's anonymous resident memory."""
+    memory = psutil.Process(pid).memory_info()
+    return int(memory.rss - memory.shared)

@@ -1,0 +1,139 @@
+"""One simulated agent's connections, with the Python SDK's choice of node, timeouts, retries and idempotency keys.
+
+The SDK's own HTTP client would use about as much CPU time as the leader that it loads.
+"""
+
+import asyncio
+import re
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ops.bench.http_client import HttpConnection
+from runstate._transport.endpoints import Endpoint, Endpoints
+from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS
+from runstate._transport.idempotency import IdempotencyKeys
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS
+from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
+from runstate.version import __version__
+
+_LEADER = re.compile(rb"\r\nX-Raft-Leader: *(\S+)", re.IGNORECASE)
+_RETRY_AFTER_MS = re.compile(rb"\r\nRetry-After-Ms: *(\d+)", re.IGNORECASE)
+
+
+class RequestFailed(Exception):
+    """A request was rejected, or no node served it in time. `status` is 0 in the second case."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+@dataclass
+class Tally:
+    """What has gone wrong for all agents together.
+
+    Attributes:
+        retries: Attempts that failed and that the SDK hides from its caller.
+        errors: Requests that failed after their retries, by message.
+    """
+
+    retries: int = 0
+    lost_leases: int = 0
+    errors: Counter[str] = field(default_factory=Counter)
+
+
+class Transport:
+    """Sends POST requests to paths below a space. A request opens a connection if none to its node is idle."""
+
+    def __init__(self, urls: list[str], space_path: str, api_key: str, tally: Tally) -> None:
+        self.keys = IdempotencyKeys()
+        self._endpoints = Endpoints(urls)
+        self._space_path = space_path
+        self._tally = tally
+        self._headers = (
+            f"Host: localhost\r\nAuthorization: Bearer {api_key}\r\nUser-Agent: runstate-cluster-sdk/{__version__}\r\n"
+            "Content-Type: application/json\r\n"
+        )
+        self._idle: dict[Endpoint, deque[tuple[HttpConnection, float]]] = {
+            endpoint: deque() for endpoint in self._endpoints.all
+        }
+        self._time = asyncio.get_running_loop().time
+
+    async def post(
+        self,
+        path: str,
+        body: object,
+        key: str,
+        within_seconds: float = DEFAULT_TIMEOUT_SECONDS,
+        hold_seconds: float = 0,
+    ) -> Any:
+        """Send a request and return the decoded response, or None for a 204. Raises RequestFailed.
+
+        Args:
+            key: The idempotency key.
+            hold_seconds: How long the node may hold a long poll. It is added to the timeouts.
+        """
+        content = msgspec.json.encode(body)
+        head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}Idempotency-Key: {key}\r\n"
+        request = b"%bContent-Length: %d\r\n\r\n%b" % (head.encode(), len(content), content)
+        deadline, attempt_seconds = self._time() + within_seconds + hold_seconds, FIRST_ATTEMPT_SECONDS
+        tried: set[Endpoint] = set()
+        while (left := deadline - self._time()) > 0:
+            endpoint = self._endpoints.pick(tried)
+            if endpoint is None:
+                await asyncio.sleep(min(self._endpoints.backoff_seconds() + 0.01, left))
+                tried.clear()
+                continue
+            tried.add(endpoint)
+            if response := await self._attempt(endpoint, request, min(attempt_seconds + hold_seconds, left)):
+                status, content = response
+                if status >= 300:
+                    raise RequestFailed(f"HTTP {status}: {msgspec.json.decode(content)['error']['code']}", status)
+                return msgspec.json.decode(content) if content else None
+            self._tally.retries += 1
+            attempt_seconds = min(2 * attempt_seconds, DEFAULT_ATTEMPT_SECONDS)
+        raise RequestFailed("no node served the request in time")
+
+    def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
+        for idle in self._idle.values():
+            while idle and idle[0][1] <= self._time() - older_than_seconds:
+                idle.popleft()[0].close()
+
+    async def _attempt(self, endpoint: Endpoint, request: bytes, within_seconds: float) -> tuple[int, bytes] | None:
+        """Return the status and the body, or None if the request needs a retry."""
+        try:
+            async with asyncio.timeout(within_seconds):
+                status, head, content = await self._exchange(endpoint, request)
+        except (ConnectionError, TimeoutError):  # another OSError, such as too many open files, is the generator's
+            while self._idle[endpoint]:
+                self._idle[endpoint].pop()[0].close()
+            self._endpoints.record_failure(endpoint)
+            return None
+        if status == 503:
+            wait_ms = _RETRY_AFTER_MS.search(head)
+            self._endpoints.record_failure(endpoint, int(wait_ms[1]) / 1000 if wait_ms else None)
+            return None
+        leader = _LEADER.search(head)
+        self._endpoints.record_success(endpoint, leader[1].decode() if leader else None)
+        return status, content
+
+    async def _exchange(self, endpoint: Endpoint, request: bytes) -> tuple[int, bytes, bytes]:
+        idle = self._idle[endpoint]
+        while idle and idle[0][0].closed:
+            idle.popleft()
+        if idle:
+            connection, _ = idle.popleft()
+        else:
+            connection = HttpConnection()
+            async with asyncio.timeout(CONNECT_SECONDS):
+                await connection.connect(endpoint.origin[2] or 80)
+        try:
+            response = await connection.exchange(request)
+        except BaseException:
+            connection.close()
+            raise
+        idle.append((connection, self._time()))
+        return response
