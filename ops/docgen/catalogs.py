@@ -117,7 +117,9 @@ def limits() -> str:
             "Storage per space \\*": f"{space.max_bytes >> 30} GiB",
             "Events per space \\*": f"{space.event_count:,}, kept for up to {space.event_days} days",
             "Retention of `once` results in an active run \\*": f"{space.result_days} days after their last use",
-            "Retention of ended runs and their contents": f"{runs.RETENTION_MS // day} days",
+            "Retention of ended runs and their contents": (
+                f"{runs.RETENTION_MS // day} days, or less in a [full space](#full-spaces)"
+            ),
             "Retention of responses for idempotent retries": f"{idempotency.RETENTION_MS // minute} minutes",
             "Retention of finished plain messages (without a key)": f"{lifecycle.RETENTION_MS // minute} minutes",
             "Retention of settled and voided reservations": f"{reservations.ENDED_RETENTION_MS // day} days",

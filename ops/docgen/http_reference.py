@@ -20,6 +20,7 @@ Json = Mapping[str, Any]
 GROUPS = {
     "runs": "Runs",
     "scopes": "Runs",
+    "purges": "Runs",
     "once": "Once",
     "claims": "Claims",
     "mailboxes": "Queues and messages",

@@ -120,3 +120,28 @@ def test_a_transfer_a_backup_and_a_restore_carry_the_records_of_segments(
         (node,) = restored(other, tmp_path / "backup").nodes
         assert in_segments(node) >= 0.75 * TASKS
         check_results(Space(other, space.id, space.key), node, task_ids)
+
+
+@pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
+def test_a_purge_removes_the_records_of_segments_also_after_a_restart(cluster: Cluster, space: Space) -> None:
+    task_ids = finish_tasks(space, cluster.leader())
+    for node in cluster.nodes:
+        wait_for_segments(node)
+    give(cluster, cluster.followers()[0], THIS)
+    leader = cluster.leader()
+    (run,) = space.do(leader, "GET", "/scopes")["scopes"]
+    space.do(leader, "POST", f"/scopes/{run['id']}/complete", {})
+    path = f"/purges/{space.do(leader, 'POST', '/purges', {'scopeId': run['id']})['id']}"
+    eventually(lambda: space.do(leader, "GET", path)["state"] == "DONE", within_seconds=60, what="the purge")
+    assert space.do(leader, "GET", path)["freedBytes"] > TASKS * len(result_of(0))
+
+    def segments_are_empty() -> bool:
+        space.do(leader, "POST", "/scopes", {"name": "later"})  # advances the log to the next snapshot
+        return not any(in_segments(node) for node in cluster.nodes)
+
+    eventually(segments_are_empty, within_seconds=60, what="a snapshot without the purged records")
+    for node in cluster.nodes:
+        give(cluster, node, THIS)
+        assert space.retry_while_unavailable(lambda: space.call(node, "GET", f"/tasks/{task_ids[0]}")).status == 404  # noqa: B023
+    cluster.stop()
+    check_images(cluster)

@@ -24,9 +24,11 @@ _ALWAYS_201 = {
     "organizations.create",
     "permits.acquire",
     "permits.wait",
+    "purges.create",
     "scopes.create",
     "spaces.create",
     "spaces.create-key",
+    "spaces.purge",
     "spaces.rotate-key",
     "timers.create",
 }

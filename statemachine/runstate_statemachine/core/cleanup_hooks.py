@@ -7,6 +7,7 @@ A primitive registers its hooks next to its table:
 - `end` runs after the run or an ancestor has ended. It cancels pending tasks, waiters and timers. It leaves leases
   alone, because holders can still release them. Queries must be correct before it runs, so they check `runs.ended`.
 - `remove` runs when the run is purged. It deletes all of the run's records.
+- `in_use` says whether a client still holds something in an ended run, which must then not be purged early.
 
 Each call gets a budget of records to change. A hook is called repeatedly until it changes fewer than that.
 
@@ -21,28 +22,30 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TypeAlias, TypeVar
 
-from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 
 R = TypeVar("R", bound=Record)
 Step: TypeAlias = Callable[[Context, str, int], int]  # (context, run or space ID, budget) -> records changed
+Check: TypeAlias = Callable[[View, str], bool]  # (view, run ID)
 
 
 @dataclass(frozen=True, slots=True)
 class RunHooks:
     end: Step | None
     remove: Step
+    in_use: Check | None
 
 
 RUN_HOOKS: dict[str, RunHooks] = {}
 SPACE_HOOKS: dict[str, Step] = {}
 
 
-def register_run(name: str, *, remove: Step, end: Step | None = None) -> None:
+def register_run(name: str, *, remove: Step, end: Step | None = None, in_use: Check | None = None) -> None:
     """Register a primitive's hooks for runs. The unique name determines the order."""
     assert name not in RUN_HOOKS, name
-    RUN_HOOKS[name] = RunHooks(end, remove)
+    RUN_HOOKS[name] = RunHooks(end, remove, in_use)
 
 
 def register_space(name: str, remove: Step) -> None:
@@ -62,6 +65,16 @@ def delete_step(table: Table[R], index: Ordered[R]) -> Step:
         return len(found)
 
     return step
+
+
+def has_any(table: Table[R], index: Ordered[R]) -> Check:
+    """Return a check for whether an index group has a record."""
+    return lambda view, group: view.rows(table).count(index, group) > 0
+
+
+def run_in_use(view: View, scope_id: str) -> bool:
+    """Return whether a client holds a lease or reservation in the run itself."""
+    return any(one.in_use is not None and one.in_use(view, scope_id) for one in RUN_HOOKS.values())
 
 
 def end_run(context: Context, scope_id: str, budget: int) -> int:

@@ -33,6 +33,7 @@ DECISIONS = frozenset(
         "scope.cancelled",
         "scope.completed",
         "scope.expired",
+        "scope.purged",
         "task.resubmitted",
     }
 )

@@ -4,7 +4,7 @@ A run ends when it is cancelled or completed, when its deadline passes, or when 
 its whole subtree rejects new work. Descendants are not rewritten. Instead, operations call `require_active`, which
 walks up at most DEPTH_MAX records and checks deadlines against the current time, so it does not depend on the sweep.
 Pending work in the subtree is then cancelled in bounded steps. A week after its end, the run is purged with its
-contents.
+contents, unless `purging` has done so earlier.
 
 A stored state leaves ACTIVE exactly once, in `end`. A run is purged only after its descendants, so every parent exists.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -45,7 +46,7 @@ END_EVENTS = {CANCELLED: "scope.cancelled", COMPLETED: "scope.completed", EXPIRE
 
 
 class Run(Record, frozen=True):
-    """One run. All times are wall time.
+    """One run. Times are wall time, except `last_outcome_ms`.
 
     Attributes:
         named: The run was created by PUT and can be found by name while it is active.
@@ -54,6 +55,8 @@ class Run(Record, frozen=True):
         cancels_as: The reason given to pending work that is cancelled when the run ends.
         ended_at_ms: When the run ended. This is never later than its deadline.
         ends_as: The state that the run enters at its deadline.
+        last_outcome_ms: The lease time at which the run ended or, if later, a worker recorded a result in it.
+        purged: The run and its descendants are being purged early, and are no longer found.
     """
 
     id: str
@@ -71,11 +74,18 @@ class Run(Record, frozen=True):
     cancels_as: str = ""
     ended_at_ms: int | None = None
     ends_as: str = EXPIRED
+    last_outcome_ms: int | UnsetType = UNSET
+    purged: bool | UnsetType = UNSET
 
     @property
     def belongs_to_group(self) -> bool:
         """Whether this is the run of a task group. No other run completes at its deadline."""
         return self.ends_as == COMPLETED
+
+    @property
+    def holds_results_of_parent(self) -> bool:
+        """Whether this is the run of its parent's task group. It is purged early only together with the parent."""
+        return self.belongs_to_group and self.parent_id is not None
 
 
 class Teardown(Record, frozen=True):
@@ -116,6 +126,7 @@ def end(context: Context, run: Run, state: str, cancels_as: str = ENDED_REASON) 
         forget_at_ms=now_ms + effective_retention_ms(context, RETENTION_MS),
         cancels_as=cancels_as,
         ended_at_ms=now_ms if deadline_ms is None else min(now_ms, deadline_ms),
+        last_outcome_ms=context.lease_now_ms if context.feature_level >= 2 else UNSET,
     )
     context.rows(RUNS).put(ended_run)
     context.rows(TEARDOWNS).put(Teardown(scope_id=run.id, space=run.space, path=(run.id,), at_ms=context.lease_now_ms))
@@ -127,6 +138,13 @@ def retain_until(context: Context, run: Run, until_ms: int) -> None:
     """Retain an ended run and its contents at least until the given wall time."""
     if run.forget_at_ms is not None and run.forget_at_ms < until_ms:
         context.rows(RUNS).put(msgspec.structs.replace(run, forget_at_ms=until_ms))
+
+
+def note_result(context: Context, scope_id: str) -> None:
+    """Record that a worker has delivered a result. In an ended run, this restarts the grace period before a purge."""
+    run = context.rows(RUNS).get(scope_id)
+    if run is not None and effective(context, run) != ACTIVE and context.feature_level >= 2:
+        context.rows(RUNS).put(msgspec.structs.replace(run, last_outcome_ms=context.lease_now_ms))
 
 
 def _expire(context: Context, run: Run) -> None:
@@ -145,7 +163,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
             if left <= 0:
                 break
         left -= 1
-        _walk_on(rows, path, descend=ours)
+        walk_on(rows, path, descend=ours)
     if path:
         at_ms = context.lease_now_ms + 1
         context.rows(TEARDOWNS).put(msgspec.structs.replace(teardown, path=tuple(path), at_ms=at_ms))
@@ -153,7 +171,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
         context.rows(TEARDOWNS).delete(teardown.scope_id)
 
 
-def _walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
+def walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
     """Advance `path` to the next run of the subtree in depth-first order, or clear it after the last."""
     child = rows.first(CHILDREN, path[-1]) if descend else None
     while child is None and len(path) > 1:
@@ -203,6 +221,11 @@ ACTIVE_CHILDREN: Ordered[Run] = Ordered(
     order=lambda s: (NEVER_MS if s.deadline_ms is None else s.deadline_ms, s.id),
     states=(ACTIVE,),
 )
+PURGEABLE: Ordered[Run] = Ordered(
+    group=lambda s: None if s.holds_results_of_parent else s.space,
+    order=lambda s: (s.ended_at_ms or 0, s.id),
+    states=tuple(END_EVENTS),
+)
 
 RUNS = Table(
     "scopes",
@@ -210,7 +233,7 @@ RUNS = Table(
     key=lambda s: s.id,
     space=lambda s: s.space,
     weight=lambda s: 512 + len(s.name or ""),
-    indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN),
+    indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE),
     due=(
         Due("scopes.expire", "wall", at=lambda s: s.deadline_ms, run=_expire, states=(ACTIVE,)),
         Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_purge),
@@ -236,9 +259,19 @@ TEARDOWNS = Table(
 def find(view: View, scope_id: str) -> Run:
     """Return a run of the request's space. Raises NOT_FOUND."""
     run = view.rows(RUNS).get(scope_id)
-    if run is None or run.space != view.space:
-        raise ApiError(NOT_FOUND, f"run {scope_id!r} not found in this space")
+    if run is None or run.space != view.space or is_purged(view, run):
+        text = f"run {scope_id!r} not found in this space; it may have ended and been purged"
+        raise ApiError(NOT_FOUND, text, scopeId=scope_id)
     return run
+
+
+def is_purged(view: View, run: Run) -> bool:
+    """Return whether the run or an ancestor is being purged early. Some of its records may be gone."""
+    while run.purged is UNSET:
+        if run.parent_id is None:
+            return False
+        run = view.rows(RUNS)[run.parent_id]
+    return True
 
 
 def require_active(view: View, scope_id: str) -> Run:

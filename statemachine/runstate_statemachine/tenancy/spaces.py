@@ -1,15 +1,16 @@
 """Spaces: the isolated namespaces of an organization, such as its projects or environments.
 
 A space has limits on its records and bytes. It emits one event on reaching 80% of either. At the limit it rejects new
-work, while reads, renewals and releases still succeed.
+work, while reads, renewals and releases still succeed. From 90%, `runs.purging` makes room by purging ended runs.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, TypeAlias
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core import events
 from runstate_statemachine.core.context import Context, View
@@ -35,10 +36,12 @@ DAY_MS = 86_400_000
 USES_NOTED_MS = 3_600_000  # the use of a `once` key or task key is recorded at most this often
 NEARLY_FULL_PERCENT = 80
 NEARLY_FULL_RESET_PERCENT = 70  # after usage falls below this, the event can be emitted again
+PURGE_PERCENT = 90  # below the limit, so that new work is not rejected while ended runs are being purged
+PURGE_GRACE_SECONDS = 5
 
 
 class Settings(Record, frozen=True):
-    """A space's operator-controlled settings. Days are measured in wall time."""
+    """A space's operator-controlled settings. Days are measured in wall time. Unset means the default."""
 
     max_hold_seconds: int = 86_400
     max_lapses: int = 20
@@ -47,6 +50,16 @@ class Settings(Record, frozen=True):
     result_days: int = 30
     event_days: int = 7
     event_count: int = 100_000
+    auto_purge: bool | UnsetType = UNSET
+    purge_grace_seconds: int | UnsetType = UNSET
+
+    @property
+    def purges_automatically(self) -> bool:
+        return self.auto_purge is not False
+
+    @property
+    def purge_grace_ms(self) -> int:
+        return 1000 * (PURGE_GRACE_SECONDS if self.purge_grace_seconds is UNSET else self.purge_grace_seconds)
 
 
 class Space(Record, frozen=True):
@@ -74,6 +87,8 @@ OF_ORGANIZATION: Ordered[Space] = Ordered(
 OWNER: SpaceOwner[Space] = SpaceOwner(of=lambda s: (s.id, s.organization_id))
 
 SPACES = Table("spaces", Space, key=lambda s: s.id, invalidates_auth=True, indexes=(ALL, OF_ORGANIZATION, OWNER))
+
+SETTINGS_OBSERVERS: list[Callable[[Context, Space], None]] = []  # called after a space's settings have changed
 
 event_types(space_nearly_full="the space reached 80% of its `maxRecords` or `maxBytes` limit")
 
@@ -117,16 +132,41 @@ def full_error(view: View) -> ApiError | None:
         return None
     settings = space.settings
     if usage.records >= settings.max_records:
-        return ApiError(
-            RESOURCE_EXHAUSTED,
-            f"the space holds its maximum of {settings.max_records} records; ask the operator to raise maxRecords",
-        )
+        return _full(view, space, settings.max_records, "records")
     if usage.bytes >= settings.max_bytes:
-        return ApiError(
-            RESOURCE_EXHAUSTED,
-            f"the space holds its maximum of {settings.max_bytes} bytes; ask the operator to raise maxBytes",
-        )
+        return _full(view, space, settings.max_bytes, "bytes")
     return None
+
+
+def _full(view: View, space: Space, limit: int, unit: str) -> ApiError:
+    purge = "`runstate purge --all`"
+    if view.feature_level < 2:
+        then = f"then purge them with {purge}, which needs `runstate cluster feature-level 2`"
+    elif space.settings.purges_automatically:
+        then = f"which are then purged after {space.settings.purge_grace_ms // 1000} s, or at once by {purge}"
+    else:
+        then = f"then purge them with {purge}"
+    return ApiError(
+        RESOURCE_EXHAUSTED,
+        f"the space holds its maximum of {limit} {unit}; finish or stop runs (`runstate stop RUN`), {then}; "
+        f"or ask the operator to run `runstate space change {space.id} --max-{unit} NUMBER`",
+    )
+
+
+def needs_room(view: View, space: Space) -> bool:
+    """Return whether the space's ended runs should be purged automatically now."""
+    return (
+        _above(view.store.usage.get(space.id, _NOTHING), space.settings, PURGE_PERCENT)
+        and space.settings.purges_automatically
+        and not space.deleted
+        and view.feature_level >= 2
+    )
+
+
+def usage_of(view: View, space_id: str) -> tuple[int, int]:
+    """Return the records and bytes that are charged to a space."""
+    usage = view.store.usage.get(space_id, _NOTHING)
+    return usage.records, usage.bytes
 
 
 class GrowthGuard:
@@ -186,7 +226,11 @@ Days: TypeAlias = Annotated[int, Meta(ge=1, le=3650)]
 
 
 class SettingsChange(Request, frozen=True):
-    """Changes to a space's settings. Omitted settings are unchanged, or take their defaults in a new space."""
+    """Changes to a space's settings. Omitted settings are unchanged, or take their defaults in a new space.
+
+    With `autoPurge`, which is the default, a space at 90% of `maxRecords` or `maxBytes` purges its oldest ended runs
+    until it is below that. It spares a run for `purgeGraceSeconds` (default 5) after its end and its last result.
+    """
 
     max_hold_seconds: Annotated[int, Meta(ge=1, le=31_536_000)] | None = None
     max_lapses: Annotated[int, Meta(ge=1, le=1000)] | None = None
@@ -195,6 +239,11 @@ class SettingsChange(Request, frozen=True):
     result_days: Days | None = None
     event_days: Days | None = None
     event_count: Annotated[int, Meta(ge=1, le=10_000_000)] | None = None
+    auto_purge: bool | None = None
+    purge_grace_seconds: Annotated[int, Meta(ge=0, le=604_800)] | None = None
+
+
+_LATER_SETTINGS = {"settings.autoPurge": 2, "settings.purgeGraceSeconds": 2}
 
 
 class CreateSpace(Request, frozen=True):
@@ -222,6 +271,8 @@ class SettingsView(Response, frozen=True):
     result_days: int
     event_days: int
     event_count: int
+    auto_purge: bool | UnsetType = UNSET
+    purge_grace_seconds: int | UnsetType = UNSET
 
 
 class SpaceView(Response, frozen=True):
@@ -243,12 +294,16 @@ class Spaces(Response, frozen=True):
 
 
 def _view(view: View, space: Space) -> SpaceView:
-    usage = view.store.usage.get(space.id, _NOTHING)
+    usage, settings = view.store.usage.get(space.id, _NOTHING), space.settings
+    if view.feature_level >= 2:
+        settings = msgspec.structs.replace(
+            settings, auto_purge=settings.purges_automatically, purge_grace_seconds=settings.purge_grace_ms // 1000
+        )
     return SpaceView(
         id=space.id,
         name=space.name,
         organization_id=space.organization_id,
-        settings=SettingsView(*msgspec.structs.astuple(space.settings)),
+        settings=SettingsView(*msgspec.structs.astuple(settings)),
         suspended=space.suspended,
         created_at=time_text(space.created_at_ms),
         records=usage.records,
@@ -281,7 +336,13 @@ def _require_space_allowed(view: View, organization: Organization) -> None:
         )
 
 
-@operation("spaces.create", "POST /spaces", access=Access.OPERATOR, errors=(NOT_FOUND, ENTITLEMENT_EXCEEDED))
+@operation(
+    "spaces.create",
+    "POST /spaces",
+    access=Access.OPERATOR,
+    errors=(NOT_FOUND, ENTITLEMENT_EXCEEDED),
+    later_fields=_LATER_SETTINGS,
+)
 def create(context: Context, request: CreateSpace) -> SpaceView:
     """Create a space.
 
@@ -304,7 +365,14 @@ def create(context: Context, request: CreateSpace) -> SpaceView:
     return _view(context, space)
 
 
-@operation("spaces.change", "PATCH /spaces/{spaceId}", access=Access.OPERATOR, urgent=True, errors=(NOT_FOUND,))
+@operation(
+    "spaces.change",
+    "PATCH /spaces/{spaceId}",
+    access=Access.OPERATOR,
+    urgent=True,
+    errors=(NOT_FOUND,),
+    later_fields=_LATER_SETTINGS,
+)
 def change(context: Context, request: ChangeSpace) -> SpaceView:
     """Suspend or resume a space, or change its settings. Omitted fields are unchanged."""
     old = find(context, request.space_id)
@@ -316,6 +384,8 @@ def change(context: Context, request: ChangeSpace) -> SpaceView:
     if new != old:
         context.rows(SPACES).put(new)
         _set_event_retention(context, new)
+        for observer in SETTINGS_OBSERVERS:
+            observer(context, new)
     return _view(context, new)
 
 

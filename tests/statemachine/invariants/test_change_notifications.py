@@ -40,6 +40,7 @@ SILENT = {
     "cluster.genesis": "there is no space yet",
     "messages.withdraw": BOOKKEEPING,
     "spaces.delete": BOOKKEEPING,
+    "purges.step": BOOKKEEPING,
     "idempotency.forget": BOOKKEEPING,
     "timers.schedule": BOOKKEEPING,
     "allowances.turn": BY_TIME,

@@ -38,6 +38,8 @@ SMALL: dict[str, list[Any]] = {
     "maxHoldSeconds": [1, 60],
     "maxLapses": [1, 2],
     "eventCount": [1, 50],
+    "purgeGraceSeconds": [0, 5],
+    "olderThanSeconds": [0, 0, 60],
     "aggregate": ["claim:k", "scope:x", "nonsense"],
     "types": ["claim.acquired,scope.created", "claim.*,task.*", "nothing"],
     "order": ["newest", "oldest"],
@@ -155,6 +157,7 @@ IDENTIFYING = {
     "groupId",
     "taskId",
     "spaceId",
+    "purgeId",
     "keyId",
     "organizationId",
 }
@@ -170,6 +173,7 @@ PREFIXES = {
     "timerId": "tmr_",
     "mailboxId": "mbx_",
     "spaceId": "spc_",
+    "purgeId": "prg_",
     "keyId": "key_",
     "organizationId": "org_",
 }

@@ -3,21 +3,26 @@
 import argparse
 import json
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import operator_call, operator_list
 from runstate_api.cli.client.settings import add_connection_options, configure_operator_command, find_connection
+from runstate_api.cli.control import purge
+from runstate_api.cli.control.changes import add_confirmation_option
+from runstate_api.cli.core.durations import whole_seconds
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
+from runstate_api.cli.observe.listing import positive_integer
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 
 def register(commands: "Commands") -> None:
-    space = commands.add_parser("space", help="create, list, suspend, export and import spaces").add_subparsers(
-        metavar="ACTION", required=True
-    )
+    space = commands.add_parser(
+        "space", help="create, list, change, suspend, purge, export and import spaces"
+    ).add_subparsers(metavar="ACTION", required=True)
 
     create = space.add_parser("create", help="create a space and print its ID")
     create.add_argument("name", metavar="NAME", help="display name, 1 to 256 characters")
@@ -37,6 +42,8 @@ def register(commands: "Commands") -> None:
         change = space.add_parser(word, help=help_)
         change.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
         configure_operator_command(change, _change, suspended=suspended)
+
+    _register_storage_commands(space)
 
     export = space.add_parser(
         "export",
@@ -67,6 +74,44 @@ def register(commands: "Commands") -> None:
     import_.set_defaults(run=_import)
 
 
+def _register_storage_commands(space: "Commands") -> None:
+    change = space.add_parser(
+        "change",
+        help="change a space's storage limits and automatic purging",
+        description="Change a space's storage limits and automatic purging. Omitted settings are unchanged. The purge "
+        "settings require feature level 2.",
+    )
+    change.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
+    change.add_argument("--max-records", type=positive_integer, metavar="NUMBER", help="limit on stored records")
+    change.add_argument("--max-bytes", type=positive_integer, metavar="NUMBER", help="limit on stored bytes")
+    change.add_argument(
+        "--auto-purge",
+        choices=("on", "off"),
+        help="whether the space purges its oldest ended runs when it is almost full; on in a new space",
+    )
+    change.add_argument(
+        "--purge-grace",
+        type=whole_seconds,
+        metavar="DURATION",
+        help="how long automatic purging spares a run after its end and its last result; 5s in a new space",
+    )
+    configure_operator_command(change, _change_settings)
+
+    purge_ = space.add_parser(
+        "purge",
+        help="delete a space's ended runs to free storage",
+        description=f"Like `runstate purge --all`, but with the operator key: delete all ended runs. {purge.DETAILS}",
+    )
+    purge_.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
+    purge.add_age_option(purge_)
+    add_confirmation_option(purge_)
+    configure_operator_command(purge_, _purge)
+
+
+def _path(arguments: argparse.Namespace) -> str:
+    return f"/admin/v1/spaces/{quote(arguments.space_id, safe='', errors='surrogateescape')}"
+
+
 def _create(arguments: argparse.Namespace) -> int:
     body = {"name": arguments.name}
     if arguments.organization:
@@ -77,11 +122,39 @@ def _create(arguments: argparse.Namespace) -> int:
 
 
 def _change(arguments: argparse.Namespace) -> int:
-    path = f"/admin/v1/spaces/{quote(arguments.space_id, safe='', errors='surrogateescape')}"
-    changed = operator_call(find_connection(arguments), "PATCH", path, {"suspended": arguments.suspended})
+    changed = operator_call(find_connection(arguments), "PATCH", _path(arguments), {"suspended": arguments.suspended})
     state = "suspended" if changed["suspended"] else "active"
     print(json.dumps(changed, indent=2) if arguments.json else f"{changed['id']} is {state}")
     return 0
+
+
+def _change_settings(arguments: argparse.Namespace) -> int:
+    given = {
+        "maxRecords": arguments.max_records,
+        "maxBytes": arguments.max_bytes,
+        "autoPurge": None if arguments.auto_purge is None else arguments.auto_purge == "on",
+        "purgeGraceSeconds": arguments.purge_grace,
+    }
+    settings = {name: value for name, value in given.items() if value is not None}
+    if not settings:
+        raise CommandError("pass --max-records, --max-bytes, --auto-purge or --purge-grace", EXIT_USAGE)
+    space = operator_call(find_connection(arguments), "PATCH", _path(arguments), {"settings": settings})
+    now = space["settings"]
+    purging = f"on, after {now['purgeGraceSeconds']}s" if now.get("autoPurge") else "off"
+    summary = (
+        f"{space['id']} holds {space['records']:,} of {now['maxRecords']:,} records and {space['bytes']:,} of "
+        f"{now['maxBytes']:,} bytes; automatic purging is {purging}"
+    )
+    print(json.dumps(space, indent=2) if arguments.json else summary)
+    return 0
+
+
+def _purge(arguments: argparse.Namespace) -> int:
+    connection, path = find_connection(arguments), _path(arguments)
+    purge.confirm_all(arguments, arguments.space_id)
+    started = operator_call(connection, "POST", f"{path}/purges", {"olderThanSeconds": arguments.older_than or 0})
+    done = purge.wait_until_done(started, lambda rest: operator_call(connection, "GET", path + rest))
+    return purge.report_purge(arguments, done)
 
 
 def _list(arguments: argparse.Namespace) -> int:
@@ -90,10 +163,17 @@ def _list(arguments: argparse.Namespace) -> int:
         print(json.dumps(spaces, indent=2))
         return 0
     rows = [
-        (space["id"], space["name"], "suspended" if space["suspended"] else "", space["records"]) for space in spaces
+        (space["id"], space["name"], "suspended" if space["suspended"] else "", space["records"], _used(space))
+        for space in spaces
     ]
-    print(table(("ID", "NAME", "STATE", "RECORDS"), rows))
+    print(table(("ID", "NAME", "STATE", "RECORDS", "FULL"), rows))
     return 0
+
+
+def _used(space: dict[str, Any]) -> str:
+    """Return the share of the storage limit that the space is closer to."""
+    limits = space["settings"]
+    return f"{max(100 * space['records'] // limits['maxRecords'], 100 * space['bytes'] // limits['maxBytes'])}%"
 
 
 def _export(arguments: argparse.Namespace) -> int:

@@ -199,7 +199,7 @@ def _delete(context: Context, barrier: Barrier) -> None:
 def find(view: View, barrier_id: str) -> Barrier:
     """Return the barrier with this ID in the request's space. Raises NOT_FOUND."""
     barrier = view.rows(BARRIERS).get(barrier_id)
-    if barrier is None or barrier.space != view.space:
+    if barrier is None or barrier.space != view.space or runs.is_purged(view, view.rows(runs.RUNS)[barrier.scope_id]):
         raise ApiError(NOT_FOUND, f"there is no barrier {barrier_id!r} in this space")
     return barrier
 
@@ -211,7 +211,7 @@ def find_by_name(view: View, scope_id: str, name: str) -> Barrier | None:
 
 def run_has_ended(view: View, barrier: Barrier) -> bool:
     """Return whether the barrier's run has ended, even if the sweep has not processed that yet."""
-    return runs.ended(view, runs.find(view, barrier.scope_id)) is not None
+    return runs.ended(view, view.rows(runs.RUNS)[barrier.scope_id]) is not None
 
 
 def effective_state(view: View, barrier: Barrier) -> str:

@@ -30,6 +30,7 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import amounts, spending
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.state import Budget
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Sum, Table, Topic
@@ -199,6 +200,7 @@ RESPONSES = Table(
 
 RELEASED_RETENTION_MS = 86_400_000  # wall time
 ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, for settled and voided reservations
+RETRY_RETENTION_MS = 15 * 60_000  # the same if their run is purged early; a settlement can still be retried
 ENDED_MAX = 250_000  # ended reservations per space; the oldest are evicted first
 PARTS_MAX = 10_000  # partial settlements per reservation
 OVERDUE_MAX = 256  # overdue but unswept reservations of a budget that one operation examines
@@ -490,6 +492,16 @@ def topics(budget_id: str) -> tuple[Topic, ...]:
 # ---------------------------------------------------------------------- table
 
 
+def _run_if_closed(reservation: Reservation) -> str | None:
+    """Return the run of a reservation that its client has ended, if it is kept for longer than retries need."""
+    kept_ms = (reservation.forget_at_ms or 0) - (reservation.ended_at_ms or 0)
+    return reservation.scope_id if kept_ms > RETRY_RETENTION_MS and reservation.provisional_minor is UNSET else None
+
+
+CLOSED_IN_RUN: Ordered[Reservation] = Ordered(
+    group=_run_if_closed, order=lambda r: r.id, states=(SETTLED, VOIDED), key=lambda _, id_: id_
+)
+
 RESERVATIONS = Table(
     "reservations",
     Reservation,
@@ -497,7 +509,7 @@ RESERVATIONS = Table(
     space=lambda r: r.space,
     weight=lambda r: 512 + len(r.holder) + len(r.model or ""),
     topic=lambda r: r.budget_id,
-    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN),
+    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN, CLOSED_IN_RUN),
     due=(Due("reservations.turn", "wall", at=next_deadline_ms, run=_expire_or_purge),),
 )
 
@@ -510,6 +522,24 @@ def _expire_in_run(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
+def _remove_closed(context: Context, scope_id: str, budget: int) -> int:
+    """Delete the settled and voided reservations of a run that is purged early, or schedule that for recent ones.
+
+    Expired reservations keep their retention period, because their clients may still report what they spent.
+    """
+    if not runs.is_purged(context, context.rows(runs.RUNS)[scope_id]):
+        return 0
+    rows, left = context.rows(RESERVATIONS), budget
+    while left > 0 and (closed := rows.first(CLOSED_IN_RUN, scope_id)) is not None:
+        forget_at_ms = (closed.ended_at_ms or 0) + RETRY_RETENTION_MS
+        if forget_at_ms <= context.wall_now_ms:
+            left -= _delete(context, closed, left)
+        else:
+            rows.put(msgspec.structs.replace(closed, forget_at_ms=forget_at_ms))
+            left -= 1
+    return budget - left
+
+
 def _remove_in_space(context: Context, space: str, budget: int) -> int:
     """Delete a space's reservations. Its runs have already been purged, so none is active."""
     left = budget
@@ -518,5 +548,6 @@ def _remove_in_space(context: Context, space: str, budget: int) -> int:
     return budget - left
 
 
-cleanup_hooks.register_run("reservations", remove=_expire_in_run)
+cleanup_hooks.register_run("reservations", remove=_expire_in_run, in_use=cleanup_hooks.has_any(RESERVATIONS, IN_RUN))
+cleanup_hooks.register_run("reservations.closed", remove=_remove_closed)
 cleanup_hooks.register_space("reservations", remove=_remove_in_space)

@@ -242,4 +242,4 @@ wait_queue.declare(
     leased=True,
     check=waiter_probes.check,
 )
-cleanup_hooks.register_run("claims", remove=_remove)
+cleanup_hooks.register_run("claims", remove=_remove, in_use=cleanup_hooks.has_any(CLAIMS, HELD_IN_RUN))

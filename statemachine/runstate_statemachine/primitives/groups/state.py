@@ -292,7 +292,7 @@ def record_task_end(context: Context, member: Member, state: str) -> Group:
 def find(view: View, group_id: str) -> Group:
     """Return the group with this ID in the request's space. Raises NOT_FOUND."""
     group = view.rows(GROUPS).get(group_id)
-    if group is None or group.space != view.space:
+    if group is None or group.space != view.space or runs.is_purged(view, view.rows(RUNS)[group.owning_run_id]):
         raise ApiError(
             NOT_FOUND, f"task group {group_id!r} not found in this space; it may be past its retention period"
         )

@@ -353,4 +353,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
 
 
 wait_queue.HOLD_OBSERVERS.append(_on_waiter_changed)
-cleanup_hooks.register_run("holds", remove=_remove)
+cleanup_hooks.register_run("holds", remove=_remove, in_use=cleanup_hooks.has_any(HOLDS, HELD_IN_RUN))

@@ -212,6 +212,7 @@ def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
 def _finish(context: Context, once: Once, state: str, **changes: Any) -> Once:
     """Move a key to DONE or FAILED. This is the only transition to a final state."""
     assert once.state not in (DONE, FAILED), once
+    runs.note_result(context, once.scope_id)
     return context.rows(ONCE).put(_extend_retention(context, msgspec.structs.replace(once, state=state, **changes)))
 
 
@@ -313,4 +314,4 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-cleanup_hooks.register_run("once", remove=_remove)
+cleanup_hooks.register_run("once", remove=_remove, in_use=cleanup_hooks.has_any(ONCE, HELD_IN_RUN))

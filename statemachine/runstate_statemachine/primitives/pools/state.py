@@ -361,7 +361,7 @@ wait_queue.declare(
     describe=lambda view, queue_id: {"permitId": queue_id, "name": view.rows(POOLS)[queue_id].name},
     parent=lambda view, queue_id: keyed.parent_of(view.rows(POOLS)[queue_id]),
 )
-cleanup_hooks.register_run("grants", remove=_remove)
+cleanup_hooks.register_run("grants", remove=_remove, in_use=cleanup_hooks.has_any(GRANTS, HELD_IN_RUN))
 cleanup_hooks.register_space("permits", cleanup_hooks.delete_step(POOLS, POOLS_IN_SPACE))
 cleanup_hooks.register_space("permits.keys", cleanup_hooks.delete_step(POOLS, keyed.IN_SPACE))
 

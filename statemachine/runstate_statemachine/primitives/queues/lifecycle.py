@@ -37,6 +37,7 @@ from runstate_statemachine.primitives.queues.records import (
     DISCARDED,
     EXPIRED,
     FAILED,
+    HELD_IN_RUN,
     IN_RUN,
     INDEXES,
     LEASE_EXPIRED,
@@ -208,6 +209,8 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
     )
     emit(context, state, ended, held=message.state == LEASED, **facts)
     if ended.task:
+        if message.state == LEASED:
+            runs.note_result(context, ended.scope_id)
         for name in TASK_ENDED_ORDER:
             _TASK_ENDED_HOOKS[name](context, ended)
     return ended
@@ -341,7 +344,9 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return len(found)
 
 
-cleanup_hooks.register_run("messages", end=_cancel_pending, remove=_remove)
+cleanup_hooks.register_run(
+    "messages", end=_cancel_pending, remove=_remove, in_use=cleanup_hooks.has_any(MESSAGES, HELD_IN_RUN)
+)
 
 
 # ---------------------------------------------------------------------- enqueueing

@@ -266,7 +266,7 @@ def _emit(context: Context, type_: str, timer: Timer, fire_at_ms: int, **more: A
 def find(view: View, timer_id: str) -> Timer:
     """Return the timer with this ID in the request's space. Raises NOT_FOUND."""
     timer = view.rows(TIMERS).get(timer_id)
-    if timer is None or timer.space != view.space:
+    if timer is None or timer.space != view.space or runs.is_purged(view, view.rows(runs.RUNS)[timer.scope_id]):
         raise ApiError(NOT_FOUND, f"there is no timer {timer_id!r} in this space")
     return timer
 
@@ -278,7 +278,7 @@ def find_by_name(view: View, scope_id: str, name: str) -> Timer | None:
 
 def run_has_ended(view: View, timer: Timer) -> bool:
     """Return whether the timer's run has ended, even if the sweep has not processed that yet."""
-    return runs.ended(view, runs.find(view, timer.scope_id)) is not None
+    return runs.ended(view, view.rows(runs.RUNS)[timer.scope_id]) is not None
 
 
 def effective_state(view: View, timer: Timer) -> str:

@@ -43,3 +43,16 @@ def test_a_wrong_operator_key_is_refused(shared_cluster: Cluster, tmp_path: Path
     assert refused.status == 70
     assert refused.err.startswith("runstate: UNAUTHENTICATED: ")
     assert "wrong" not in refused.err
+
+
+def test_the_operator_limits_a_space_and_purges_it_when_it_is_full(shared_cluster: Cluster, tmp_path: Path) -> None:
+    space, node, flags = shared_cluster.space(), shared_cluster.leader(), operator_flags(shared_cluster)
+    old = space.do(node, "PUT", "/runs/old", {})["id"]
+    space.do(node, "POST", f"/scopes/{old}/complete", {})
+    changed = run(tmp_path, "space", "change", space.id, "--max-bytes", "700", "--auto-purge", "off", *flags)
+    assert changed.out.endswith(" of 700 bytes; automatic purging is off\n")
+    assert f"`runstate space change {space.id} --max-bytes" in str(space.call(node, "PUT", "/runs/new", {}).body)
+    assert run(tmp_path, "space", "purge", space.id, "--yes", *flags).out.startswith("purged 1 run; ")
+    changed = run(tmp_path, "space", "change", space.id, "--auto-purge", "on", "--purge-grace", "1m", *flags)
+    assert changed.out.endswith("automatic purging is on, after 60s\n")
+    assert space.call(node, "GET", f"/scopes/{old}").status == 404

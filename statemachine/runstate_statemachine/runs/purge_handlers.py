@@ -1,0 +1,153 @@
+"""The API for purging ended runs on request, with a key of the space or with the operator key."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, TypeAlias
+
+from msgspec import Meta
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import Access, operation, query
+from runstate_statemachine.runs import purging
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.purging import DONE, PURGES, RUNNING, Purge
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.types import Id, Request, Response, WaitMs
+from runstate_statemachine.store.tables import Topic
+from runstate_statemachine.tenancy import spaces
+
+Age: TypeAlias = Annotated[int, Meta(ge=0, le=315_360_000)]
+
+
+class CreatePurge(Request, frozen=True):
+    """Give either `scopeId`, to purge one run, or `olderThanSeconds`, to purge all runs that ended that long ago."""
+
+    scope_id: Id | None = None
+    older_than_seconds: Age | None = None
+
+
+class PurgeSpace(Request, frozen=True):
+    """`olderThanSeconds` selects the runs that ended at least that long ago."""
+
+    space_id: Id
+    older_than_seconds: Age
+
+
+class GetPurge(Request, frozen=True):
+    purge_id: Id
+    wait_ms: WaitMs = 0
+
+
+class GetSpacePurge(Request, frozen=True):
+    space_id: Id
+    purge_id: Id
+    wait_ms: WaitMs = 0
+
+
+class PurgeView(Response, frozen=True):
+    """A purge and its progress.
+
+    `purged` counts runs without their descendants. `skipped` counts the runs that were kept because a client still
+    holds a lease or a budget reservation in them. `freedRecords` and `freedBytes` are what the space's usage fell by.
+    """
+
+    id: str
+    state: Literal["RUNNING", "DONE"]
+    purged: int
+    skipped: int
+    freed_records: int
+    freed_bytes: int
+
+
+def _view(purge: Purge) -> PurgeView:
+    state = DONE if purge.state == DONE else RUNNING
+    return PurgeView(purge.id, state, purge.purged, purge.skipped, purge.freed_records, purge.freed_bytes)
+
+
+def _find(view: View, space_id: str, purge_id: str) -> Purge:
+    purge = view.rows(PURGES).get(purge_id)
+    if purge is None or purge.space != space_id or purge.automatic:
+        minutes = purging.RETENTION_MS // 60_000
+        raise ApiError(
+            NOT_FOUND, f"purge {purge_id!r} not found in this space; a finished purge is kept for {minutes} minutes"
+        )
+    return purge
+
+
+def _topics(view: View, request: GetPurge | GetSpacePurge) -> list[Topic]:
+    return [(PURGES.name, request.purge_id)]
+
+
+def _is_done(response: PurgeView) -> bool:
+    return response.state == DONE
+
+
+def _find_ended(view: View, scope_id: str) -> runs.Run:
+    run = runs.find(view, scope_id)
+    if runs.ended(view, run) is None:
+        raise ApiError(CONFLICT, f"failed to purge run {run.id}: it is active; finish or stop it first")
+    if run.holds_results_of_parent:
+        raise ApiError(
+            CONFLICT,
+            f"failed to purge run {run.id}: it holds the results of a task group of run {run.parent_id}; "
+            "purge that run instead",
+        )
+    return run
+
+
+@operation(
+    "purges.create", "POST /purges", audited=True, idempotent=True, urgent=True, errors=(NOT_FOUND, CONFLICT), since=2
+)
+def create(context: Context, request: CreatePurge) -> PurgeView:
+    """Start to delete ended runs with their descendants and results, to free storage. This cannot be undone.
+
+    It works in a full space, and while the cluster rejects new work. Budgets keep their spending. A run in which a
+    client still holds a lease or a reservation is skipped. Poll `GET /purges/{purgeId}` for the result. Fails with
+    CONFLICT if `scopeId` is an active run, or the run of a task group that has a parent.
+    """
+    if request.scope_id is not None and request.older_than_seconds is None:
+        purge = purging.start_for_run(context, _find_ended(context, request.scope_id))
+    elif request.scope_id is None and request.older_than_seconds is not None:
+        purge = purging.start_for_space(context, context.space, request.older_than_seconds * 1000)
+    else:
+        raise ApiError(
+            VALIDATION_FAILED,
+            "give either scopeId, to purge one run, or olderThanSeconds, which is 0 for all ended runs",
+        )
+    context.mark_created()
+    return _view(purge)
+
+
+@query("purges.get", "GET /purges/{purgeId}", errors=(NOT_FOUND,), topics=_topics, settled=_is_done)
+def get(view: View, request: GetPurge) -> PurgeView:
+    """Get a purge, waiting up to `waitMs` for it to finish. A finished purge is kept for 5 minutes."""
+    return _view(_find(view, view.space, request.purge_id))
+
+
+@operation(
+    "spaces.purge",
+    "POST /spaces/{spaceId}/purges",
+    access=Access.OPERATOR,
+    idempotent=True,
+    urgent=True,
+    errors=(NOT_FOUND,),
+    since=2,
+)
+def purge_space(context: Context, request: PurgeSpace) -> PurgeView:
+    """Start to purge the ended runs of a space, as its own keys can with `POST /purges`. It may be suspended."""
+    space = spaces.find(context, request.space_id)
+    context.mark_created()
+    return _view(purging.start_for_space(context, space.id, request.older_than_seconds * 1000))
+
+
+@query(
+    "spaces.get-purge",
+    "GET /spaces/{spaceId}/purges/{purgeId}",
+    access=Access.OPERATOR,
+    errors=(NOT_FOUND,),
+    topics=_topics,
+    settled=_is_done,
+)
+def get_of_space(view: View, request: GetSpacePurge) -> PurgeView:
+    """Get a purge of a space, waiting up to `waitMs` for it to finish."""
+    return _view(_find(view, request.space_id, request.purge_id))

@@ -1,0 +1,223 @@
+"""Purge ended runs before their retention period is over: on request, or because their space is almost full.
+
+A `Purge` is a job that takes ended runs oldest first, in bounded steps. For each run it does the following:
+
+1. It waits for the teardown, so that every waiter has been told that the run has ended.
+2. It walks the subtree, and skips the run if a client still holds a lease or reservation there. Deleting those would
+   hand out a slot or money that is in use. An ended run grants nothing new, so the result of the walk stays valid.
+3. It marks the run as purged. From that entry on the subtree is not found, so no reader sees a part of it.
+4. It deletes the records, with the hooks that the end of the retention period uses.
+
+A space has one automatic purge while its usage is at least PURGE_PERCENT of a limit. That purge spares a run for the
+space's `purgeGraceSeconds` after its end and after its last result, so that waiting clients can read the results.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import PURGEABLE, RUNS, TEARDOWNS, Run
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table
+from runstate_statemachine.tenancy import spaces
+from runstate_statemachine.tenancy.spaces import SPACES, Space
+
+STEP_RECORDS = 512  # runs visited and records deleted per step
+RESCAN_MS = 2_000  # lease time after which an automatic purge looks again at the runs that it skipped
+RETENTION_MS = 5 * 60_000  # lease time for which the result of a requested purge can be read
+
+RUNNING: Literal["RUNNING"] = "RUNNING"
+DONE: Literal["DONE"] = "DONE"
+
+event_types(
+    scope_purged="an ended run was purged with its descendants before the end of its retention period; `reason` is "
+    "`space_full` or `requested`"
+)
+
+
+class Purge(Record, frozen=True):
+    """A purge and its progress. It is not charged to the space, because it must work when the space is full.
+
+    Attributes:
+        id: The space's ID for its automatic purge.
+        at_ms: The lease time of the next step or, once the purge is done, at which this record is deleted.
+        scope_id: The only run to purge, or None to purge all that ended by the wall time `ended_by_ms`.
+        after: The position in `runs.PURGEABLE` of the last run that was taken.
+        current: The run that is being walked or deleted.
+        path: The position of the walk, as in `Teardown`. Empty once the run is marked.
+        purged: The runs that this purge marked, not counting their descendants.
+        skipped: The runs that were in use.
+    """
+
+    id: str
+    space: str
+    at_ms: int
+    state: str = RUNNING
+    scope_id: str | None = None
+    ended_by_ms: int = 0
+    after: tuple[int, str] | None = None
+    current: str | None = None
+    path: tuple[str, ...] = ()
+    purged: int = 0
+    skipped: int = 0
+    freed_records: int = 0
+    freed_bytes: int = 0
+
+    @property
+    def automatic(self) -> bool:
+        return self.id == self.space
+
+
+# ---------------------------------------------------------------------- starting
+
+
+def start_for_run(context: Context, run: Run) -> Purge:
+    """Start to purge one ended run."""
+    purge = Purge(context.new_id("prg"), run.space, context.lease_now_ms, scope_id=run.id)
+    return context.rows(PURGES).put(_take(purge, run))
+
+
+def start_for_space(context: Context, space_id: str, older_than_ms: int) -> Purge:
+    """Start to purge the runs of a space that ended at least `older_than_ms` ago."""
+    ended_by_ms = context.wall_now_ms - older_than_ms
+    return context.rows(PURGES).put(
+        Purge(context.new_id("prg"), space_id, context.lease_now_ms, ended_by_ms=ended_by_ms)
+    )
+
+
+def start_if_needed(context: Context, space_id: str) -> None:
+    """Start the automatic purge of a space that needs room and has ended runs, unless it exists."""
+    if context.rows(RUNS).count(PURGEABLE, space_id) and space_id not in context.rows(PURGES):
+        space = context.rows(SPACES).get(space_id)
+        if space is not None and spaces.needs_room(context, space):
+            context.rows(PURGES).put(Purge(space_id, space_id, context.lease_now_ms))
+
+
+def _on_settings_changed(context: Context, space: Space) -> None:
+    """Apply new limits or a new grace period now, also to a purge that is sleeping."""
+    purge = context.rows(PURGES).get(space.id)
+    if purge is None:
+        start_if_needed(context, space.id)
+    else:
+        context.rows(PURGES).put(replace(purge, at_ms=context.lease_now_ms))
+
+
+# ---------------------------------------------------------------------- steps
+
+
+def _step(context: Context, purge: Purge) -> None:
+    context.space = purge.space
+    space = context.rows(SPACES)[purge.space]
+    if purge.state == DONE or space.deleted:
+        context.rows(PURGES).delete(purge.id)
+        return
+    grace_ms = space.settings.purge_grace_ms if purge.automatic else 0
+    left = STEP_RECORDS
+    while left > 0:
+        if purge.path:
+            purge, spent = _walk(context, purge, grace_ms, left)
+        elif purge.current is not None:
+            purge, spent = _delete(context, purge, purge.current, left)
+        elif (run := _next_run(context, purge, space)) is not None:
+            purge, spent = _take(purge, run), 1
+        else:
+            _finish(context, purge, space)
+            return
+        left -= spent
+    context.rows(PURGES).put(replace(purge, at_ms=context.lease_now_ms + 1))
+
+
+def _next_run(view: View, purge: Purge, space: Space) -> Run | None:
+    if purge.scope_id is not None or (purge.automatic and not spaces.needs_room(view, space)):
+        return None
+    ended_by_ms = view.wall_now_ms - space.settings.purge_grace_ms if purge.automatic else purge.ended_by_ms
+    run = next(view.rows(RUNS).ordered(PURGEABLE, space.id, after=purge.after), None)
+    return None if run is None or (run.ended_at_ms or 0) > ended_by_ms else run
+
+
+def _take(purge: Purge, run: Run) -> Purge:
+    return replace(purge, after=PURGEABLE.order(run), current=run.id, path=(run.id,))
+
+
+def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[Purge, int]:
+    """Check up to `budget` runs of the current subtree, and mark it after the last. Also return the budget spent."""
+    rows, teardowns, path = context.rows(RUNS), context.rows(TEARDOWNS), list(purge.path)
+    top = rows.get(path[0])
+    if top is None or runs.is_purged(context, top):  # by its retention period or by another purge
+        return replace(purge, path=()), 1
+    if any(run.id in teardowns for run in runs.lineage(context, top)):
+        return purge, budget
+    for spent in range(1, budget + 1):
+        run = rows.get(path[-1])
+        if run is not None and run.id in teardowns:
+            break
+        if run is not None and _in_use(context, run, grace_ms):
+            return replace(purge, current=None, path=(), skipped=purge.skipped + 1), spent
+        runs.walk_on(rows, path, descend=run is not None)
+        if not path:
+            _mark(context, top, "space_full" if purge.automatic else "requested")
+            return replace(purge, path=(), purged=purge.purged + 1), spent
+    return replace(purge, path=tuple(path)), budget
+
+
+def _in_use(view: View, run: Run, grace_ms: int) -> bool:
+    # Lease time stops during an outage, so clients get the whole grace period to read.
+    if run.last_outcome_ms is not UNSET and run.last_outcome_ms + grace_ms > view.lease_now_ms:
+        return True
+    return cleanup_hooks.run_in_use(view, run.id)
+
+
+def _mark(context: Context, run: Run, reason: str) -> None:
+    context.rows(RUNS).put(replace(run, purged=True))
+    context.emit("scope.purged", ("scope", run.id), run.id, name=run.name, parentId=run.parent_id, reason=reason)
+
+
+def _delete(context: Context, purge: Purge, scope_id: str, budget: int) -> tuple[Purge, int]:
+    """Delete up to `budget` records of the current subtree. Also return the budget spent."""
+    records, size = spaces.usage_of(context, purge.space)
+    spent = runs.remove_subtree(context, scope_id, budget)
+    records_left, size_left = spaces.usage_of(context, purge.space)
+    purge = replace(
+        purge,
+        current=scope_id if scope_id in context.rows(RUNS) else None,
+        freed_records=purge.freed_records + records - records_left,
+        freed_bytes=purge.freed_bytes + size - size_left,
+    )
+    return purge, max(spent, 1)
+
+
+def _finish(context: Context, purge: Purge, space: Space) -> None:
+    """End a purge that has no run left to take. An automatic one sleeps if it is still needed."""
+    rows, now_ms = context.rows(PURGES), context.lease_now_ms
+    if not purge.automatic:
+        rows.put(replace(purge, state=DONE, at_ms=now_ms + RETENTION_MS))
+        return
+    oldest = context.rows(RUNS).first(PURGEABLE, space.id)
+    if oldest is None or not spaces.needs_room(context, space):
+        rows.delete(purge.id)
+        return
+    grace_left_ms = (oldest.ended_at_ms or 0) + space.settings.purge_grace_ms - context.wall_now_ms
+    rows.put(Purge(space.id, space.id, now_ms + (grace_left_ms if grace_left_ms > 0 else RESCAN_MS)))
+
+
+# ---------------------------------------------------------------------- table
+
+IN_SPACE: Ordered[Purge] = Ordered(group=lambda p: p.space, order=lambda p: p.id, fixed=True)
+
+PURGES = Table(
+    "purges",
+    Purge,
+    key=lambda p: p.id,
+    indexes=(IN_SPACE,),
+    due=(Due("purges.step", "lease", at=lambda p: p.at_ms, run=_step),),
+)
+
+cleanup_hooks.register_space("purges", cleanup_hooks.delete_step(PURGES, IN_SPACE))
+spaces.SETTINGS_OBSERVERS.append(_on_settings_changed)

@@ -1,0 +1,52 @@
+"""`runstate purge`."""
+
+import io
+import json
+
+import pytest
+
+
+def ended(space, name):
+    run = space.scope(name)
+    space.do("POST", f"/scopes/{run}/complete", {})
+    return run
+
+
+def remaining(space):
+    return [run["id"] for run in space.do("GET", "/scopes")["scopes"]]
+
+
+def test_a_name_selects_the_latest_ended_run_and_needs_confirmation(space, monkeypatch):
+    earlier, latest, active = ended(space, "nightly"), ended(space, "nightly"), space.scope("nightly")
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    assert space.run("purge", "nightly").status == 64
+    assert remaining(space) == [earlier, latest, active]
+    assert space.run("purge", "nightly", "--yes").out == "purged 1 run; freed 1 records, 519 bytes\n"
+    assert remaining(space) == [earlier, active]
+
+
+def test_all_ended_runs_are_purged_except_those_in_use(space):
+    ended(space, "old")
+    space.server.advance("2h")
+    ended(space, "young")
+    busy = space.scope("busy")
+    space.claim(busy, "key", "ann")
+    space.do("POST", f"/scopes/{busy}/cancel", {})
+    assert json.loads(space.run("purge", "--older-than", "1h", "--yes", "--json").out)["purged"] == 1
+    assert "; skipped 1 run in which a client still holds a lease" in space.run("purge", "--all", "--yes").out
+    refused = space.run("purge", "busy", "--yes")
+    assert refused.status == 70
+    assert "Retry when the lease has expired" in refused.err
+    assert remaining(space) == [busy]
+
+
+def test_an_active_run_is_not_purged(space):
+    run = space.scope("nightly")
+    assert "it is active" in space.run("purge", "nightly", "--yes").err
+    assert "it is active" in space.run("purge", run, "--yes").err
+    assert space.run("purge", "--all", "--yes").out.startswith("no ended run to purge")
+
+
+@pytest.mark.parametrize("arguments", [(), ("nightly", "--all"), ("nightly", "--older-than", "1h")])
+def test_the_command_needs_either_a_run_or_a_selection(space, arguments):
+    assert space.run("purge", *arguments, "--yes").status == 64
