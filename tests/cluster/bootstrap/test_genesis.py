@@ -352,8 +352,10 @@ def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path
     async def work(three: Nodes) -> None:
         three.wait()
         two = {name: three.peers[name] for name in ("n1", "n2")}
-        with pytest.raises(BootstrapError, match="lists n1, n2, but n1 was configured with n1, n2, n3"):
+        with pytest.raises(BootstrapError, match="1, 3, 5 or 7 members for a new cluster, not 2"):
             await bootstrap(two)
+        with pytest.raises(BootstrapError, match="lists n1, but n1 was configured with n1, n2, n3"):
+            await bootstrap({"n1": three.peers["n1"]})
         assert not three.directory("n1").has_wal
 
     nodes(loop, tmp_path, work)

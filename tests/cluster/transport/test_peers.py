@@ -34,6 +34,7 @@ class Member:
     """A transport and a record of its callbacks."""
 
     def __init__(self, node_id: str, addresses: dict[str, str], me: PeerInfo | None = None, **options: Any) -> None:
+        self.addresses = addresses
         self.heard: list[tuple[str, Any]] = []
         self.events: list[str] = []
         self.turns = 0  # event loop passes with at least one callback
@@ -322,7 +323,7 @@ def test_a_lost_connection_is_told_to_both_and_dialled_again(loop: LoopFactory) 
 @both_loops
 def test_a_node_that_comes_back_with_an_empty_disk_is_another_incarnation(loop: LoopFactory) -> None:
     async def work(one: Member) -> None:
-        addresses = one.transport._addresses
+        addresses = one.addresses
         for incarnation in (22, 99):
             two = Member("n2", addresses, info("n2", incarnation=incarnation))
             await two.transport.start()
@@ -341,7 +342,7 @@ def test_a_node_that_comes_back_with_an_empty_disk_is_another_incarnation(loop: 
 def test_a_node_that_moved_is_found_where_it_is_now(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         await one.transport.close()
-        moved = {**two.transport._addresses, "n1": free_addresses(1)[0]}
+        moved = {**two.addresses, "n1": free_addresses(1)[0]}
         with pytest.raises(TransportError, match="the address of n1, 'nowhere', is not host:port"):
             two.transport.set_addresses({**moved, "n1": "nowhere"})
         two.transport.set_addresses(moved)
@@ -832,7 +833,7 @@ def test_a_stopped_transport_is_silent(loop: LoopFactory) -> None:
 def test_a_port_in_use_is_told(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         with pytest.raises(TransportError, match=r"failed to listen for peers on 127\.0\.0\.1"):
-            await Member("n1", one.transport._addresses).transport.start()
+            await Member("n1", one.addresses).transport.start()
 
     cluster(loop, work)
 

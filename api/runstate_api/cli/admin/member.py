@@ -4,6 +4,7 @@ import argparse
 import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeAlias
 from urllib.parse import quote
 
@@ -22,8 +23,10 @@ if TYPE_CHECKING:
 
 REMOVE_WAIT_SECONDS = 60
 POLL_INTERVAL_SECONDS = 0.2
+_NOT_ADMITTED = "not admitted"
 
-Member: TypeAlias = dict[str, Any]  # an item of `members` in GET /admin/v1/cluster
+View: TypeAlias = dict[str, Any]  # the response of GET /admin/v1/cluster
+Member: TypeAlias = dict[str, Any]  # one of its `members`
 
 
 def register(commands: "Commands") -> None:
@@ -31,7 +34,7 @@ def register(commands: "Commands") -> None:
         "member",
         help="list, add or remove the nodes of a running cluster",
         description="List, add or remove the nodes of a running cluster. One change runs at a time. Clients keep "
-        "working, and no lease ends.",
+        "their leases, as long as their endpoints include a member.",
     )
     actions = member.add_subparsers(metavar="ACTION", required=True)
     configure_operator_command(actions.add_parser("list", help="list the voters and learners"), _list)
@@ -51,7 +54,8 @@ def register(commands: "Commands") -> None:
         "remove",
         help="remove a node, which may be the leader",
         description="Remove a voter or a learner, running or not. A leader first transfers leadership, and the removed "
-        "node exits. The command fails if the connected voters that remain would not form a quorum.",
+        "node exits. The command fails if the connected voters that remain would not form a quorum. Clients do "
+        "not discover nodes, so first make sure that their endpoints include one that remains.",
     )
     remove.add_argument("node_id", metavar="NODE", help="ID of the node")
     _add_wait_option(remove, "how long to wait until the node has left the member list", REMOVE_WAIT_SECONDS)
@@ -71,6 +75,9 @@ def _list(arguments: argparse.Namespace) -> int:
         return 0
     rows = [(m["id"], _membership(m), m["state"], m.get("peerAddress"), m["url"], m["lag"]) for m in members]
     print(table(("NODE", "MEMBERSHIP", "STATE", "PEER ADDRESS", "URL", "LAG"), rows))
+    for member in members:
+        if _membership(member) == _NOT_ADMITTED:
+            print(f"\n{member['id']} has a new disk, and votes again after `runstate node admit {member['id']}`.")
     if view["leader"] is None:
         print(f"\n{view['node']} has no leader, so this list may be outdated.")
     return 0
@@ -78,7 +85,7 @@ def _list(arguments: argparse.Namespace) -> int:
 
 def _membership(member: Member) -> str:
     listed: str = member.get("membership", "voter")  # older releases do not report it
-    return "not admitted" if listed == "voter" and member["counts"] is False else listed
+    return _NOT_ADMITTED if listed == "voter" and member["counts"] is False else listed
 
 
 def _add(arguments: argparse.Namespace) -> int:
@@ -107,13 +114,9 @@ def _add(arguments: argparse.Namespace) -> int:
 
 def _remove(arguments: argparse.Namespace) -> int:
     connection, node_id = find_connection(arguments), arguments.node_id
-    view = _view(connection)
-    _require_level(view)
-    # The removed node stops serving, and may be the only configured endpoint.
-    others = [member["url"] for member in view["members"] if member["url"] and member["id"] != node_id]
-    connection = msgspec.structs.replace(connection, endpoints=tuple(dict.fromkeys((*connection.endpoints, *others))))
+    _require_level(_view(connection))
     removed = operator_call(connection, "POST", f"/admin/v1/cluster/members/{quote(node_id, safe='')}/remove", {})
-    if arguments.wait and not _wait(connection, node_id, arguments.wait, lambda member: member is None):
+    if arguments.wait and not _wait(connection, node_id, arguments.wait, _has_left):
         raise CommandError(
             f"{node_id} no longer votes, but could not be seen to leave the member list. It leaves automatically when "
             "the remaining voters have a leader; check them with `runstate member list`"
@@ -122,7 +125,7 @@ def _remove(arguments: argparse.Namespace) -> int:
         print(json.dumps(removed, indent=2))
         return 0
     voters = removed["voters"]
-    print(f"Removed {node_id}. Voters: {', '.join(voters)}.")
+    print(f"Removed {node_id}. Voters: {', '.join(voters)}. Take {node_id} out of your clients' RUNSTATE_ENDPOINTS.")
     if len(voters) % 2 == 0:
         print(f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}: add or remove one more.")
     return 0
@@ -130,7 +133,7 @@ def _remove(arguments: argparse.Namespace) -> int:
 
 def wait_until_voter(connection: Connection, node_id: str, seconds: float) -> None:
     """Wait until a learner is a voter. Raises CommandError if it is not one in time."""
-    if not _wait(connection, node_id, seconds, lambda member: member is not None and bool(member["counts"])):
+    if not _wait(connection, node_id, seconds, _is_voter):
         member = _find(_view(connection), node_id)
         if member is None:
             raise CommandError(f"{node_id} was removed before it became a voter")
@@ -142,33 +145,39 @@ def wait_until_voter(connection: Connection, node_id: str, seconds: float) -> No
         )
 
 
-def _wait(connection: Connection, node_id: str, seconds: float, is_done: Callable[[Member | None], bool]) -> bool:
-    """Poll the endpoints in turn until one that has a leader shows the member as done. Returns False on timeout."""
+def _has_left(view: View, node_id: str) -> bool:
+    if view["node"] == node_id:  # the others disconnect it, so it may never apply the last entry about itself
+        return not any(member["connected"] for member in view["members"] if member["id"] != node_id)
+    return view["leader"] is not None and _find(view, node_id) is None
+
+
+def _is_voter(view: View, node_id: str) -> bool:
+    member = _find(view, node_id)
+    return member is not None and bool(member["counts"])
+
+
+def _wait(connection: Connection, node_id: str, seconds: float, is_done: Callable[[View, str], bool]) -> bool:
+    """Poll all endpoints until the view of one satisfies `is_done`. Returns False on timeout."""
     deadline = time.monotonic() + seconds
     while True:
         for endpoint in connection.endpoints:
-            try:
-                view = _view(msgspec.structs.replace(connection, endpoints=(endpoint,)))
-            except ClusterUnavailableError:
-                continue
-            if view["leader"] is not None and view["node"] != node_id:
-                if is_done(_find(view, node_id)):
+            with suppress(ClusterUnavailableError):
+                if is_done(_view(msgspec.structs.replace(connection, endpoints=(endpoint,))), node_id):
                     return True
-                break
         if time.monotonic() >= deadline:
             return False
         time.sleep(POLL_INTERVAL_SECONDS)
 
 
-def _view(connection: Connection) -> dict[str, Any]:
+def _view(connection: Connection) -> View:
     return operator_call(connection, "GET", "/admin/v1/cluster")
 
 
-def _find(view: dict[str, Any], node_id: str) -> Member | None:
+def _find(view: View, node_id: str) -> Member | None:
     return next((member for member in view["members"] if member["id"] == node_id), None)
 
 
-def _require_level(view: dict[str, Any]) -> None:
+def _require_level(view: View) -> None:
     if view["featureLevel"] == 1 and view["leader"] is not None:
         raise CommandError(
             "changing the members needs feature level 2, and the cluster is at level 1: upgrade all nodes, then run "

@@ -111,6 +111,9 @@ def _run(arguments: argparse.Namespace) -> int:
         probes += _probe_all(
             connection, [member["url"] for member in details.members if member["url"] and member["url"] not in asked]
         )
+        listed = {_find_member(found, probes, details.members).get("id") for found in probes}
+        if all(found.reachable for found in probes) or None not in listed:  # each endpoint's member is known
+            probes += [_as_reported(member) for member in details.members if member["id"] not in listed]
     rows = [_row(found, _find_member(found, probes, details.members)) for found in probes]
     verdict = _exit_status(rows, _has_leader(probes), details)
     if arguments.json:
@@ -286,8 +289,13 @@ def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[s
                 f"{_size(memory['limitBytes'])} ({memory['source']}); finish or purge work, or raise that limit"
             )
     remarks += filter(None, (details.backup, details.upgrade))
+    memberships = {member["id"]: member.get("membership") for member in details.members}
     for row in rows:
-        if row.counts is False:
+        if memberships.get(row.node) == "learner":
+            remarks.append(f"{row.node} is a learner, and becomes a voter when it is running and has caught up")
+        elif memberships.get(row.node) == "leaving":
+            remarks.append(f"{row.node} is being removed")
+        elif row.counts is False:
             remarks.append(
                 f"{row.node} is a learner with a new disk: when it has no lag, run `runstate node admit {row.node}`"
             )

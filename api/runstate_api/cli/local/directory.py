@@ -9,8 +9,8 @@
     DIR/n1/data/        the node's data directory
     DIR/n1/log          the node's log output
 
-Only one `up` can use a directory at a time. The number of nodes never changes, because membership is recorded in the
-Raft log. This module must never delete anything in `data/`.
+Only one `up` can use a directory at a time. It always runs the nodes that the cluster was created with, even if
+`runstate member` has since changed the members. This module must never delete anything in `data/`.
 """
 
 import fcntl

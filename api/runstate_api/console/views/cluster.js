@@ -60,7 +60,10 @@ function show({ cluster, ready, operator }) {
   const sub = `${leader ? `Leader ${leader}, term ${num(ready.term)}.` : `Term ${num(ready.term)}.`} ${
     cluster ? faultTolerance(cluster) : ''}`;
   const unreachable = cluster?.members.filter((one) => one.state === 'unreachable').map((one) => one.id) ?? [];
-  const learners = cluster?.members.filter((one) => one.counts === false).map((one) => one.id) ?? [];
+  const nonVoters = (membership) =>
+    cluster?.members.filter((one) => one.counts === false && one.membership === membership).map((one) => one.id) ?? [];
+  const learners = nonVoters('learner');
+  const notAdmitted = nonVoters('voter');
   const lowMemory = cluster?.members.filter((one) => one.memory && one.memory !== 'OK').map((one) => one.id) ?? [];
   const applied = ready.commit ? (ready.applied / ready.commit) * 100 : 100;
   return h`${head(title, sub, operator && cluster?.members.length > 1 && leader && button('transferLeadership',
@@ -73,8 +76,9 @@ ended runs with <code>runstate purge --all</code>, or raise the memory limit.`)}
 ${unreachable.length > 0 && banner(h`<b>${joinNames(unreachable)}</b> ${
   unreachable.length === 1 ? 'is' : 'are'} unreachable. ${
   cluster.members.length - unreachable.length} of ${cluster.members.length} nodes are reachable.`)}
-${learners.length > 0 && banner(h`<b>${joinNames(learners)}</b>: not voting after losing a data directory.
-Once the node has caught up, run <code>runstate node admit ${learners[0]}</code> to make it a voter again.`)}
+${learners.length > 0 && banner(h`<b>${joinNames(learners)}</b>: catching up as a learner, and voting afterwards.`)}
+${notAdmitted.length > 0 && banner(h`<b>${joinNames(notAdmitted)}</b>: not voting after losing a data directory.
+Once the node has caught up, run <code>runstate node admit ${notAdmitted[0]}</code> to make it a voter again.`)}
 ${cluster && h`<div class="nodes">${cluster.members.map((one) => member(one, cluster, operator))}</div>`}
 ${section(
   'This node',

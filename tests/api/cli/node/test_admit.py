@@ -68,7 +68,7 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         replaced.start()  # connected, but receives no log entries
         asking = ("node", "admit", replaced.id, "--wait", "0", *operator_flags(cluster))
         eventually(
-            lambda: f"{replaced.id} is admitted but has not caught up yet" in run(tmp_path, *asking).err,
+            lambda: f"{replaced.id} is still a learner" in run(tmp_path, *asking).err,
             within_seconds=20,
             what="it is admitted",
         )
