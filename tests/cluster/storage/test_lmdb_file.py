@@ -81,13 +81,6 @@ def test_it_is_opened_with_the_flags_that_keep_promises(tmp_path: Path, monkeypa
         LmdbFile(str(tmp_path))
 
 
-def test_a_full_map_is_told_apart(tmp_path: Path) -> None:
-    file = LmdbFile(str(tmp_path), map_size_bytes=64 << 10)
-    with pytest.raises(SnapshotError, match="maximum size"):
-        fill(file, 1000)
-    file.close()
-
-
 @pytest.mark.parametrize(
     ("disk_gib", "file_gib", "address_space_gib", "limited", "map_gib"),
     [
@@ -119,8 +112,8 @@ def test_the_map_covers_the_disk_where_address_space_is_plentiful(
 def test_a_full_map_is_enlarged_when_the_file_is_opened_again(tmp_path: Path) -> None:
     file = LmdbFile(str(tmp_path), map_size_bytes=64 << 10)
     fill(file, 10)
-    with pytest.raises(SnapshotError, match="Restart the node"):
-        fill(file, 1000)
+    with pytest.raises(SnapshotError, match=r"maximum size.*Restart the node"), file.transaction() as transaction:
+        transaction.replace(b"t\x0000007", bytes(1 << 20))
     file.close()
     file = LmdbFile(str(tmp_path))
     with file.transaction() as transaction:
