@@ -26,11 +26,7 @@ def register(commands: "Commands") -> None:
 
     create = space.add_parser("create", help="create a space and print its ID")
     create.add_argument("name", metavar="NAME", help="display name, 1 to 256 characters")
-    create.add_argument(
-        "--organization",
-        metavar="ID",
-        help="ID of the organization whose plan applies (default: the `default` organization)",
-    )
+    _add_organization_option(create)
     configure_operator_command(create, _create)
 
     configure_operator_command(space.add_parser("list", help="list spaces"), _list)
@@ -70,6 +66,7 @@ def register(commands: "Commands") -> None:
     )
     import_.add_argument("file", metavar="FILE", help="file written by `runstate space export`")
     import_.add_argument("--name", metavar="NAME", help="name of the new space (default: the exported name)")
+    _add_organization_option(import_)
     add_connection_options(import_)
     import_.set_defaults(run=_import)
 
@@ -110,6 +107,14 @@ def _register_storage_commands(space: "Commands") -> None:
 
 def _path(arguments: argparse.Namespace) -> str:
     return f"/admin/v1/spaces/{quote(arguments.space_id, safe='', errors='surrogateescape')}"
+
+
+def _add_organization_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--organization",
+        metavar="ID",
+        help="ID of the organization whose plan applies (default: the `default` organization)",
+    )
 
 
 def _create(arguments: argparse.Namespace) -> int:
@@ -188,7 +193,8 @@ def _import(arguments: argparse.Namespace) -> int:
     from runstate_api.cli.client.backup_io import parse_file_path
     from runstate_api.cli.spaces.importer import Importer
 
-    importer = Importer(find_connection(arguments), parse_file_path(arguments.file), arguments.name)
+    file = parse_file_path(arguments.file)
+    importer = Importer(find_connection(arguments), file, arguments.name, arguments.organization)
     print(importer.run())
     if not importer.counted:
         print(

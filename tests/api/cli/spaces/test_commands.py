@@ -24,6 +24,15 @@ def test_answers_can_be_had_as_json(shared_cluster: Cluster, tmp_path: Path) -> 
     assert made["id"] in [space["id"] for space in listed]
 
 
+def test_a_space_is_imported_into_an_organization(shared_cluster: Cluster, tmp_path: Path) -> None:
+    flags = operator_flags(shared_cluster)
+    organization = run(tmp_path, "org", "create", "research", *flags).out.strip()
+    assert run(tmp_path, "space", "export", shared_cluster.space().id, "space.jsonl", *flags).status == 0
+    moved = run(tmp_path, "space", "import", "space.jsonl", "--organization", organization, *flags).out.strip()
+    listed = json.loads(run(tmp_path, "space", "list", "--json", *flags).out)
+    assert [space["organizationId"] for space in listed if space["id"] == moved] == [organization]
+
+
 def test_what_the_cluster_refuses_is_said(shared_cluster: Cluster, tmp_path: Path) -> None:
     refused = run(tmp_path, "space", "create", "", *operator_flags(shared_cluster))
     assert refused.status == 70
