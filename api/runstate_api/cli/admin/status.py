@@ -290,6 +290,9 @@ def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[s
             )
     remarks += filter(None, (details.backup, details.upgrade))
     memberships = {member["id"]: member.get("membership") for member in details.members}
+    unused = [row.address for row in rows if row.node not in memberships]
+    if memberships and unused and memberships.keys() <= {row.node for row in rows}:
+        remarks.append(f"no member is at {', '.join(unused)}: take removed nodes out of the endpoints")
     for row in rows:
         if memberships.get(row.node) == "learner":
             remarks.append(f"{row.node} is a learner, and becomes a voter when it is running and has caught up")

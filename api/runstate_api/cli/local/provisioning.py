@@ -19,7 +19,7 @@ from runstate_api.cli.client.env_file import (
     write_environment_file,
 )
 from runstate_api.cli.client.http import UnreachableError, new_key, operator_call, operator_list, request
-from runstate_api.cli.client.readiness import Probe, probe
+from runstate_api.cli.client.readiness import probe
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.local.directory import LocalCluster
@@ -67,7 +67,9 @@ async def _wait_until_ready(local: LocalCluster, report: Report) -> None:
             for member, found in zip(local.members, probes, strict=True)
             if found.problem
         ]
-        if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and _has_ready_quorum(local, probes)):
+        # A ready node has a leader, and so a quorum. Counting nodes would include those that were removed.
+        has_quorum = len(waiting) < len(probes)
+        if not waiting or (time.monotonic() - began > ALL_READY_SECONDS and has_quorum):
             if waiting:
                 report(f"continuing without {', '.join(waiting)}; check progress with `runstate status`")
             return
@@ -76,10 +78,6 @@ async def _wait_until_ready(local: LocalCluster, report: Report) -> None:
             report(line)
             last_line, reported_at = line, time.monotonic()
         await asyncio.sleep(_PROBE_PAUSE_SECONDS)
-
-
-def _has_ready_quorum(local: LocalCluster, probes: list[Probe]) -> bool:
-    return sum(not found.problem for found in probes) > local.nodes // 2
 
 
 def _raise_feature_level(local: LocalCluster, report: Report) -> None:

@@ -56,3 +56,4 @@ def test_removal_keeps_the_quorum_and_works_through_the_removed_node(tmp_path):
             assert node.program.wait(120) == EXIT_REMOVED
             assert f"{node.id} was removed from the cluster" in node.program.log_tail()
         assert cluster.leader() is other
+        assert "take removed nodes out of the endpoints" in run(tmp_path, "status", *operator_flags(cluster)).out
