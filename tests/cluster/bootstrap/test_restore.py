@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,11 @@ from runstate_cluster.storage.data_directory import open_data_directory
 from runstate_cluster.wal.archive import read_archive
 from runstate_statemachine.core.cluster_record import entry_number, generation_floor
 from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import Store
 from tests.cluster.storage.test_snapshot_loader import threaded
+from tests.cluster.support.segments import new_machine, task
 from tests.cluster.support.snapshots import history, run
 
 MEMBERS = ["a", "b", "c"]
@@ -96,6 +99,23 @@ def test_a_directory_of_a_node_is_left_as_it_is(backup: bytes, tmp_path: Path) -
     with pytest.raises(BackupError, match=f"already holds a of cluster {made.cluster_id}. A restore needs an empty"):
         restored(backup, tmp_path / "data")
     assert asyncio.run(inspect_replica(tmp_path / "data", "a")) == made
+
+
+@pytest.mark.slow
+def test_finished_records_are_not_loaded_into_memory(tmp_path: Path) -> None:
+    machine = new_machine()
+    machine.lease_now_ms = 3_600_000  # the leases of these tasks have expired, so the restore does not change them
+    for number in range(1, 1001):
+        machine.store.rows(MESSAGES).put(task(number, result=b'"%s"' % (b"x" * 60_000)))
+    backup = b"".join(back_up_machine(machine, "n1"))
+    tracemalloc.start()
+    try:
+        restored(backup, tmp_path / "data")
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 30_000_000  # half of the results
+    assert len(list(started(tmp_path / "data").store.rows(MESSAGES).all())) == 1000
 
 
 def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> None:
