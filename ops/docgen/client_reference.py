@@ -24,7 +24,7 @@ SECTIONS = {
     ),
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",
-    "Runs": "ScopesAPI ScopeHandle ScopeStatus",
+    "Runs": "ScopesAPI ScopeHandle ScopeStatus PurgeResult",
     "Leases": "HoldView Renewal LeaseView AsyncLease",
     "Claims": "ClaimLease ClaimRef Busy Acquired",
     "Quotas": "QuotasAPI AllowanceRef QuotaSettings QuotaStatus Cooldown Consumed Exhausted report_units",

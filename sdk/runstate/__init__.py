@@ -111,6 +111,8 @@ stop = _default.stop
 astop = _default.astop
 finish = _default.finish
 afinish = _default.afinish
+purge = _default.purge
+apurge = _default.apurge
 events = _default.events
 aevents = _default.aevents
 status = _default.status
@@ -226,6 +228,7 @@ __all__ = [
     "__version__",
     "aevents",
     "afinish",
+    "apurge",
     "arun_id",
     "aserve",
     "asetup",
@@ -246,6 +249,7 @@ __all__ = [
     "map_error",
     "minor_to_decimal",
     "once",
+    "purge",
     "queue",
     "report_cost",
     "report_units",

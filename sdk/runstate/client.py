@@ -156,6 +156,22 @@ class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, S
         """Async version of `finish`."""
         await run_async(self._run.end("complete"))
 
+    def purge(self) -> None:
+        """Permanently delete the ended run with its descendants and results, and return once the storage is free.
+
+        Call it after `finish` or `stop`, when no client needs the results. Budgets keep their spending. It requires
+        feature level 2.
+
+        Raises:
+            ConflictError: The run is active, a client still holds a lease or a reservation in it, or this client has
+                not used it.
+        """
+        run_sync(self._run.purge())
+
+    async def apurge(self) -> None:
+        """Async version of `purge`."""
+        await run_async(self._run.purge())
+
     def context(self) -> RunContext | None:
         """Return the run, signal, attempt and key of the calling work, or None outside any such work."""
         return contexts.context()

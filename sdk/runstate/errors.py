@@ -279,7 +279,7 @@ class OperationsExhaustedError(AuthError, RateLimitError):
 
 
 class ResourceExhaustedError(RunstateError):
-    """The cluster has no capacity for new work. Retry later, or ask the operator to add capacity.
+    """The cluster has no capacity for new work. The message says what is full and how to make room.
 
     Reads, renewals and releases still succeed.
     """

@@ -28,7 +28,7 @@ from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import run_in_thread
-from runstate.errors import RunstateError, StoppedError
+from runstate.errors import NotFoundError, RunstateError, StoppedError
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 from runstate.signals import Flag, call_in
 from runstate.units import Duration, check_count, parse_duration
@@ -55,6 +55,7 @@ async def consume(
     stop_event: Event | None,
     served: Set[str] = frozenset(),
     on_stopped: Callable[[StoppedError], object] = lambda _: None,
+    was_purged: Callable[[NotFoundError], bool] = lambda _: False,
 ) -> None:
     """Process deliveries until `stop_event` is set or the run ends.
 
@@ -66,6 +67,7 @@ async def consume(
         stop_event: Requests a graceful shutdown.
         served: The IDs of the other queues that stop with this one.
         on_stopped: Called on the private loop when a poll finds that the run has ended.
+        was_purged: Returns whether a poll failed because the run was purged, which ends the consumer like its end.
     """
     check_count(concurrency, "concurrency")
     if isinstance(shutdown_timeout, (str, timedelta)):  # numbers include infinity, which is not a duration
@@ -111,6 +113,10 @@ async def consume(
             return await intake.next()
         except StoppedError as error:
             on_stopped(error)
+            raise
+        except NotFoundError as error:
+            if was_purged(error):
+                raise StoppedError("the run has been purged") from error
             raise
 
     async def take() -> None:

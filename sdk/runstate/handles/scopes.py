@@ -11,9 +11,11 @@ Example:
 
 from __future__ import annotations
 
+import math
 from typing import Any, TypedDict, cast
 
 from runstate._operations.lookup import ResourceRef
+from runstate._operations.purges import purge_ended, purge_run
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment, to_rfc3339
 from runstate._session.session import Space
@@ -27,6 +29,7 @@ from runstate.handles.pools import BlockingPoolRef, PoolRef
 from runstate.handles.quotas import AllowanceRef, BlockingAllowanceRef
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
+from runstate.units import Duration, parse_duration
 
 
 class ScopeStatus(TypedDict):
@@ -44,6 +47,28 @@ class ScopeStatus(TypedDict):
     effective: str
     deadline: str | None
     createdAt: str
+
+
+class PurgeResult(TypedDict):
+    """What a purge has done.
+
+    Attributes:
+        purged: The number of deleted runs, not counting their descendants.
+        skipped: The number of runs that were kept, because a client still holds a lease or a reservation in them.
+        freedRecords: The records that the space's usage fell by.
+        freedBytes: The bytes that the space's usage fell by.
+    """
+
+    id: str
+    state: str
+    purged: int
+    skipped: int
+    freedRecords: int
+    freedBytes: int
+
+
+async def _purge(space: Space, older_than: Duration) -> PurgeResult:
+    return cast(PurgeResult, await purge_ended(space, math.ceil(parse_duration(older_than, "older_than"))))
 
 
 async def _create(
@@ -65,7 +90,7 @@ async def _request_status(space: Space, method: str, path: str) -> ScopeStatus:
 
 
 class ScopesAPI:
-    """Creates and joins runs. Available as `rs.scopes`."""
+    """Creates, joins and purges runs. Available as `rs.scopes`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -103,6 +128,16 @@ class ScopesAPI:
                 already exists.
         """
         return ScopeHandle(self._space, await run_async(_join(self._space, name, deadline)))
+
+    async def purge(self, *, older_than: Duration = 0) -> PurgeResult:
+        """Permanently delete the space's ended runs with their results, and return once the storage is free.
+
+        This works in a full space. Budgets keep their spending. It requires feature level 2.
+
+        Args:
+            older_than: Purge only the runs that ended at least this long ago, such as `"1h"`.
+        """
+        return await run_async(_purge(self._space, older_than))
 
 
 class ScopeHandle:
@@ -143,6 +178,14 @@ class ScopeHandle:
     async def complete(self) -> ScopeStatus:
         """End the run as `COMPLETED`, and return its status. Otherwise the same as `cancel`."""
         return await run_async(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
+
+    async def purge(self) -> None:
+        """Permanently delete the ended run with its descendants and results. Does nothing if it is already gone.
+
+        Raises:
+            ConflictError: The run is active, or a client still holds a lease or a reservation in it.
+        """
+        await run_async(purge_run(self._space, self.id))
 
     def claim(self, key: str) -> ClaimRef:
         """Return a handle for claiming a key in this run."""
@@ -209,6 +252,10 @@ class BlockingScopesAPI:
         """Return the active run with this name, creating it if there is none. See `ScopesAPI.join`."""
         return BlockingScopeHandle(self._space, run_sync(_join(self._space, name, deadline)))
 
+    def purge(self, *, older_than: Duration = 0) -> PurgeResult:
+        """Permanently delete the space's ended runs with their results. See `ScopesAPI.purge`."""
+        return run_sync(_purge(self._space, older_than))
+
 
 class BlockingScopeHandle:
     """Blocking version of `ScopeHandle`."""
@@ -237,6 +284,10 @@ class BlockingScopeHandle:
     def complete(self) -> ScopeStatus:
         """End the run as `COMPLETED`. See `ScopeHandle.complete`."""
         return run_sync(_request_status(self._space, "POST", f"/scopes/{quote_segment(self.id)}/complete"))
+
+    def purge(self) -> None:
+        """Permanently delete the ended run with its descendants and results. See `ScopeHandle.purge`."""
+        run_sync(purge_run(self._space, self.id))
 
     def claim(self, key: str) -> BlockingClaimRef:
         """Return a handle for claiming a key in this run. See `ScopeHandle.claim`."""

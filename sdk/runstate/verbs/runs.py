@@ -16,12 +16,13 @@ from datetime import datetime
 from typing import Any
 
 from runstate import _native
+from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._runtime.timestamps import parse_deadline
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
-from runstate.errors import RunstateError, StoppedError
+from runstate.errors import ConflictError, NotFoundError, RunstateError, StoppedError
 from runstate.keys import check_name
 from runstate.signals import Flag, Signal, call_in
 from runstate.units import Duration
@@ -126,8 +127,32 @@ class Run:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
         cached = self._cached()
         if not cached.flag.is_set():
-            await self.space.request("POST", f"/scopes/{(await self.join()).id}/{action}")
-            cached.flag.set(StoppedError("this client stopped or finished it"))
+            try:
+                await self.space.request("POST", f"/scopes/{(await self.join()).id}/{action}")
+            except NotFoundError as error:
+                if not self.note_if_purged(error):
+                    raise
+            else:
+                cached.flag.set(StoppedError("this client stopped or finished it"))
+
+    async def purge(self) -> None:
+        """Purge the ended run that this client has joined. Raises ConflictError."""
+        info = self._cached().info or self._existing
+        if info is None:  # joining now would create a run
+            raise ConflictError(
+                "failed to purge the run: this client has not used it; purge it by ID with `scope(id).purge()`, or "
+                "purge all ended runs with `scopes.purge()`"
+            )
+        await purge_run(self.space, info.id)
+        self.mark_stopped(StoppedError("this client purged it"))
+
+    def note_if_purged(self, error: Exception) -> bool:
+        """Return whether the error says that the joined run no longer exists. If so, record that it has ended."""
+        info = self._cached().info
+        if info is None or not is_missing_run(error, info.id):
+            return False
+        self.mark_stopped(StoppedError("it has been purged"))
+        return True
 
     async def context(self) -> RunContext:
         """Return the context for a call that holds no lease: the enclosing context, or else a new one."""
@@ -152,6 +177,10 @@ class Run:
         except StoppedError:  # may concern another run that the work used, so check with the cluster
             call_in(home.loop, lambda: home.spawn_daemon(self._refresh()))
             raise
+        except NotFoundError as error:
+            if self.note_if_purged(error):
+                self.raise_if_stopped()
+            raise
         finally:
             with self._lock:
                 self._active_calls[home] -= 1
@@ -175,7 +204,8 @@ class Run:
         try:
             found = (await self.space.request("GET", f"/scopes/{cached.info.id}")).body
         except RunstateError as error:
-            logger.debug("failed to read the run's state: %s", error)
+            if not self.note_if_purged(error):
+                logger.debug("failed to read the run's state: %s", error)
         else:
             if found["effective"] != "ACTIVE":
                 self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))

@@ -237,6 +237,15 @@ export class Runstate implements AsyncDisposable {
     return this.#run.end('complete');
   }
 
+  /**
+   * Permanently deletes the ended run with its descendants and results. Budgets keep their spending.
+   *
+   * Throws `ConflictError` if the run is active, or a client still holds a lease or a reservation in it.
+   */
+  purge(): Promise<void> {
+    return this.#run.purge();
+  }
+
   /** Returns the run's state, its workers and its waiters. This also works after the run has ended. */
   status(): Promise<RunStatus> {
     return status(this.#run);

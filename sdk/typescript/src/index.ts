@@ -24,6 +24,7 @@ export const child: Runstate['child'] = runstate.child.bind(runstate);
 export const runId: Runstate['runId'] = runstate.runId.bind(runstate);
 export const stop: Runstate['stop'] = runstate.stop.bind(runstate);
 export const finish: Runstate['finish'] = runstate.finish.bind(runstate);
+export const purge: Runstate['purge'] = runstate.purge.bind(runstate);
 export const status: Runstate['status'] = runstate.status.bind(runstate);
 export const configure: Runstate['configure'] = runstate.configure.bind(runstate);
 export const events: Runstate['events'] = runstate.events;

@@ -95,6 +95,7 @@ async def _serve(queue: Queue[Any, Any], concurrency: int, stop: Signal, served:
         stop_event=stop,
         served=served,
         on_stopped=run.mark_stopped,
+        was_purged=run.note_if_purged,
     )
 
 

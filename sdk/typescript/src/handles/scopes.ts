@@ -1,7 +1,9 @@
 /** A run (`scope` in the HTTP API) is one execution of a swarm. Runs form a tree, and ending one ends its descendants. */
 
 import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
+import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
+import { purgeEnded, purgeRun } from '../operations/purges.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { BarriersAPI } from './barriers.js';
@@ -15,6 +17,7 @@ import { TaskTicket } from './tasks.js';
 import { TimersAPI } from './timers.js';
 
 export type ScopeStatus = Wire<'ScopeView'>;
+export type PurgeResult = Wire<'PurgeView'>;
 
 export interface ScopeOptions {
   /** A label for display. `join` does not find the run by this name. */
@@ -25,7 +28,7 @@ export interface ScopeOptions {
   childLimit?: number | undefined;
 }
 
-/** Creates and joins runs. Available as `rs.scopes`. */
+/** Creates, joins and purges runs. Available as `rs.scopes`. */
 export class ScopesAPI {
   readonly #space: Space;
 
@@ -45,6 +48,12 @@ export class ScopesAPI {
   async join(name: string, options: Pick<ScopeOptions, 'deadline'> = {}): Promise<ScopeHandle> {
     const body = { deadline: timestamp(checkOptions(options, ['deadline'], 'scopes.join').deadline, 'deadline') };
     return new ScopeHandle(this.#space, (await this.#space.call('PUT /runs/{name}', { params: { name }, body })).id);
+  }
+
+  /** Permanently deletes the runs that ended at least `olderThan` ago, by default all, with their results. */
+  async purge(options: { olderThan?: Duration | undefined } = {}): Promise<PurgeResult> {
+    const { olderThan = 0 } = checkOptions(options, ['olderThan'], 'scopes.purge');
+    return purgeEnded(this.#space, Math.ceil(durationMs(olderThan, 'olderThan') / 1000));
   }
 }
 
@@ -85,6 +94,11 @@ export class ScopeHandle {
   /** Ends the run like `cancel`, but as `COMPLETED`. */
   complete(): Promise<ScopeStatus> {
     return this.#space.call('POST /scopes/{scopeId}/complete', { params: { scopeId: this.id } });
+  }
+
+  /** Permanently deletes the ended run and its results. Throws `ConflictError` if it is active or holds a lease. */
+  purge(): Promise<void> {
+    return purgeRun(this.#space, this.id);
   }
 
   claim(key: string): ClaimRef {

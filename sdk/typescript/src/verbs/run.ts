@@ -7,7 +7,8 @@
 
 import { checkName, checkOptions } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
-import { StoppedError } from '../errors.js';
+import { ConflictError, StoppedError } from '../errors.js';
+import { isMissingRun, purgeRun } from '../operations/purges.js';
 import { sleep } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
@@ -80,8 +81,34 @@ export class Run {
   async end(how: 'cancel' | 'complete'): Promise<void> {
     const [space, { ended }] = [this.space.pin(), this.#joined];
     if (ended.signal.aborted) return;
-    await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
+    try {
+      await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
+    } catch (error) {
+      if (!this.noteIfPurged(error)) throw error;
+    }
     ended.abort(stoppedError(`this client ${how === 'cancel' ? 'stopped' : 'finished'} it`));
+  }
+
+  /** Purges the ended run that this client has joined. */
+  async purge(): Promise<void> {
+    const { info, ended } = this.#joined;
+    if (info === undefined) {
+      // Joining now would create a run.
+      throw new ConflictError(
+        'failed to purge the run: this client has not used it; purge it by ID with `scope(id).purge()`, or purge all ' +
+          'ended runs with `scopes.purge()`',
+      );
+    }
+    await purgeRun(this.space.pin(), info.id);
+    ended.abort(stoppedError('this client purged it'));
+  }
+
+  /** Returns whether the error says that the joined run no longer exists. If so, records that it has ended. */
+  noteIfPurged(error: unknown): boolean {
+    const { info } = this.#joined;
+    if (info === undefined || !isMissingRun(error, info.id)) return false;
+    this.markStopped('it has been purged', error);
+    return true;
   }
 
   /** Polls for the end of the run while `task` is in progress. */
@@ -93,6 +120,7 @@ export class Run {
     } catch (error) {
       // The error may concern another run that the work used, so check with the cluster.
       if (error instanceof StoppedError) void detach(() => this.#refresh());
+      else if (this.noteIfPurged(error)) this.signal.throwIfAborted();
       throw error;
     } finally {
       this.#activeCalls--;
@@ -138,7 +166,7 @@ export class Run {
       const { effective } = await this.space.call('GET /scopes/{scopeId}', { params: { scopeId: joined.info.id } });
       if (effective !== 'ACTIVE') joined.ended.abort(stoppedError(`it is ${effective.toLowerCase()}`));
     } catch (error) {
-      debug("failed to read the run's state: %s", error);
+      if (!this.noteIfPurged(error)) debug("failed to read the run's state: %s", error);
     }
   }
 }

@@ -101,6 +101,7 @@ function serveQueue(
         return await receive(run.space, { ...poll, max, automatic: true, signal });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
+        else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
         throw error;
       }
     },

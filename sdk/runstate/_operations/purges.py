@@ -1,0 +1,41 @@
+"""Purge ended runs, and wait until their storage is free."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from runstate._operations.long_poll import poll_while
+from runstate._session.session import Space
+from runstate.errors import ConflictError, NotFoundError
+
+
+async def purge_ended(space: Space, older_than_seconds: int) -> Mapping[str, Any]:
+    """Purge all runs that ended at least this long ago, and return the finished purge."""
+    reply = await space.request("POST", "/purges", {"olderThanSeconds": older_than_seconds})
+    return await _wait(space, reply.body)
+
+
+async def purge_run(space: Space, scope_id: str) -> None:
+    """Purge one ended run, unless it is already gone. Raises ConflictError if it is active or in use."""
+    try:
+        reply = await space.request("POST", "/purges", {"scopeId": scope_id})
+    except NotFoundError as error:
+        if is_missing_run(error, scope_id):
+            return
+        raise
+    if (await _wait(space, reply.body))["skipped"]:
+        raise ConflictError(
+            f"failed to purge run {scope_id}: a client still holds a lease or a budget reservation in it; retry when "
+            "the lease has expired, or the reservation has been settled or voided"
+        )
+
+
+async def _wait(space: Space, purge: Mapping[str, Any]) -> Mapping[str, Any]:
+    return await poll_while(space, f"/purges/{purge['id']}", lambda found: found["state"] != "DONE", math.inf)
+
+
+def is_missing_run(error: Exception, scope_id: str) -> bool:
+    """Return whether the error says that this run does not exist."""
+    return isinstance(error, NotFoundError) and error.details.get("scopeId") == scope_id

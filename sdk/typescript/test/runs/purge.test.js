@@ -1,0 +1,45 @@
+// Purging runs, and what the other clients of a purged run see.
+
+import assert from 'node:assert/strict';
+import { describe, test } from 'node:test';
+import { startServer } from '../support/server.js';
+
+describe('purging', { concurrency: true }, () => {
+  test('a run is purged only after it has ended and its leases are gone', async (t) => {
+    const rs = (await startServer(t)).client({ run: 'nightly' });
+    await assert.rejects(rs.purge(), { name: 'ConflictError', message: /has not used it/ });
+    const run = rs.scope(await rs.runId());
+    await assert.rejects(run.purge(), { name: 'ConflictError', message: /it is active/ });
+    const lease = await run.claim('key').acquire();
+    await rs.finish();
+    await assert.rejects(rs.purge(), { name: 'ConflictError', message: /still holds a lease/ });
+    await lease.release();
+    await rs.purge();
+    await rs.purge(); // a repeat does nothing
+    await assert.rejects(run.status(), { name: 'NotFoundError' });
+  });
+
+  test('ended runs are purged by age', async (t) => {
+    const rs = (await startServer(t)).client();
+    await rs.run('young').stop();
+    assert.equal((await rs.scopes.purge({ olderThan: '1h' })).purged, 0);
+    assert.equal((await rs.scopes.purge()).purged, 1);
+  });
+
+  test('clients that missed the end of a purged run stop and repeat no work', async (t) => {
+    const server = await startServer(t);
+    const clients = Array.from({ length: 4 }, () => server.client({ run: 'nightly' }));
+    const [owner, caller, worker, finisher] = clients;
+    let calls = 0;
+    const fetchPage = caller.once(() => ++calls, { name: 'fetch' });
+    await fetchPage();
+    worker.queue('jobs', () => ++calls);
+    await Promise.all(clients.map((client) => client.runId()));
+    await owner.finish();
+    await owner.purge();
+    await assert.rejects(fetchPage(), { name: 'StoppedError', message: /purged/ });
+    await worker.serve();
+    await finisher.finish();
+    assert.equal(calls, 1);
+  });
+});
