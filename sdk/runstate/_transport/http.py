@@ -167,7 +167,7 @@ class HttpClient:
                 data=data,
                 timeout=timeout,
                 allow_redirects=False,
-                proxy=proxy and proxy.url,
+                proxy=proxy.url if proxy else None,
                 proxy_headers=credentials if tunnel else None,
                 middlewares=(watch,) if method in ("PUT", "DELETE") else None,
             ) as response:
