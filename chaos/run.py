@@ -8,17 +8,18 @@ import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from chaos.checks.verdicts import Verdict, check_nodes, check_requests, check_workers, run_check
-from chaos.harness import node_sdk
+from chaos.harness import members, node_sdk
 from chaos.harness.cluster import Space
 from chaos.harness.load.processes import Load
 from chaos.harness.load.record import Request
 from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
 from chaos.history import History
-from chaos.injection.faults import DISK_SPACE_FAULTS, FAULTS
+from chaos.injection.faults import DISK_SPACE_FAULTS, FAULTS, MEMBERSHIP_FAULTS
 from chaos.injection.registry import FaultContext
 from chaos.testbed.background_loop import BackgroundLoop
 from chaos.testbed.fenced_resource import FencedResource
@@ -42,7 +43,8 @@ class Plan:
     Attributes:
         seed: Determines the fault schedule.
         seconds: How long to inject faults.
-        faults: The names of the faults, in order. If empty, all faults are used in a seeded order.
+        faults: The names of the faults, in order. If empty, a membership change comes first, so that every run has
+            one, and then all faults in a seeded order.
         bug: The name of a bug to inject into every node, if any.
     """
 
@@ -118,7 +120,8 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
             outcome.began_ns = time.monotonic_ns()
             outcome.verdicts.append(
                 run_check(
-                    "all nodes recover from each fault", lambda: _inject_faults(cluster, workers, outcome, progress)
+                    "all nodes recover from each fault and agree on the members",
+                    lambda: _inject_faults(cluster, workers, outcome, progress),
                 )
             )
             outcome.healed_ns = time.monotonic_ns()
@@ -169,7 +172,8 @@ def _inject_faults(
     """Inject one fault at a time until the time is up. Raises AssertionError if the cluster does not recover."""
     plan, rng = outcome.plan, random.Random(outcome.plan.seed)
     available = [name for name in FAULTS if cluster.has_small_disks or name not in DISK_SPACE_FAULTS]
-    names = _cycle(plan.faults or available, rng, shuffled=not plan.faults)
+    first = [] if plan.faults else [rng.choice(MEMBERSHIP_FAULTS)]
+    names = chain(first, _cycle(plan.faults or available, rng, shuffled=not plan.faults))
     until = time.monotonic() + plan.seconds
     while time.monotonic() < until:
         time.sleep(rng.uniform(*FAULT_GAP_SECONDS))
@@ -179,7 +183,7 @@ def _inject_faults(
         try:
             with FAULTS[name](FaultContext(cluster, workers, random.Random(f"{plan.seed} {len(outcome.faults)}"))):
                 time.sleep(lasts)
-            cluster.wait_ready(cluster.nodes)
+            members.wait_for_agreement(cluster)
         finally:
             outcome.faults.append(InjectedFault(name, began_ns, time.monotonic_ns()))
 

@@ -68,13 +68,13 @@ class _Traffic:
 
         self._checksum, self._ask = checksum, ask
 
-    async def run(self, seconds: float) -> Totals:
-        totals, until, stop = self.totals, time.monotonic() + seconds, asyncio.Event()
+    async def run(self, is_over: Callable[[], bool]) -> Totals:
+        totals, stop = self.totals, asyncio.Event()
         async with self._handles:
             self._run = await self._handles.scopes.join("soak")
             worker = asyncio.create_task(self._rs.aserve(signal=stop))
             steps = (self._gather, self._call, self._call, self._call, self._claim, self._claim)
-            await asyncio.gather(*(self._repeat(step, until) for step in steps))
+            await asyncio.gather(*(self._repeat(step, is_over) for step in steps))
             stop.set()
             await asyncio.wait_for(worker, STALL_SECONDS)
             budget = await self._run.budget("llm").status()
@@ -91,9 +91,10 @@ class _Traffic:
         self.totals.expect("executions of repeated calls", self.totals.executed["calls"], 0)
         return self.totals
 
-    async def _repeat(self, step: Callable[[], Awaitable[None]], until: float) -> None:
+    async def _repeat(self, step: Callable[[], Awaitable[None]], is_over: Callable[[], bool]) -> None:
         totals = self.totals
-        while (began := time.monotonic()) < until and not totals.problems:
+        while not is_over() and not totals.problems:
+            began = time.monotonic()
             try:
                 await asyncio.wait_for(step(), STALL_SECONDS)
             except runstate.RunstateError as error:
@@ -133,7 +134,13 @@ def _answer(question_id: int) -> str:
 
 def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
     """Run the workloads until the time is up or a check fails. `options` are the SDK client's arguments."""
-    return asyncio.run(_Traffic(options).run(seconds))
+    until = time.monotonic() + seconds
+    return send_traffic_until(options, lambda: time.monotonic() >= until)
+
+
+def send_traffic_until(options: dict[str, Any], is_over: Callable[[], bool]) -> Totals:
+    """Like `send_traffic`, but run until `is_over` returns true."""
+    return asyncio.run(_Traffic(options).run(is_over))
 
 
 def repeat_calls(options: dict[str, Any], questions: list[int]) -> list[str]:

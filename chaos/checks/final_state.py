@@ -34,7 +34,7 @@ def check_final_state(
     replay = Replay(committed_log(cluster))
     replay.check_responses(requests)
     replay.check_no_duplicates(requests)
-    replay.check_claim_events(events)
+    replay.check_claim_events(space.id, events)
 
 
 def check_retries(cluster: Cluster, space: Space, requests: list[Request]) -> None:

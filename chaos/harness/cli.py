@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -34,7 +35,7 @@ def run(folder: Path, *arguments: str, environ: dict[str, str] | None = None) ->
     return CommandResult(ran.returncode, ran.stdout, ran.stderr)
 
 
-def operator_flags(cluster: Cluster) -> list[str]:
-    """Return the flags that give a command the cluster's endpoints and operator key."""
+def operator_flags(cluster: Cluster, urls: Sequence[str] = ()) -> list[str]:
+    """Return the flags that give a command the operator key, and `urls` or else the cluster's endpoints."""
     key = cluster.directory / "operator.key"
-    return ["--endpoints", ",".join(cluster.urls), "--operator-key-file", str(key)]
+    return ["--endpoints", ",".join(urls or cluster.urls), "--operator-key-file", str(key)]

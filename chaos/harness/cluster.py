@@ -99,7 +99,12 @@ class Node:
 
 
 class Cluster:
-    """A cluster whose nodes share one parent directory. As a context manager, it kills them on exit."""
+    """A cluster whose nodes share one parent directory. As a context manager, it kills them on exit.
+
+    Attributes:
+        nodes: The members. `chaos.harness.members` adds and removes them.
+        spares: The nodes that are not members yet, or no longer. Clients have their URLs too.
+    """
 
     def __init__(self, directory: Path, count: int = 3, options: Mapping[str, object] | None = None) -> None:
         """Write the configuration files. `options` apply to every node and use the file's key names."""
@@ -108,18 +113,20 @@ class Cluster:
         directory.mkdir(parents=True, exist_ok=True)
         self.archive = directory / "archive"  # each node's committed entries, for `chaos.harness.committed_log`
         self._block = PortBlock()
+        self._spare_blocks: list[PortBlock] = []
         (directory / "operator.key").write_text(OPERATOR_KEY)
         ports, peer_ports = self._block.ports[:count], self._block.ports[count : 2 * count]
         self._peers = {f"n{i + 1}": f"{HOST}:{port}" for i, port in enumerate(peer_ports)}
         self._options = options or {}
-        scheme = "https" if "https_certificate" in self._options else "http"
-        self.nodes = [
-            Node(name, f"{scheme}://{HOST}:{port}", directory / name / "node.toml")
-            for name, port in zip(self._peers, ports, strict=True)
-        ]
+        self.nodes = [self._new_node(name, port, name) for name, port in zip(self._peers, ports, strict=True)]
+        self.spares: list[Node] = []
         for node in self.nodes:
-            node.config_path.parent.mkdir(exist_ok=True)
             self.configure(node)
+
+    def _new_node(self, name: str, port: int, folder: str) -> Node:
+        scheme = "https" if "https_certificate" in self._options else "http"
+        (self.directory / folder).mkdir(exist_ok=True)
+        return Node(name, f"{scheme}://{HOST}:{port}", self.directory / folder / "node.toml")
 
     def __enter__(self) -> "Cluster":
         return self
@@ -130,10 +137,11 @@ class Cluster:
         self.close()
 
     def close(self) -> None:
-        for node in self.nodes:
+        for node in self.all_nodes:
             if node.alive:
                 node.program.kill()
-        self._block.close()
+        for block in (self._block, *self._spare_blocks):
+            block.close()
 
     # ------------------------------------------------------------------ lifecycle
 
@@ -156,6 +164,16 @@ class Cluster:
         lines += ["", "[peers]", *(f"{name} = {json.dumps(address)}" for name, address in peers)]
         node.config_path.write_text("\n".join(lines) + "\n")
 
+    def spare(self, name: str) -> Node:
+        """Configure a node with new addresses and an empty data directory. A former member may have the same ID."""
+        self._spare_blocks.append(block := PortBlock())
+        port, peer_port = block.ports[:2]
+        node = self._new_node(name, port, f"{name}-{port}" if name in self._peers else name)
+        self._peers[name] = f"{HOST}:{peer_port}"
+        self.spares.append(node)
+        self.configure(node)
+        return node
+
     def move(self, node: Node) -> None:
         """Give a stopped node new addresses, and update the configuration files of all nodes."""
         node.url = f"http://{HOST}:{self._block.ports[-1]}"
@@ -165,7 +183,11 @@ class Cluster:
 
     def addresses(self, node: Node) -> Mapping[str, str]:
         """Return the peer address at which this node reaches each member, including itself."""
-        return self._peers
+        return {each.id: self._peers[each.id] for each in (*self.nodes, node)}
+
+    def member_address(self, node: Node) -> str:
+        """Return the address to give `runstate member add`."""
+        return self._peers[node.id]
 
     def start(self) -> "Cluster":
         """Start all nodes, bootstrap the cluster, and wait until all nodes are ready."""
@@ -236,8 +258,12 @@ class Cluster:
     # ------------------------------------------------------------------ inspection
 
     @property
+    def all_nodes(self) -> list[Node]:
+        return [*self.nodes, *self.spares]
+
+    @property
     def urls(self) -> list[str]:
-        return [node.url for node in self.nodes]
+        return [node.url for node in self.all_nodes]
 
     def node(self, name: str) -> Node:
         return next(node for node in self.nodes if node.id == name)
@@ -298,7 +324,7 @@ class Cluster:
 
     def logs(self) -> list[tuple[str, str]]:
         """Return the name and log tail of each process, for the report of a failed test."""
-        programs = [node.program for node in self.nodes if node.started] + self.programs
+        programs = [node.program for node in self.all_nodes if node.started] + self.programs
         return [(program.name, program.log_tail()) for program in programs]
 
     # ------------------------------------------------------------------ spaces

@@ -35,7 +35,7 @@ def committed_log(cluster: Cluster) -> list[LogEntry]:
     Raises AssertionError if two nodes disagree at an index, or if an index is missing from all archives.
     """
     log: dict[int, LogEntry] = {}
-    for node in cluster.nodes:
+    for node in cluster.all_nodes:  # only a removed node may have applied the earliest entries
         for entry in read_archive(cluster.archive / f"{node.id}.log"):
             known = log.setdefault(entry[1], entry)
             assert known == entry, (node.id, known, entry)
@@ -183,12 +183,13 @@ class Replay:
             most = 0 if one.status == 503 or (one.status == 507 and not one.faults) else 1
             assert least <= count <= most, (one, count)
 
-    def check_claim_events(self, events: Iterable[dict[str, Any]]) -> None:
-        """Assert that each acquired claim has exactly one event, in log order."""
+    def check_claim_events(self, space_id: str, events: Iterable[dict[str, Any]]) -> None:
+        """Assert that each claim acquired in the space has exactly one event, in log order."""
         acquired = [
             (decided.body["key"], decided.body["generation"])
             for decided in self.operations.values()
-            if decided.name == "claims.acquire" and decided.status == 201 and not decided.replayed
+            if (decided.space, decided.name, decided.status) == (space_id, "claims.acquire", 201)
+            and not decided.replayed
         ]
         emitted = [
             (event["payload"]["key"], event["payload"]["generation"])

@@ -62,6 +62,7 @@ def disk_nearly_full(context: FaultContext) -> Iterator[None]:
 def _replace(cluster: ProxiedCluster, node: Node) -> None:
     """Restart a stopped node with an empty disk, and admit it with `runstate node admit`."""
     cluster.wipe(node)
+    cluster.configure(node)  # the members in its old `peers` may all have been removed
     cluster.rejoin(node)
     admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert admitted.status == 0, admitted

@@ -3,50 +3,39 @@
 The seed determines the schedule. Each fault has its own random generator for choosing targets.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 
-from chaos.harness.cluster import Node
 from chaos.injection.disk_faults import DISK_SPACE_FAULTS
+from chaos.injection.membership_faults import MEMBERSHIP_FAULTS
+from chaos.injection.outages import cut, isolated, killed
 from chaos.injection.registry import FAULTS, FaultContext, fault
-from chaos.testbed.proxied_cluster import ProxiedCluster
-from chaos.testbed.proxy import Channel
 
-__all__ = ["DISK_SPACE_FAULTS", "FAULTS"]
+__all__ = ["DISK_SPACE_FAULTS", "FAULTS", "MEMBERSHIP_FAULTS"]
 
 # ---------------------------------------------------------------------- processes
 
 
-@contextmanager
-def _killed(cluster: ProxiedCluster, nodes: Sequence[Node]) -> Iterator[None]:
-    for node in nodes:
-        node.program.kill()
-    yield
-    for node in nodes:
-        node.start()
-
-
 @fault
 def leader_killed(context: FaultContext) -> Iterator[None]:
-    with _killed(context.cluster, [context.leader]):
+    with killed([context.leader]):
         yield
 
 
 @fault
 def follower_killed(context: FaultContext) -> Iterator[None]:
-    with _killed(context.cluster, [context.follower]):
+    with killed([context.follower]):
         yield
 
 
 @fault
 def two_killed(context: FaultContext) -> Iterator[None]:
-    with _killed(context.cluster, context.rng.sample(context.cluster.nodes, 2)):
+    with killed(context.rng.sample(context.cluster.nodes, 2)):
         yield
 
 
 @fault
 def all_killed(context: FaultContext) -> Iterator[None]:
-    with _killed(context.cluster, context.cluster.nodes):
+    with killed(context.cluster.nodes):
         yield
 
 
@@ -94,34 +83,24 @@ def worker_paused(context: FaultContext) -> Iterator[None]:
 # ---------------------------------------------------------------------- network
 
 
-@contextmanager
-def _cut(channels: Sequence[Channel]) -> Iterator[None]:
-    for channel in channels:
-        channel.cut()
-    yield
-    for channel in channels:
-        channel.heal()
-
-
 @fault
 def leader_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the leader from its peers. Clients can still reach it."""
-    leader = context.leader
-    with _cut([*context.cluster.channels_from(leader), *context.cluster.channels_to(leader)]):
+    with isolated(context.cluster, context.leader):
         yield
 
 
 @fault
 def leader_not_heard(context: FaultContext) -> Iterator[None]:
     """Block the leader's outbound peer traffic only."""
-    with _cut(context.cluster.channels_from(context.leader)):
+    with cut(context.cluster.channels_from(context.leader)):
         yield
 
 
 @fault
 def leader_deaf(context: FaultContext) -> Iterator[None]:
     """Block the leader's inbound peer traffic only."""
-    with _cut(context.cluster.channels_to(context.leader)):
+    with cut(context.cluster.channels_to(context.leader)):
         yield
 
 
@@ -129,7 +108,7 @@ def leader_deaf(context: FaultContext) -> Iterator[None]:
 def two_apart(context: FaultContext) -> Iterator[None]:
     """Partition two nodes from each other. Each still forms a quorum with the third."""
     one, other = context.rng.sample(context.cluster.nodes, 2)
-    with _cut([context.cluster.channel(one, other), context.cluster.channel(other, one)]):
+    with cut([context.cluster.channel(one, other), context.cluster.channel(other, one)]):
         yield
 
 
@@ -146,5 +125,5 @@ def slow_and_lossy_wires(context: FaultContext) -> Iterator[None]:
 @fault
 def clients_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the clients from the leader, which stays healthy."""
-    with _cut(context.cluster.client_channels(context.leader)):
+    with cut(context.cluster.client_channels(context.leader)):
         yield

@@ -1,4 +1,4 @@
-"""The fault registry and the targets of a fault. `faults` and `disk_faults` register their faults here."""
+"""The fault registry and the targets of a fault. The modules of this package register their faults here."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -31,8 +31,13 @@ Fault = Callable[[FaultContext], AbstractContextManager[None]]
 FAULTS: dict[str, Fault] = {}
 
 
+def fault_name(act: Callable[[FaultContext], Iterator[None]]) -> str:
+    """Return a fault's function name, with spaces for underscores."""
+    return act.__name__.replace("_", " ")
+
+
 def fault(act: Callable[[FaultContext], Iterator[None]]) -> Fault:
-    """Register a fault under its function name, with spaces for underscores."""
+    """Register a fault under its `fault_name`."""
     made = contextmanager(act)
-    FAULTS[act.__name__.replace("_", " ")] = made
+    FAULTS[fault_name(act)] = made
     return made

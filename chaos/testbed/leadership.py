@@ -24,9 +24,9 @@ class LeadershipMonitor:
     """
 
     def __init__(self, cluster: Cluster) -> None:
-        self.samples: dict[str, list[RoleSample]] = {node.id: [] for node in cluster.nodes}
+        self.samples: dict[str, list[RoleSample]] = {node.id: [] for node in cluster.all_nodes}
         self._stopped = threading.Event()
-        self._threads = [threading.Thread(target=self._poll, args=(node,), daemon=True) for node in cluster.nodes]
+        self._threads = [threading.Thread(target=self._poll, args=(node,), daemon=True) for node in cluster.all_nodes]
 
     def __enter__(self) -> "LeadershipMonitor":
         for thread in self._threads:

@@ -6,6 +6,7 @@ open. No bytes are lost from the middle of a stream.
 
 import asyncio
 import random
+from collections.abc import Callable
 
 from chaos.testbed.background_loop import BackgroundLoop
 
@@ -31,7 +32,12 @@ class Channel:
         self._healthy.set()
 
     def cut(self) -> None:
-        self._background.call_soon(self._healthy.clear)
+        """Partition the channel. Nothing that is sent after this returns gets through."""
+
+        async def clear() -> None:
+            self._healthy.clear()
+
+        self._background.run(clear())
 
     def heal(self) -> None:
         """Remove the partition, latency and loss."""
@@ -57,20 +63,22 @@ class Channel:
 class Link:
     """A proxy that listens at `address`. `upstream` carries data to the target, and `downstream` carries it back."""
 
-    def __init__(self, background: BackgroundLoop, target: str, seed: str) -> None:
-        """Start listening. `target` is a host:port."""
+    def __init__(self, background: BackgroundLoop, target: str, seed: str, opposite: "Link | None" = None) -> None:
+        """Start listening. `target` is a host:port. `opposite` leads the other way, and has the same faults."""
         rng = random.Random(seed)
-        self.upstream, self.downstream = Channel(background, rng), Channel(background, rng)
+        self.upstream: Channel = opposite.downstream if opposite else Channel(background, rng)
+        self.downstream: Channel = opposite.upstream if opposite else Channel(background, rng)
         host, _, port = target.rpartition(":")
         self._target = host, int(port)
         self._background = background
-        self.address = background.serve(self._handle_connection)
+        self.address = background.serve(self.carry)
 
     @property
     def channels(self) -> tuple[Channel, Channel]:
         return self.upstream, self.downstream
 
-    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, received: bytes = b"") -> None:
+        """Connect a client to the target. `received` is what has already been read from the client."""
         far: asyncio.StreamWriter | None = None
         carrying: list[asyncio.Task[None]] = []
         try:
@@ -78,6 +86,7 @@ class Link:
                 for channel in self.channels:
                     await channel.wait_healthy()
                 far_reader, far = await self._background.dial(*self._target)
+            far.write(received)
             carrying = [
                 asyncio.create_task(self.upstream.forward(reader, far)),
                 asyncio.create_task(self.downstream.forward(far_reader, writer)),
@@ -92,3 +101,27 @@ class Link:
             for end in (writer, far):
                 if end is not None:
                     end.close()
+
+
+class Switch:
+    """A proxy at one `address` for several clients, which passes each connection to that client's link.
+
+    `link_for` receives the bytes that a connection has sent so far, and returns None if it needs more.
+    """
+
+    def __init__(self, background: BackgroundLoop, link_for: Callable[[bytes], Link | None]) -> None:
+        self._link_for = link_for
+        self.address = background.serve(self._route)
+
+    async def _route(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received = b""
+        try:
+            while chunk := await reader.read(_CHUNK_BYTES):
+                received += chunk
+                if (link := self._link_for(received)) is not None:
+                    await link.carry(reader, writer, received)
+                    return
+        except (OSError, asyncio.CancelledError):  # the client is gone, or the suite is stopping
+            pass
+        finally:
+            writer.close()

@@ -4,12 +4,19 @@ import asyncio
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 
 import pytest
 
+from chaos.harness.cluster import Node
 from chaos.testbed.background_loop import BackgroundLoop
+from chaos.testbed.proxied_cluster import ProxiedCluster
 from chaos.testbed.proxy import Link
+from runstate_cluster.runtime.interfaces import MemberList
+from runstate_cluster.transport.framing import encode_frame
+from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame
+from runstate_cluster.transport.member_exchange import members_frame
 
 HOST = "127.0.0.1"
 
@@ -27,9 +34,13 @@ def link(server: socket.socket) -> Iterator[Link]:
         yield Link(background, f"{HOST}:{server.getsockname()[1]}", "seed")
 
 
+def parse(address: str) -> tuple[str, int]:
+    host, _, port = address.rpartition(":")
+    return host, int(port)
+
+
 def dial(link: Link) -> socket.socket:
-    host, _, port = link.address.rpartition(":")
-    return socket.create_connection((host, int(port)), timeout=10)
+    return socket.create_connection(parse(link.address), timeout=10)
 
 
 def hears_nothing(end: socket.socket) -> bool:
@@ -78,6 +89,34 @@ def test_a_lossy_way_is_slow_and_loses_nothing(link: Link, server: socket.socket
             got += far.recv(1 << 20)
         sending.join()
     assert got == sent
+
+
+def test_a_partition_of_two_nodes_cuts_every_path_between_them(tmp_path: Path) -> None:
+    with BackgroundLoop() as background, ProxiedCluster(tmp_path, background) as cluster:
+        lower, target, greater = cluster.nodes
+
+        def paths(node: Node) -> list[tuple[str, bytes]]:
+            hello = hello_frame(PeerInfo(PROTOCOL, "c", node.id, 1, 1, 1, "http://x", None))
+            exchange = members_frame("c", node.id, MemberList(1, {node.id: ""}))
+            addresses = (cluster.addresses(node)[target.id], cluster.member_address(target))
+            return [(address, encode_frame(frame)) for address in addresses for frame in (hello, exchange)]
+
+        with socket.create_server(parse(cluster.addresses(target)[target.id])) as listening, ExitStack() as sockets:
+            listening.settimeout(10)
+
+            def send(address: str, frame: bytes) -> socket.socket:
+                near = sockets.enter_context(socket.create_connection(parse(address), timeout=10))
+                near.sendall(frame)
+                return near
+
+            cluster.channel(lower, target).cut()
+            for near in [send(*path) for path in paths(lower)]:
+                with suppress(ConnectionResetError):
+                    assert near.recv(1) == b""
+            for address, frame in paths(greater):  # these are the first connections to arrive
+                send(address, frame)
+                with listening.accept()[0] as far:
+                    assert far.recv(len(frame), socket.MSG_WAITALL) == frame
 
 
 def test_no_connection_outlives_the_loop_that_serves_it() -> None:
