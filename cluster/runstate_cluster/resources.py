@@ -97,6 +97,7 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
         boot_id,
         boot_ids,
         release=release(),
+        joined_index=directory.joined_index,
     )
     transport: PeerTransport = PeerTransport(
         me,

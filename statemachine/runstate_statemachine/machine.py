@@ -144,6 +144,11 @@ class Machine:
         added = {member.node_id: member.address for member in self.store.rows(ADDED).all()}
         return {node_id: added.get(node_id, "") for node_id in self.member_ids()}
 
+    def added_voters(self) -> dict[str, tuple[int, int]]:
+        """Return, for each voter that was added to the running cluster, the index of that entry and its incarnation."""
+        voters, added = self.members(), self.store.rows(ADDED).all()
+        return {one.node_id: (one.index, voters[one.node_id]) for one in added if one.node_id in voters}
+
     @property
     def due_lease_ms(self) -> int | None:
         """The earliest lease-time deadline. Can be slow, because it re-indexes postponed items."""

@@ -317,6 +317,7 @@ class RaftLoop:
             self.replication,
             deps.transport,
             deps.config.peers,
+            deps.incarnation,
             deps.joined_index,
             deps.on_removed,
         )

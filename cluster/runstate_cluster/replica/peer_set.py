@@ -28,6 +28,7 @@ class PeerSet:
 
     Args:
         configured: The `peers` option. It stands in for the member list until the node has one that includes it.
+        incarnation: The incarnation of this node's data directory.
         joined_index: The index of the list by which this node joined, or 0. Earlier lists do not concern this node.
         on_removed: Called once when this node has been removed.
     """
@@ -39,6 +40,7 @@ class PeerSet:
         replication: Replication,
         transport: TransportPort,
         configured: Mapping[str, str],
+        incarnation: int,
         joined_index: int,
         on_removed: Callable[[], None],
     ) -> None:
@@ -46,6 +48,7 @@ class PeerSet:
         self._machine = machine
         self._replication = replication
         self._transport = transport
+        self._incarnation = incarnation
         self._joined_index = joined_index
         self._on_removed = on_removed
         self._addresses = dict.fromkeys(configured, "")  # the members that the transport connects to
@@ -59,7 +62,7 @@ class PeerSet:
         """Return the newest member list that this node knows."""
         if self._received.index > self._state.applied_index:
             return self._received
-        return MemberList(self._state.applied_index, self._machine.member_addresses())
+        return MemberList(self._state.applied_index, self._machine.member_addresses(), self._machine.added_voters())
 
     def receive(self, members: MemberList) -> None:
         """Note a peer's member list. The next tick acts on it."""
@@ -96,10 +99,12 @@ class PeerSet:
 
     def _check_removal(self, members: MemberList, now: float) -> None:
         me, leaving = self._state.node_id, self._machine.leaving()
-        is_listed = me in members.addresses
+        is_replaced = members.has_replaced(me, self._incarnation, self._joined_index)
+        is_listed = me in members.addresses and not is_replaced
         self.is_leaving = not is_listed or (leaving is not None and leaving.node_id == me)
         # A node that still has a leader, or entries to apply, may be about to learn that it was added again.
-        if is_listed or self.has_leader or members.index < self._state.commit_index:
+        may_return = not is_replaced and (self.has_leader or members.index < self._state.commit_index)
+        if is_listed or may_return:
             self._removed_at = None
         elif self._removed_at is None:
             self._removed_at = now + REMOVED_AFTER_S

@@ -238,10 +238,19 @@ class BootHistoryPort(Protocol):
 
 
 class MemberList(msgspec.Struct, frozen=True, array_like=True):
-    """The members after the entry at `index`, with their replicated peer addresses, which may be empty."""
+    """The members after the entry at `index`, with their replicated peer addresses, which may be empty.
+
+    `added_voters` is the result of `Machine.added_voters`.
+    """
 
     index: int
     addresses: dict[str, str]
+    added_voters: dict[str, tuple[int, int]] = {}
+
+    def has_replaced(self, node_id: str, incarnation: int, joined_index: int) -> bool:
+        """Return whether a data directory is that of a removed member, whose ID now belongs to another voter."""
+        added_index, voter = self.added_voters.get(node_id, (0, 0))
+        return joined_index < added_index and incarnation != voter
 
 
 class MemberListPort(Protocol):

@@ -32,6 +32,7 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
         lives: Its most recent boot IDs, ending with the current one.
         term: Its durable term.
         release: Its version, for display.
+        joined_index: The index of the member list by which its data directory joined the cluster, or 0.
     """
 
     protocol: int
@@ -46,6 +47,7 @@ class PeerInfo(msgspec.Struct, frozen=True, array_like=True):
     lives: tuple[int, ...] = ()
     term: int = 0
     release: str = ""
+    joined_index: int = 0
 
 
 class HandshakeError(Exception):

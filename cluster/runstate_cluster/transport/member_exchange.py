@@ -18,10 +18,11 @@ class _Exchange(msgspec.Struct, frozen=True, array_like=True):
     node_id: str
     index: int
     addresses: dict[str, str]
+    added_voters: dict[str, tuple[int, int]] = {}
 
 
 def members_frame(cluster_id: str, node_id: str, members: MemberList) -> list[object]:
-    return [MEMBERS, cluster_id, node_id, members.index, members.addresses]
+    return [MEMBERS, cluster_id, node_id, members.index, members.addresses, members.added_voters]
 
 
 def is_members_frame(frame: object) -> bool:
@@ -47,4 +48,4 @@ def read_members(
         raise HandshakeError(f"the member list of {read.node_id} is not of cluster {cluster_id}")
     if certificate_names is not None and read.node_id not in certificate_names:
         raise HandshakeError(f"the peer claims to be {read.node_id}, but its certificate is not issued to that name")
-    return read.node_id, MemberList(read.index, read.addresses)
+    return read.node_id, MemberList(read.index, read.addresses, read.added_voters)

@@ -318,6 +318,7 @@ class PeerTransport(Transport):  # type: ignore[misc]
             expected = {connection.dialled} if connection.dialled else {n for n in self.peers if n > self.me.node_id}
             names = None if connection.certificate is None else connection.certificate.names
             info = handshake.check_hello(frame, self.me, expected, names, self.peer_info)
+            self._check_not_replaced(info)
         except handshake.HandshakeError as error:
             connection.close(f"refused: {error}", encode_frame(handshake.refusal_frame(str(error))))
             return
@@ -326,6 +327,15 @@ class PeerTransport(Transport):  # type: ignore[misc]
             connection.close(f"refused: {outdated}", encode_frame(handshake.outdated_frame(outdated)))
             return
         self._accept(connection, info)
+
+    def _check_not_replaced(self, info: PeerInfo) -> None:
+        """Reject a removed node whose ID was added again, because it would take its successor's connection."""
+        members = self.member_list()
+        if members is not None and members.has_replaced(info.node_id, info.incarnation, info.joined_index):
+            raise handshake.HandshakeError(
+                f"this data directory of {info.node_id} was removed from the cluster, and another node was added with "
+                "its ID: stop the node that uses it"
+            )
 
     def _try_responder(self, connection: Connection, frame: object) -> bool:
         if self._responder is None or (isinstance(frame, list) and frame[:1] == [handshake.HELLO]):

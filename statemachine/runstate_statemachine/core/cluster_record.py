@@ -63,10 +63,14 @@ class Cluster(Record, frozen=True):
 
 
 class AddedMember(Record, frozen=True):
-    """The peer address of a member that was added to the running cluster. The `peers` option has all others."""
+    """The peer address of a member that was added to the running cluster. The `peers` option has all others.
+
+    `index` is that of the entry that added it.
+    """
 
     node_id: str
     address: str
+    index: int = 0
 
 
 class LeavingMember(Record, frozen=True):

@@ -86,10 +86,10 @@ def add_member(context: Context, request: AddMember) -> MemberAdded:
     the same address has no effect. Fails with CONFLICT while another membership change is in progress.
     """
     old, node_id = context.rows(CLUSTER)["cluster"], request.node_id
-    added, action = AddedMember(node_id, request.peer_address), f"failed to add {node_id!r}"
+    added, action = AddedMember(node_id, request.peer_address, context.index), f"failed to add {node_id!r}"
     peers = dict(sorted({**request.peers, node_id: added.address}.items()))
     if node_id in old.members or node_id in old.awaited:
-        if context.rows(ADDED).get(node_id) == added:
+        if (before := context.rows(ADDED).get(node_id)) is not None and before.address == added.address:
             return MemberAdded(node_id, added.address, node_id in old.members, peers)
         raise ApiError(
             CONFLICT,

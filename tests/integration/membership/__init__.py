@@ -1,0 +1,1 @@
+"""Online membership changes with real processes."""

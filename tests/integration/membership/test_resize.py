@@ -1,0 +1,97 @@
+"""A cluster grows from one node to five and shrinks to three under SDK load, without a lost write or lease."""
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from chaos.checks.final_state import check_final_state
+from chaos.harness import members
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.load.processes import Load
+from chaos.harness.waiting import eventually
+from chaos.soak_traffic import send_traffic_until
+from runstate import Runstate
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+HELD_CLAIMS, LEASE_SECONDS = 20, 5
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """One running node. Clients also have the URLs of four nodes that do not exist yet."""
+    with Cluster(tmp_path / "cluster", count=1) as nodes:
+        for name in ("n2", "n3", "n4", "n5"):
+            nodes.spare(name)
+        yield nodes.start()
+
+
+def event_counts(space: Space, node: Node) -> Counter[str]:
+    counts, cursor = Counter[str](), ""
+    while events := (page := space.do(node, "GET", f"/events?limit=1000{cursor}"))["events"]:
+        counts.update(event["type"] for event in events)
+        cursor = f"&cursor={page['nextCursor']}"
+    return counts
+
+
+def resize(cluster: Cluster, load: Load) -> None:
+    """Grow to five nodes, then remove the original node and the leader that succeeds it."""
+    (first,) = cluster.nodes
+    for number, node in enumerate(list(cluster.spares)):
+        cluster.configure(node)  # with the current members, as `member add` prints them
+        if number % 2:
+            node.start()  # before it is listed, so clients reach a node that has no cluster
+            eventually(node.readiness, within_seconds=60, what=f"{node.id} listens")
+        members.add(cluster, node)
+        load.wait_for_more(30)
+    members.wait_for_agreement(cluster)
+    assert len(cluster.nodes) == 5
+    members.remove(cluster, first)
+    load.wait_for_more(30)
+    members.remove(cluster, cluster.leader())
+    for node in cluster.spares:
+        members.wait_for_exit(node)
+    members.wait_for_agreement(cluster)
+    load.wait_for_more(30)
+
+
+def test_one_three_five_three_nodes_lose_no_write_or_lease(cluster: Cluster, tmp_path: Path) -> None:
+    agents, requests = cluster.space("agents"), cluster.space("requests")
+    settings = {"settings": {"eventCount": 10_000_000}}
+    assert cluster.nodes[0].operator_call("PATCH", f"/spaces/{agents.id}", settings).status == 200
+    options = {"api_key": agents.key, "space_id": agents.id, "endpoints": cluster.urls}
+    over = threading.Event()
+    with (
+        Runstate(**options) as client,
+        ThreadPoolExecutor() as threads,
+        Load(requests, tmp_path / "load", processes=1, pause_ms=30) as load,
+    ):
+        run = client.scopes.join("held")
+        leases = [run.claim(f"file-{n}").acquire(lease_seconds=LEASE_SECONDS) for n in range(HELD_CLAIMS)]
+        # Queue jobs, contended claims, and calls through `once`, a quota, a pool and a budget, all counted exactly.
+        traffic = threads.submit(send_traffic_until, options, over.is_set)
+        try:
+            resize(cluster, load)
+        finally:
+            over.set()
+        totals = traffic.result()
+        for lease in leases:
+            assert not lease.is_lost
+            lease.renew()
+            lease.release()
+        recorded = load.finish()
+
+    assert totals.problems == []
+    assert all(totals.executed[kind] for kind in ("jobs", "calls", "claims"))
+    assert len(cluster.nodes) == 3
+    for node in cluster.nodes:
+        events = event_counts(agents, node)
+        assert [kind for kind in events if kind.endswith(".lapsed")] == []
+        assert events["task.succeeded"] == totals.requested["jobs"]
+        assert events["once.completed"] == events["allowance.consumed"] == totals.requested["calls"]
+        assert events["claim.acquired"] == totals.requested["claims"] + HELD_CLAIMS
+    check_final_state(cluster, requests, load.scope_id, recorded)
