@@ -3,12 +3,14 @@
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from chaos.harness.http import read_text
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -79,6 +81,11 @@ def test_a_node_serves_reloads_comes_back_and_stops_within_its_bounds(machine: B
     machine.run("systemctl start runstate")
     assert machine.run(f"{NODE} bootstrap --config /etc/runstate/node.toml").startswith("cluster "), machine.said()
     ready()
+    listen = tomllib.loads(machine.run("cat /etc/runstate/node.toml"))["listen"]
+    metrics = read_text(f"http://{listen}/metrics", 60)
+    assert "\nprocess_cpu_seconds_total " in metrics, "the sandbox hides a file in /proc"
+    assert "\nprocess_resident_memory_bytes " in metrics
+    assert "\nrunstate_raft_memory_limit_bytes 0.0" not in metrics
 
     machine.run("sed -i '1i log_format = \"json\"' /etc/runstate/node.toml; systemctl reload runstate")
     eventually(lambda: "log_format is json" in machine.said(), within_seconds=30, what=machine.said)
