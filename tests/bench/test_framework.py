@@ -1,6 +1,8 @@
 """Alternation, the control, and publishing each part on its own."""
 
+import os
 import sys
+import time
 from collections.abc import Callable, Iterable
 from itertools import cycle
 from pathlib import Path
@@ -11,6 +13,7 @@ import pytest
 from ops.bench import __main__ as command
 from ops.bench.framework import machine
 from ops.bench.framework.control import MAX_DRIFT, drift
+from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.figures import Figure, Result
 from ops.bench.framework.rounds import OURS, Bench, Turn
 from tests.bench.support import ABOUT
@@ -54,6 +57,10 @@ def test_a_ratio_divides_values_of_the_same_round() -> None:
 )
 def test_only_a_lasting_change_of_speed_counts_as_drift(samples: list[float], steady: bool) -> None:
     assert (drift(samples) <= MAX_DRIFT) == steady
+
+
+def test_cpu_time_is_not_rounded_down_to_clock_ticks() -> None:
+    assert time.process_time() <= cpu_seconds([os.getpid()])
 
 
 Define = Callable[..., None]
