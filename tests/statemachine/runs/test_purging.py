@@ -137,7 +137,7 @@ def test_no_record_of_a_purged_run_remains(driver: Driver, how: str) -> None:
     }
     assert [one.id for one in store.rows(RUNS).all()] == [active]
     assert driver.ask("budgets.get", budget_id=made["budget"])["spentMinor"] == "40"
-    assert [row["kind"] for row in driver.ask("spending.list", budget_id=made["budget"], by="run")["rows"]] == [
+    assert [row["kind"] for row in driver.ask("spending.list", budget_id=made["budget"], by="run")["spending"]] == [
         "PURGED_RUNS"
     ]
 

@@ -16,6 +16,8 @@ DEFAULTS = {
     "resultDays": 30,
     "eventDays": 7,
     "eventCount": 100_000,
+    "autoPurge": True,
+    "purgeGraceSeconds": 5,
 }
 
 
