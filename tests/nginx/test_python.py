@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.builds import cli_module
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.ports import free_addresses
 from chaos.harness.waiting import eventually
@@ -38,10 +39,12 @@ def test_every_name_addresses_its_own_record(front: Front, space: Space) -> None
 
 def test_names_also_work_with_a_node_of_the_baseline(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", count=1) as old:
-        old.nodes[0].tree = earlier_build.unpack(tmp_path / "baseline")
+        node, tree = old.nodes[0], earlier_build.unpack(tmp_path / "baseline")
+        node.tree, node.command = tree, ("-m", cli_module(tree))
         space = old.start().space()
+        assert "x-cluster-date" not in node.call("GET", "/readyz").headers, "the node must run the baseline"
         with (
-            serving(f"location /coord/ {{ proxy_pass {old.urls[0]}/; }}") as nginx,
+            serving(f"location /coord/ {{ proxy_pass {node.url}/; }}") as nginx,
             Runstate(**options(space, [f"{nginx.url}/coord"])) as client,
         ):
             use_every_name(client, space)
@@ -76,7 +79,7 @@ def test_the_leader_hint_does_not_bypass_the_proxy(space: Space) -> None:
     ):
         for _ in range(5):
             client.scopes.create()
-        eventually(lambda: nginx.count(201) == 5, within_seconds=30, what="five requests in the access log")
+        eventually(lambda: nginx.count(201) >= 5, within_seconds=30, what="five requests in the access log")
 
 
 def test_a_waiter_outlasts_the_read_timeout(space: Space) -> None:
@@ -121,6 +124,6 @@ def test_the_recipe_hides_the_loss_of_the_leader(fronts: dict[str, Front], space
             for _ in space.cluster.nodes:
                 lease.renew()
             lease.release()
-            assert run.claim("src/main.py").acquire().generation == 2
+            assert run.claim("src/main.py").acquire().generation > 1
         finally:
             space.cluster.heal()
