@@ -122,7 +122,7 @@ def test_an_error_in_one_replicas_apply_ends_that_one_alone(action: str, point: 
         other = "n1" if cluster["n1"] is not victim else "n3"
         await cluster.write(other, b"x")
         await cluster.until(lambda: victim.replica is None)
-        assert "failpoint apply" in str(victim.ended)
+        assert ("out of memory" if action == "memory" else "failpoint apply") in str(victim.ended)
         await cluster.elected()
         await cluster.write(other, b"y")
         await settle(cluster)
