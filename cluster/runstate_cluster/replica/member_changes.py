@@ -61,6 +61,15 @@ class MemberChanges:
             return
         if self._queue.append_member_change() or self._promote(now) or self._drop(now):
             self._appended_index = self._state.last_index
+        elif self._must_hand_over() and now >= self._transfer_at and self._transfer.begin(now, lambda _: None):
+            self._transfer_at = now + 3 * self._max_lag_s  # a transfer pauses writes, so space out the attempts
+
+    def _must_hand_over(self) -> bool:
+        """Return whether this leader is not a voter. Only another leader can drop or promote it.
+
+        It is usually leaving. It is a learner if it was elected while leaving, and then added again.
+        """
+        return self._state.node_id not in self._machine.members()
 
     def _promote(self, now: float) -> bool:
         learners = self._machine.learners()
@@ -79,12 +88,7 @@ class MemberChanges:
 
     def _drop(self, now: float) -> bool:
         leaving = self._machine.leaving()
-        if leaving is None:
-            return False
-        if leaving.node_id == self._state.node_id:
-            # The next leader drops this node. A transfer pauses writes, so leave time between failed attempts.
-            if now >= self._transfer_at and self._transfer.begin(now, lambda stepped_down: None):
-                self._transfer_at = now + 3 * self._max_lag_s
+        if leaving is None or leaving.node_id == self._state.node_id:
             return False
         if self._drop_at is None:
             self._drop_at = now + LEAVING_S
