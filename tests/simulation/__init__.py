@@ -10,8 +10,12 @@ The simulation checks that:
 - Every acknowledged operation is in the log once with the reported outcome, and no rejected one is.
 - A claim has one holder at a time and no generation repeats, a `once` key has one result, and a retry through another
   node gets the same response.
+- A leader appends a membership change only after it has applied the previous one. A node exits as removed only if it
+  was, and every removed node that knows a member does.
 - Work resumes within a bounded time after all faults heal, and continues without needless elections when one more node
   then fails.
+
+Every fourth seed also adds and removes members (`membership.faults`), with between one and seven voters.
 
 `single_node` drives one node frame by frame. `mutants` breaks one rule at a time, to test the tests.
 """

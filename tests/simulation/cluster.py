@@ -5,6 +5,7 @@ The seed determines everything. Each node is a complete `Replica`; only the inte
 """
 
 import asyncio
+import itertools
 import json
 import random
 from collections import Counter
@@ -29,6 +30,7 @@ from runstate_statemachine.store.snapshot import content_of
 from tests.simulation.clocks import WALL_MS, SimulatedClocks
 from tests.simulation.disk import Disk
 from tests.simulation.history import History
+from tests.simulation.membership.history import MemberHistory
 from tests.simulation.network import Network
 from tests.simulation.node import SimulatedNode
 from tests.simulation.virtual_loop import VirtualLoop
@@ -50,7 +52,13 @@ WRITE = "organizations.create"  # the operation that simulated clients use for w
 
 
 class SimulatedCluster:
-    """Nodes n1, n2, … with a common genesis, and the invariant checks that run continuously on them."""
+    """Nodes n1, n2, … with a common genesis, and the invariant checks that run continuously on them.
+
+    Attributes:
+        nodes: The machines in service, which faults and clients use. `ids` lists them.
+        machines: All machines, including those that were taken out of service.
+        elastic: Whether the random faults add and remove members.
+    """
 
     def __init__(self, loop: VirtualLoop, seed: int, size: int = 3, limits: SnapshotSettings | None = None) -> None:
         self.loop = loop
@@ -66,6 +74,11 @@ class SimulatedCluster:
             node_id: SimulatedNode(self, node_id, incarnations[node_id], Disk.with_genesis(genesis))
             for node_id in self.ids
         }
+        self.machines = dict(self.nodes)
+        self.members = MemberHistory(incarnations)
+        self.incarnations = itertools.count(5_000)  # for empty disks
+        self.elastic = False
+        self._ports = {node_id: 10 + place for place, node_id in enumerate(self.ids)}
         self.leaders: dict[int, str] = {}  # the leader of every term so far
         self.applied: dict[int, bytes] = {}  # the chain digest at every index so far
         self.history: dict[int, LogRecord] = {}  # every entry that any node applied
@@ -80,14 +93,31 @@ class SimulatedCluster:
         self.network.watchers.append(self._watch_message)
 
     def __getitem__(self, node_id: str) -> SimulatedNode:
-        return self.nodes[node_id]
+        return self.machines[node_id]
+
+    def commission(self, node_id: str) -> SimulatedNode:
+        """Put a machine into service, without starting it. A new one has an empty disk."""
+        if node_id not in self.machines:
+            self.machines[node_id] = SimulatedNode(self, node_id, next(self.incarnations), Disk())
+        if node_id not in self.nodes:
+            self.nodes[node_id] = self[node_id]
+            self.ids.append(node_id)
+        return self[node_id]
+
+    def decommission(self, node_id: str) -> None:
+        """Switch a machine off, and keep its disk."""
+        self.nodes.pop(node_id).crash()
+        self.ids.remove(node_id)
+
+    def address(self, node_id: str) -> str:
+        return f"127.0.0.1:{self._ports.setdefault(node_id, 10 + len(self._ports))}"
 
     def config(self, node_id: str) -> NodeConfig:
         return NodeConfig(
             id=node_id,
             listen="127.0.0.1:1",
             advertise=f"http://{node_id}.test",
-            peers={peer: f"127.0.0.1:{10 + place}" for place, peer in enumerate(self.ids)},
+            peers={peer: self.address(peer) for peer in self[node_id].peers},
             data=Path("/nowhere"),
             election_timeout_ms=ELECTION_TIMEOUT_MS,
         )
@@ -101,7 +131,10 @@ class SimulatedCluster:
                 f"{node.id} applied entry {index} before it was durable on that node"
             )
             record = node.core.state.records(index, 1, 1)[0]
+            is_first = index not in self.history
             assert self.history.setdefault(index, record) == record, f"{node.id} has a different entry at index {index}"
+            if is_first:
+                self.members.on_committed(node.id, index, node.running.machine)
 
         def jumped(index: int) -> None:
             self.installs += 1
@@ -115,7 +148,7 @@ class SimulatedCluster:
         node.running.subscribe_jumps(jumped)
 
     def _watch_message(self, sender: str, receiver: str, message: Message) -> None:
-        disk = self.nodes[sender].disk
+        disk = self[sender].disk
         match message["type"]:
             case "append_entries":
                 leader = self.leaders.setdefault(message["term"], sender)
@@ -149,6 +182,11 @@ class SimulatedCluster:
     async def start(self) -> None:
         for node in self.nodes.values():
             await node.start()
+
+    def partition(self, *group: str) -> None:
+        """Cut all links between these machines and the others, whether or not they are running."""
+        for inside, outside in itertools.product(group, self.machines.keys() - group):
+            self.network.blocked |= {(inside, outside), (outside, inside)}
 
     async def until(self, condition: Callable[[], bool], seconds: float = 10.0, what: str = "") -> None:
         """Let virtual time pass until the condition holds."""
@@ -189,6 +227,15 @@ class SimulatedCluster:
         return len(states) == 1 and all(n.core.state.applied_index == n.core.state.last_index for n in self.alive)
 
     # ------------------------------------------------------------------ workload
+
+    @property
+    def client_homes(self) -> list[str]:
+        """The nodes that random clients are named after. See `node_for`."""
+        return ["n1", "n2", "n3"] if self.elastic else self.ids
+
+    def node_for(self, home: str, rng: random.Random) -> str:
+        """Return the node for a client's next request: its home, or any node if the members change."""
+        return rng.choice(self.ids) if self.elastic else home
 
     async def propose(self, node_id: str, operation: bytes, seconds: float = 8.0, *, urgent: bool = False) -> Outcome:
         """Propose an operation through this node, and record and check its outcome."""

@@ -14,13 +14,14 @@ from runstate_cluster.transport.rollback_detection import SeenBoot
 
 @dataclass
 class Disk:
-    """The state that survives a crash.
+    """The state that survives a crash. A disk without records has not joined a cluster yet.
 
     Attributes:
         fault: Called before each transaction. It may raise to simulate a full or broken disk.
         passed: Called with the step's name before and after each durable WAL or snapshot step. It may raise to simulate
             a kill at that point.
         takes_s: Returns the duration of the next WAL sync.
+        joined_index: The index of the member list by which the node joined, or 0 for the disk of an initial member.
         drafts: Unsynced writes to snapshots other than the current one.
         lives, met, condemned: The boot history, the peers' last seen boots and the rollback verdict, as
             `runstate_cluster.transport.rollback_detection` stores them.
@@ -43,6 +44,7 @@ class Disk:
     lives: list[int] = field(default_factory=list)
     met: dict[str, SeenBoot] = field(default_factory=dict)
     condemned: str | None = None
+    joined_index: int = 0
 
     def copy(self) -> Disk:
         """Return the equivalent of a copy of the data directory."""
@@ -57,6 +59,7 @@ class Disk:
             lives=list(self.lives),
             met=dict(self.met),
             condemned=self.condemned,
+            joined_index=self.joined_index,
         )
 
     def condemn(self, reason: str) -> None:
@@ -133,6 +136,7 @@ class SimulatedWal:
         self._failed = False
         self.dirty = False
         self.flushes = False
+        self.before_add: Callable[[bytes], None] = lambda command: None
 
     @property
     def first_index(self) -> int:
@@ -183,6 +187,7 @@ class SimulatedWal:
         assert not self.flushes
         assert not self._records or idx == self.last_index + 1
         assert (self.last_term if self._records else 0) <= term <= self._term
+        self.before_add(command)
         self._records.append((command, idx, term))
         self.dirty = True
 

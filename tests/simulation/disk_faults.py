@@ -17,7 +17,6 @@ from tests.simulation.disk import Disk
 from tests.simulation.faults import Faults, Kind
 from tests.simulation.node import SimulatedNode
 
-FIRST_INCARNATION = 5_000  # for replacement disks
 COPIED_EVERY_S = 1.0
 
 
@@ -26,7 +25,6 @@ class Replacement(Faults):
 
     def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         super().__init__(cluster, name)
-        self._incarnation = FIRST_INCARNATION
         self._at_work: asyncio.Task[None] | None = None
         self._copies: dict[str, tuple[int, Disk]] = {}  # by node: (incarnation, disk)
 
@@ -41,15 +39,9 @@ class Replacement(Faults):
         if not self.idle:
             return False
         node = self.cluster[self.rng.choice(self.cluster.ids)]
-        self._give_empty(node)
+        node.wipe()
         self._at_work = self.cluster.spawn(self._admit(node))
         return True
-
-    def _give_empty(self, node: SimulatedNode) -> None:
-        node.crash()
-        self._incarnation += 1
-        node.incarnation = self._incarnation
-        node.disk = Disk([self.cluster.genesis], 1, None, 1)
 
     async def _admit(self, node: SimulatedNode) -> None:
         """Admit the node, retrying until it succeeds, as an operator would."""
@@ -100,6 +92,6 @@ class Replacement(Faults):
             if node.replica is None:
                 await node.start()
         self.cluster.seen["older copy of a disk told"] += 1
-        self._give_empty(node)
+        node.wipe()
         await node.start()
         await self._admit(node)

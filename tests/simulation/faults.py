@@ -49,7 +49,8 @@ class Faults:
         return self.rng.choice(awake) if awake else None
 
     def pair(self) -> tuple[str, str]:
-        a, b = self.rng.sample(self.cluster.ids, 2)
+        ids = self.cluster.ids
+        a, b = self.rng.sample(ids, 2) if len(ids) > 1 else ids * 2
         return a, b
 
 
@@ -216,18 +217,21 @@ class DiskFaults(Faults):
         node.disk.passed = passed
 
     def over(self) -> None:
-        for node in self.cluster.nodes.values():
+        for node in self.cluster.machines.values():
             disk = node.disk
             disk.fault, disk.passed, disk.takes_s = lambda: None, lambda what: None, lambda: 0.0
             disk.free_bytes = 1 << 40
 
 
 class ClockFaults(Faults):
-    """Wall clocks are wrong on a fixed minority of the machines. Monotonic clocks drift on all of them."""
+    """Wall clocks are wrong on a fixed minority of the machines. Monotonic clocks drift on all of them.
+
+    If the members change, any machine can become the majority, so all wall clocks are right.
+    """
 
     def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         super().__init__(cluster, name)
-        self.bad = self.rng.sample(cluster.ids, (len(cluster.ids) - 1) // 2)
+        self.bad = [] if cluster.elastic else self.rng.sample(cluster.ids, (len(cluster.ids) - 1) // 2)
         self._at_election: list[int] = []  # clock steps to inject during the next elections
         cluster.network.watchers.append(self._watch)
 
@@ -238,7 +242,7 @@ class ClockFaults(Faults):
             f"wall clock {name} at an election": lambda step=step: self._at_election.append(step)  # type: ignore[misc]
             for name, step in steps.items()
         }
-        return {**now, **later, "monotonic clock fast or slow": self.drift}
+        return {**(now | later if self.bad else {}), "monotonic clock fast or slow": self.drift}
 
     def step(self, step_ms: int) -> None:
         if self.bad:
@@ -257,7 +261,7 @@ class ClockFaults(Faults):
 
     def over(self) -> None:
         self._at_election.clear()
-        for node in self.cluster.nodes.values():
+        for node in self.cluster.machines.values():
             node.clocks.skew_ms = 0
             if not node.clocks.stand_still:
                 node.clocks.run_at(1.0)

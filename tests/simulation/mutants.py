@@ -16,6 +16,7 @@ import pytest
 from msgspec import structs
 from pysyncobj import SyncObj
 
+from runstate_cluster.raft import proposal_queue
 from runstate_cluster.raft.clocks import LeaseClock
 from runstate_cluster.raft.election import Election
 from runstate_cluster.raft.follower import AppendHandler
@@ -28,8 +29,12 @@ from runstate_cluster.raft.syncobj import node as raft_node
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.raft.syncobj.node import Peer, RaftNode
 from runstate_cluster.replica.dispatch import Dispatcher
+from runstate_cluster.replica.member_changes import MemberChanges
+from runstate_cluster.replica.peer_set import PeerSet
+from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.snapshotting import installer as snapshotting_installer
 from runstate_cluster.storage import crash_recovery
+from runstate_statemachine.machine import Machine
 from tests.simulation.seeds import attempt
 from tests.simulation.transport import SimulatedTransport
 
@@ -112,6 +117,91 @@ def no_check_quorum(patch: pytest.MonkeyPatch) -> None:
 def hands_over_to_one_that_lags(patch: pytest.MonkeyPatch) -> None:
     """The target of a transfer campaigns before it has caught up."""
     patch.setattr(Replication, "is_caught_up", lambda replication, node_id: True)
+
+
+# ------------------------------------------------------------------ membership changes
+
+
+@mutant
+def no_membership_lane(patch: pytest.MonkeyPatch) -> None:
+    """Membership requests are batched like any other operation."""
+    patch.setattr(proposal_queue, "OPERATOR_CHANGES", ())
+
+
+@mutant
+def changes_overlap(patch: pytest.MonkeyPatch) -> None:
+    """The leader appends a change before it has applied the previous one."""
+    step = MemberChanges.step
+
+    def without_waiting(changes: Any, now: float) -> None:
+        changes._appended_index = 0
+        step(changes, now)
+
+    patch.setattr(MemberChanges, "step", without_waiting)
+
+
+@mutant
+def a_lagging_learner_is_promoted(patch: pytest.MonkeyPatch) -> None:
+    """A learner only needs the entry that added it, however far behind it is."""
+
+    def promote(changes: Any, now: float, original: Any = MemberChanges._promote) -> Any:
+        changes._target = (0, now - changes._max_lag_s / 2)
+        return original(changes, now)
+
+    patch.setattr(MemberChanges, "_promote", promote)
+
+
+@mutant
+def removal_in_one_step(patch: pytest.MonkeyPatch) -> None:
+    """A member is disconnected by the entry that ends its vote."""
+    addresses = Machine.member_addresses
+
+    def without_leaving(machine: Machine) -> dict[str, str]:
+        staying = {*machine.members(), *machine.learners()}
+        return {name: address for name, address in addresses(machine).items() if name in staying}
+
+    patch.setattr(Machine, "member_addresses", without_leaving)
+
+
+@mutant
+def a_leaving_node_never_campaigns(patch: pytest.MonkeyPatch) -> None:
+    """Only voters campaign, even if a leaving node has the only log that can win."""
+    patch.setattr(Quorum, "self_may_campaign", Quorum.self_is_voter)
+
+
+@mutant
+def a_learner_keeps_leading(patch: pytest.MonkeyPatch) -> None:
+    """Only a leaving leader transfers leadership, so one that is a learner is never promoted."""
+
+    def is_leaving(changes: Any) -> bool:
+        leaving = changes._machine.leaving()
+        return leaving is not None and leaving.node_id == changes._state.node_id
+
+    patch.setattr(MemberChanges, "_must_hand_over", is_leaving)
+
+
+@mutant
+def no_member_exchange(patch: pytest.MonkeyPatch) -> None:
+    """A node learns of membership changes only from the log."""
+    patch.setattr(PeerSet, "receive", lambda peers, members: None)
+
+
+@mutant
+def no_joined_index(patch: pytest.MonkeyPatch) -> None:
+    """A new node acts on the member lists from before it was added."""
+    tick = PeerSet.tick
+
+    def from_genesis(peers: Any, now: float) -> None:
+        peers._joined_index = 0
+        tick(peers, now)
+
+    patch.setattr(PeerSet, "tick", from_genesis)
+
+
+@mutant
+def a_removed_disk_passes_as_its_successor(patch: pytest.MonkeyPatch) -> None:
+    """A removed node counts as a member again when another node is added with its ID."""
+    patch.setattr(MemberList, "has_replaced", lambda *_: False)
 
 
 # ------------------------------------------------------------------ the commit rule

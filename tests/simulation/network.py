@@ -4,6 +4,9 @@ Messages on a connection arrive in order or not at all. Connections break and ar
 messages may arrive after the new one's. Like the real transport, the receiver drops messages from a replaced
 connection. A blocked direction delays all messages until it is unblocked, as retransmission does. A dead connection
 silently carries nothing, until a node's idle timeout closes it and redials.
+
+Two nodes connect only if each has the other as a peer, and the one with the greater ID dials. A request for a member
+list uses a connection of its own, which any node may open.
 """
 
 from __future__ import annotations
@@ -12,14 +15,18 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from runstate_cluster.runtime.interfaces import Message
 
 if TYPE_CHECKING:
     from tests.simulation.transport import SimulatedTransport
 
+T = TypeVar("T")
+
 SILENCE_S = 1.0
+REQUEST_S = 2.0
+RETRANSMIT_S = 0.2
 REDIAL_S = 0.05
 IN_ORDER_S = 1e-6  # minimum spacing, because simultaneous timers have no defined order
 
@@ -165,6 +172,12 @@ class Network:
             self.when_awake(a, lambda: self._drop(connection, a))
         return connection is not None
 
+    def hang_up(self, transport: SimulatedTransport, peer_id: str) -> None:
+        """Close a node's end of a connection, and notify the peer if the link allows it."""
+        connection = transport.current[peer_id]
+        transport.disconnected(peer_id, connection)
+        self._reset(connection, transport.node_id, peer_id)
+
     def _reset(self, connection: Connection, sender: str, receiver: str) -> None:
         if (sender, receiver) not in self.blocked and not connection.dead:
             self.loop.call_later(
@@ -212,6 +225,33 @@ class Network:
 
         self.when_awake(receiver, hand_over)
 
+    def request(
+        self, sender: str, receiver: str, respond: Callable[[SimulatedTransport], T], done: Callable[[T | None], None]
+    ) -> None:
+        """Send a request on a new connection. `done` gets the response, or None after a refusal or a timeout."""
+        ends_at, process = self.loop.time() + REQUEST_S, self.transports.get(sender)
+        waiting = [done]
+
+        def finish(response: T | None) -> None:
+            if waiting:
+                waiting.pop()(response)
+
+        def carry(source: str, target: str, arrive: Callable[[], None]) -> None:
+            if self.transports.get(sender) is not process:
+                return
+            if not {(source, target), (target, source)} & self.blocked:
+                self.loop.call_later(self._latency(source, target), self.when_awake, target, arrive)
+            elif self.loop.time() < ends_at:
+                self.loop.call_later(RETRANSMIT_S, carry, source, target, arrive)
+
+        def serve() -> None:
+            transport = self.transports.get(receiver)
+            response = None if transport is None else respond(transport)
+            carry(receiver, sender, lambda: finish(response))
+
+        self.loop.call_at(ends_at, self.when_awake, sender, lambda: finish(None))
+        self.when_awake(sender, lambda: carry(sender, receiver, serve))
+
     # ------------------------------------------------------------------ dialing and idle timeouts
 
     def _tick(self) -> None:
@@ -224,11 +264,16 @@ class Network:
             for peer_id in sorted(transport.nodes):
                 connection = transport.current.get(peer_id)
                 if connection is None:
-                    if node_id > peer_id:
+                    if node_id > peer_id and transport.address_of(peer_id) is not None:
                         self._dial(node_id, peer_id)
+                elif self._carries_keepalives(connection, peer_id, node_id):
+                    connection.heard_at[node_id] = now
                 elif now - connection.heard_at.get(node_id, now) > SILENCE_S:
-                    transport.disconnected(peer_id, connection)
-                    self._reset(connection, node_id, peer_id)
+                    self.hang_up(transport, peer_id)
+
+    def _carries_keepalives(self, connection: Connection, sender: str, receiver: str) -> bool:
+        is_open = not connection.dead and self.connection(sender, receiver) is connection
+        return is_open and sender not in self.paused and (sender, receiver) not in self.blocked
 
     def _dial(self, node_id: str, peer_id: str) -> None:
         """Dial a peer, one attempt at a time. An unfinished attempt is abandoned after a timeout."""
@@ -262,6 +307,10 @@ class Network:
         def arrive() -> None:
             transport = self.transports.get(receiver)
             if transport is None or sender not in self.transports or connection.dead:
+                return
+            if not transport.accepts(info):
+                self._reset(connection, receiver, sender)
+                connection.dead = True
                 return
             reason = transport.outdated(info)
             if reason is None:

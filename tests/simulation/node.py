@@ -18,6 +18,8 @@ from runstate_cluster.storage.crash_recovery import SnapshotResources
 from runstate_cluster.wal.records import WalIdentity
 from tests.simulation.clocks import SimulatedClocks
 from tests.simulation.disk import Disk, SimulatedMemory, SimulatedSpace, SimulatedWal
+from tests.simulation.membership.history import check_append, check_recovered
+from tests.simulation.membership.joining import join
 from tests.simulation.snapshots import SimulatedSnapshotStore, SimulatedThread
 from tests.simulation.transport import SimulatedBootHistory, SimulatedTransport
 from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
@@ -39,7 +41,7 @@ class SimulatedResources:
 
     syncer: SimulatedSyncs
     memory: SimulatedMemory
-    joined_index: int = 0
+    joined_index: int
 
     async def close(self) -> None:
         await self.transport.close()
@@ -143,7 +145,10 @@ class SimulatedNode:
     """One machine and the process that runs on it.
 
     Attributes:
+        peers: The IDs in its `peers` option.
         starts: The number of process starts.
+        removed: Whether the last process found that it was removed from the cluster.
+        wiped_at: The index of the member list when its disk was last replaced with an empty one.
         ended: The reason for the last process's fatal exit, or None.
     """
 
@@ -152,6 +157,9 @@ class SimulatedNode:
         self.id = node_id
         self.incarnation = incarnation
         self.disk = disk
+        self.peers = list(cluster.ids)
+        self.removed = False
+        self.wiped_at = 0
         self.memory = SimulatedMemory()
         self.clocks = SimulatedClocks(cluster.loop)
         self.replica: Replica | None = None
@@ -163,6 +171,7 @@ class SimulatedNode:
         self._hangs = False
         self._rate: float | None = None  # the monotonic clock's rate before the suspension
         self._working: asyncio.Task[None] | None = None  # the start or stop in progress
+        self._awaiting_removal: asyncio.Task[None] | None = None
 
     @property
     def running(self) -> Replica:
@@ -186,8 +195,8 @@ class SimulatedNode:
 
     @property
     def working(self) -> bool:
-        """Whether the process is starting or stopping."""
-        return self._working is not None and not self._working.done()
+        """Whether the process is starting or stopping. Waiting to join a cluster does not count."""
+        return self._working is not None and not self._working.done() and bool(self.disk.records)
 
     @property
     def thread_idle(self) -> bool:
@@ -196,10 +205,10 @@ class SimulatedNode:
     # ------------------------------------------------------------------ lifecycle
 
     async def start(self) -> None:
-        """Start a process. It may exit before this returns."""
+        """Start a process. It may exit before this returns. With an empty disk, it joins in the background."""
         assert self.replica is None
         self.starts += 1
-        self.ended = None
+        self.ended, self.removed = None, False
         self.life = self.cluster.loop.create_future()
         rng = random.Random(f"{self.cluster.seed} {self.id} {self.starts}")
         self.replica = replica = Replica(
@@ -211,13 +220,31 @@ class SimulatedNode:
             fatal=self._end,
         )
         self.cluster.watch(self)
-        await self._work(self._start(replica))
+        if self.disk.records:
+            await self._work(self._start(replica))
+        else:
+            self._working = self.cluster.spawn(self._start(replica))
+
+    async def restart(self) -> None:
+        """Start a process if the machine is in service and has none, as a supervisor would."""
+        if self.replica is None and self.id in self.cluster.nodes:
+            await self.start()
 
     async def _start(self, replica: Replica) -> None:
         try:
             await replica.start()
         except OSError as error:  # a disk error prevents startup
             self._end(f"this node cannot start: {error}")
+        check_recovered(self.core.state)
+        self._awaiting_removal = self.cluster.spawn(self._stop_when_removed(replica))
+
+    async def _stop_when_removed(self, replica: Replica) -> None:
+        await replica.removed.wait()
+        self.cluster.members.check_removed(self.id, self.disk.joined_index)
+        self.cluster.seen["nodes that exited as removed"] += 1
+        self.removed = True
+        if not self.working:
+            await self.stop()
 
     async def _work(self, work: Any) -> None:
         """Wait until the work finishes or the process exits."""
@@ -231,9 +258,11 @@ class SimulatedNode:
         cluster = self.cluster
         if self.disk.condemned is not None:
             end(f"this node cannot start: {self.disk.condemned}")
+        if not self.disk.records:
+            await join(cluster.network, config, self.disk, self.incarnation, cluster.genesis)
         self.disk.lives.append(random.Random(f"{cluster.seed} {self.id} {self.starts} life").getrandbits(62))
         lives = SimulatedBootHistory(self.disk)
-        transport = SimulatedTransport(cluster.network, self.id, self.incarnation, cluster.ids, lives, end)
+        transport = SimulatedTransport(cluster.network, self.id, self.incarnation, config.peers, lives, end)
         rng = random.Random(f"{cluster.seed} {self.id} {self.starts} thread")
         self.thread = SimulatedThread(end, rng, JOB_TAKES_S, lambda act: cluster.network.when_awake(self.id, act))
         owner = WalIdentity("simulated", self.id, self.incarnation)
@@ -247,7 +276,10 @@ class SimulatedNode:
         )
         journal, space = SimulatedWal(self.disk), SimulatedSpace(self.disk)
         self.syncs = syncs = SimulatedSyncs(self, journal)
-        return SimulatedResources(self, journal, space, images, transport, self.incarnation, syncs, self.memory)
+        journal.before_add = lambda command: check_append(self.core.state, command) if self.begun else None
+        return SimulatedResources(
+            self, journal, space, images, transport, self.incarnation, syncs, self.memory, self.disk.joined_index
+        )
 
     def _end(self, reason: str, error: BaseException | None = None) -> NoReturn:
         if self.ended is None and not self._hangs:
@@ -272,8 +304,15 @@ class SimulatedNode:
             self.cluster.network.die(self.id)
             replica.crash()
             self.life.set_result(None)
-        if self._working is not None:
-            self._working.cancel()
+        for task in (self._working, self._awaiting_removal):
+            if task is not None:
+                task.cancel()
+
+    def wipe(self) -> None:
+        """Kill the process, and replace the disk with an empty one."""
+        self.crash()
+        self.disk, self.incarnation = Disk(), next(self.cluster.incarnations)
+        self.wiped_at = self.cluster.members.current.index
 
     def kill(self, power: random.Random | None = None) -> NoReturn:
         """Like `crash`, for callers inside the process. No code runs after this call."""
@@ -291,6 +330,8 @@ class SimulatedNode:
         self.cluster.network.when_awake(self.id, lambda: awake.set_result(None))
         await awake
         if self.replica is replica:
+            if self._awaiting_removal is not None:
+                self._awaiting_removal.cancel()
             self.replica = None
             self.life.set_result(None)
 

@@ -11,15 +11,19 @@ import time
 import traceback
 from collections import Counter
 from dataclasses import dataclass
+from functools import partial
 from types import FrameType
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from tests.simulation.cluster import SimulatedCluster, simulate
 from tests.simulation.fault_schedule import FaultSchedule
+from tests.simulation.membership.faults import NEW_IDS
 from tests.simulation.work import Workers
 
 TROUBLE_S = (5.0, 10.0, 10.0, 20.0, 60.0)
+ELASTIC_EVERY = 4  # one seed in this many adds and removes members
+ELASTIC_TROUBLE_S = (15.0, 30.0, 60.0)
 PACES = (1.0, 1.0, 5.0)
 LATENCIES_S = ((0.0002, 0.002), (0.0002, 0.002), (0.001, 0.05), (0.01, 0.2))
 
@@ -80,20 +84,23 @@ def run(seed: int) -> Report:
     """Run a seed. Raises an exception if an invariant is violated."""
     begun = time.perf_counter()
     limits = None if seed % 3 == 0 else EARLY
-    simulated_s, seen = simulate(storm, seed=seed, size=5 if seed % 5 == 0 else 3, limits=limits)
+    elastic = seed % ELASTIC_EVERY == 0
+    size = 5 if seed % 5 == 0 else 1 if elastic and seed % 5 == 1 else 3
+    simulated_s, seen = simulate(partial(storm, elastic=elastic), seed=seed, size=size, limits=limits)
     return Report(seed, simulated_s, time.perf_counter() - begun, seen)
 
 
-async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
-    """Run the workload with faults. Return the virtual duration and the event counts."""
+async def storm(cluster: SimulatedCluster, elastic: bool = False) -> tuple[float, Counter[str]]:
+    """Run the workload with faults, and membership changes if `elastic`. Return the duration and the event counts."""
+    cluster.elastic = elastic
     begun = cluster.loop.now
-    ends_at = begun + cluster.rng.choice(TROUBLE_S)
+    ends_at = begun + cluster.rng.choice(ELASTIC_TROUBLE_S if elastic else TROUBLE_S)
     cluster.network.latency_s = cluster.rng.choice(LATENCIES_S)
-    cluster.may_end = set(cluster.ids)
-    pace = cluster.rng.choice(PACES)
+    cluster.may_end = {*cluster.ids, *NEW_IDS}
+    pace = cluster.rng.choice(PACES) * (2 if elastic else 1)
     clients = [
         asyncio.ensure_future(client(cluster, node_id, f"{node_id}-{place}", ends_at, pace))
-        for node_id in cluster.ids
+        for node_id in cluster.client_homes
         for place in range(2)
     ]
     workers = Workers(cluster, ends_at, pace)
@@ -103,7 +110,8 @@ async def storm(cluster: SimulatedCluster) -> tuple[float, Counter[str]]:
         await asyncio.gather(*clients)
         await workers.judge()
     await trouble.over()
-    await limp(cluster)
+    if len(cluster.ids) >= 3:
+        await limp(cluster)
     await progress(cluster)
     cluster.check_log()
     workers.judge_queue()
@@ -160,11 +168,12 @@ async def progress(cluster: SimulatedCluster) -> None:
     await cluster.until(cluster.settled)
 
 
-async def client(cluster: SimulatedCluster, node_id: str, name: str, ends_at: float, pace: float) -> None:
-    """Write and read sequentially through one node. `pace` scales the pauses between requests."""
+async def client(cluster: SimulatedCluster, home: str, name: str, ends_at: float, pace: float) -> None:
+    """Write and read sequentially. `pace` scales the pauses between requests."""
     rng = random.Random(f"{cluster.seed} {name}")
     number = 0
     while cluster.loop.now < ends_at:
+        node_id = cluster.node_for(home, rng)
         if cluster[node_id].replica is None:
             await asyncio.sleep(0.02)
             continue

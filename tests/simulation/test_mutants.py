@@ -18,6 +18,7 @@ from tests.cluster.raft import (
 from tests.cluster.replica import test_leadership
 from tests.cluster.snapshotting import test_installer
 from tests.simulation import test_one_way
+from tests.simulation.membership import test_changes
 from tests.simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
 
@@ -47,6 +48,17 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "no-sticky-leader": test_one_way.test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody,
     "no-check-quorum": test_election.test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout,
     "hands-over-to-one-that-lags": test_leadership_transfer.test_the_target_is_asked_once_it_has_everything,
+    "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
+    "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
+    "a-lagging-learner-is-promoted": test_changes.test_a_lagging_learner_is_promoted_only_when_it_keeps_up,
+    "removal-in-one-step": test_changes.test_a_removed_leader_votes_for_the_follower_that_missed_the_commit,
+    "a-leaving-node-never-campaigns": test_changes.test_a_removed_leader_with_the_longest_log_is_elected_and_hands_over,
+    "a-learner-keeps-leading": test_changes.test_a_leader_that_is_added_again_after_its_own_drop_is_promoted,
+    "no-member-exchange": test_changes.test_a_member_that_knows_no_current_member_is_needed_for_an_election,
+    "no-joined-index": test_changes.test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_removed,
+    "a-removed-disk-passes-as-its-successor": (
+        test_changes.test_a_removed_disk_exits_after_its_id_was_added_with_another_one
+    ),
     "commits-entries-of-earlier-terms": (
         test_replication.test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term
     ),

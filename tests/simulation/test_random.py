@@ -3,7 +3,7 @@
 import pytest
 
 from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.seeds import EARLY, run, storm
+from tests.simulation.seeds import EARLY, ELASTIC_EVERY, run, storm
 from tests.tiers import seeds
 
 __all__ = ["EARLY"]
@@ -20,13 +20,20 @@ def test_the_workload_reaches_segments() -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_replays_exactly() -> None:
+def test_the_faults_reach_additions_and_removals() -> None:
+    reports = (run(seed).seen for seed in range(7 * ELASTIC_EVERY, 20 * ELASTIC_EVERY, ELASTIC_EVERY))
+    assert any(seen["voters changed from 2 to 3"] and seen["nodes that exited as removed"] for seen in reports)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "elastic"), [(7, False), (28, True)])
+def test_a_seed_replays_exactly(seed: int, elastic: bool) -> None:
     async def trace(cluster: SimulatedCluster) -> list[tuple[float, str, str, str]]:
         seen: list[tuple[float, str, str, str]] = []
         cluster.network.watchers.append(
             lambda sender, receiver, message: seen.append((cluster.loop.now, sender, receiver, str(message)))
         )
-        await storm(cluster)
+        await storm(cluster, elastic)
         return seen
 
-    assert simulate(trace, seed=7, limits=EARLY) == simulate(trace, seed=7, limits=EARLY)
+    assert simulate(trace, seed=seed, limits=EARLY) == simulate(trace, seed=seed, limits=EARLY)

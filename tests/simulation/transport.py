@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from runstate_cluster.runtime.interfaces import Message
+from runstate_cluster.runtime.interfaces import MemberList, MemberListPort, Message
+from runstate_cluster.transport.address_book import AddressBook
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.rollback_detection import PROMISES, BootHistory
 from tests.simulation.disk import Disk
@@ -15,14 +16,19 @@ from tests.simulation.network import Connection, Network
 
 
 class SimulatedTransport(Transport):  # type: ignore[misc]
-    """A substitute for `runstate_cluster.transport.peers.PeerTransport`. `end` stops the node."""
+    """A substitute for `runstate_cluster.transport.peers.PeerTransport`. `end` stops the node.
+
+    The network routes by node ID, but a node still needs an address for each peer that it contacts.
+    """
+
+    member_lists: MemberListPort | None = None
 
     def __init__(
         self,
         network: Network,
         node_id: str,
         incarnation: int,
-        peer_ids: list[str],
+        addresses: Mapping[str, str],
         lives: SimulatedBootHistory,
         end: Callable[[str], object],
     ) -> None:
@@ -34,7 +40,9 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         self._end = end
         self._infos: dict[str, PeerInfo] = {}  # each peer's handshake on its current connection
         self._last: dict[str, Message] = {}  # the last vote or acknowledgement on that connection
-        self.nodes = {peer: Node(peer) for peer in peer_ids if peer != node_id}
+        self.nodes = {peer: Node(peer) for peer in addresses if peer != node_id}
+        self._addresses = AddressBook(node_id, addresses, encrypted=False, allow_plaintext=False)
+        self._exchanging: set[str] = set()
         self.current: dict[str, Connection] = {}
         self.before_send: Callable[[Message], None] = lambda message: None
 
@@ -47,6 +55,11 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
     def hello(self) -> PeerInfo:
         return self.boot_history.info(self.node_id, self.incarnation)
 
+    def accepts(self, info: PeerInfo) -> bool:
+        """Return whether a handshake is that of a peer, and not of a removed disk whose ID was added again."""
+        is_replaced = self.member_list().has_replaced(info.node_id, info.incarnation, info.joined_index)
+        return info.node_id in self.nodes and not is_replaced
+
     def outdated(self, info: PeerInfo) -> str | None:
         return self.boot_history.detect_rollback(info)
 
@@ -54,23 +67,48 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
         self._end(self.boot_history.on_rejected(peer_id, reason))
 
     def peer_info(self, node_id: str) -> PeerInfo | None:
-        peer = self.network.transports.get(node_id)
-        return None if node_id not in self.current or peer is None else peer.hello()
+        return self._infos[node_id] if node_id in self.current else None
 
     def certificate_expiries(self) -> dict[str, float]:
         return {}
 
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
-        """Do nothing, because the simulated network routes by node ID."""
-
-    def set_members(self, addresses: Mapping[str, str]) -> None:
-        assert addresses.keys() - {self.node_id} == self.nodes.keys()
-
-    def exchange_members(self, node_id: str) -> None:
-        pass
+        self._addresses.configure(addresses)
 
     def address_of(self, node_id: str) -> str | None:
-        return None
+        return self._addresses.address(node_id)
+
+    def check_address(self, node_id: str, address: str) -> None:
+        self._addresses.check(node_id, address)
+
+    def set_members(self, addresses: Mapping[str, str]) -> None:
+        self._addresses.set_members(addresses)
+        for peer_id in sorted(self.current.keys() - addresses.keys()):
+            self.network.hang_up(self, peer_id)
+        self.nodes = {peer: Node(peer) for peer in addresses if peer != self.node_id}
+
+    def member_list(self) -> MemberList:
+        assert self.member_lists is not None
+        return self.member_lists.newest()
+
+    def exchange_members(self, node_id: str) -> None:
+        def done(members: MemberList | None) -> None:
+            assert self.member_lists is not None
+            self._exchanging.discard(node_id)
+            if members is not None:
+                self.member_lists.receive(members)
+
+        is_running = self.network.transports.get(self.node_id) is self
+        if is_running and node_id not in self._exchanging and self.address_of(node_id) is not None:
+            self._exchanging.add(node_id)
+            sent = self.member_list()
+            self.network.request(self.node_id, node_id, lambda peer: peer._respond(self.node_id, sent), done)
+
+    def _respond(self, sender: str, members: MemberList) -> MemberList:
+        assert self.member_lists is not None
+        if sender in self.nodes or not self.member_lists.has_leader:
+            self.member_lists.receive(members)
+        return self.member_list()
 
     def send(self, node: Node, message: Message) -> bool:
         connection = self.current.get(node.id)
@@ -115,9 +153,8 @@ class SimulatedBootHistory(BootHistory):
     def info(self, node_id: str, incarnation: int) -> PeerInfo:
         """Return this node's handshake information."""
         disk, url = self._disk, f"http://{node_id}.test"
-        return PeerInfo(
-            1, "simulated", node_id, incarnation, 1, 1, url, None, len(disk.lives), tuple(disk.lives), disk.term
-        )
+        boots = (len(disk.lives), tuple(disk.lives))
+        return PeerInfo(1, "simulated", node_id, incarnation, 1, 1, url, None, *boots, disk.term, "", disk.joined_index)
 
     def record_boot(self, info: PeerInfo) -> None:
         before = self._seen.get(info.node_id)

@@ -77,7 +77,7 @@ class Workers(Requester):
         kinds = (self.own, self.run_once, self._queue.work, self.repeat)
         self._all = [
             asyncio.ensure_future(self._work(node_id, kinds[(place + 2 * turn) % 4]))
-            for place, node_id in enumerate(cluster.ids)
+            for place, node_id in enumerate(cluster.client_homes)
             for turn in range(2)
         ]
         self._all.append(asyncio.ensure_future(self.prepare()))
@@ -108,7 +108,7 @@ class Workers(Requester):
             await asyncio.sleep(self.pause_s * rng.choice((0.01, 0.1, 0.5)))
             if self.scope:
                 number += 1
-                await kind(rng, node_id, f"{name} {number}")
+                await kind(rng, self.cluster.node_for(node_id, rng), f"{name} {number}")
 
     # ------------------------------------------------------------------ kinds of work
 
