@@ -2,16 +2,12 @@
 
 import argparse
 import json
-import time
-from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-import msgspec
-
-from runstate_api.cli.client.http import ClusterUnavailableError, operator_call
-from runstate_api.cli.client.settings import Connection, configure_operator_command, find_connection
+from runstate_api.cli.client.http import operator_call
+from runstate_api.cli.client.members import Member, View, fetch_view, wait_until_gone, wait_until_voter
+from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table
@@ -22,11 +18,7 @@ if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 REMOVE_WAIT_SECONDS = 60
-POLL_INTERVAL_SECONDS = 0.2
 _NOT_ADMITTED = "not admitted"
-
-View: TypeAlias = dict[str, Any]  # the response of GET /admin/v1/cluster
-Member: TypeAlias = dict[str, Any]  # one of its `members`
 
 
 def register(commands: "Commands") -> None:
@@ -68,7 +60,7 @@ def _add_wait_option(parser: argparse.ArgumentParser, what: str, default: int) -
 
 
 def _list(arguments: argparse.Namespace) -> int:
-    view = operator_call(find_connection(arguments), "GET", "/admin/v1/cluster")
+    view = fetch_view(find_connection(arguments))
     members = view["members"]
     if arguments.json:
         print(json.dumps({"members": members}, indent=2))
@@ -95,7 +87,7 @@ def _add(arguments: argparse.Namespace) -> int:
     if parse_address(address) is None:
         raise CommandError(f"{address!r} is not a peer address: write HOST:PORT, such as 10.0.0.4:7080", EXIT_USAGE)
     connection = find_connection(arguments)
-    _require_level(_view(connection))
+    _require_level(fetch_view(connection))
     added = operator_call(connection, "POST", "/admin/v1/cluster/members", {"nodeId": node_id, "peerAddress": address})
     if not added["counts"] and not arguments.json:
         print(f"Added {node_id} as a learner. It becomes a voter when it is running and has caught up.")
@@ -114,13 +106,10 @@ def _add(arguments: argparse.Namespace) -> int:
 
 def _remove(arguments: argparse.Namespace) -> int:
     connection, node_id = find_connection(arguments), arguments.node_id
-    _require_level(_view(connection))
+    _require_level(fetch_view(connection))
     removed = operator_call(connection, "POST", f"/admin/v1/cluster/members/{quote(node_id, safe='')}/remove", {})
-    if arguments.wait and not _wait(connection, node_id, arguments.wait, _has_left):
-        raise CommandError(
-            f"{node_id} no longer votes, but could not be seen to leave the member list. It leaves automatically when "
-            "the remaining voters have a leader; check them with `runstate member list`"
-        )
+    if arguments.wait:
+        wait_until_gone(connection, node_id, arguments.wait)
     if arguments.json:
         print(json.dumps(removed, indent=2))
         return 0
@@ -129,52 +118,6 @@ def _remove(arguments: argparse.Namespace) -> int:
     if len(voters) % 2 == 0:
         print(f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}: add or remove one more.")
     return 0
-
-
-def wait_until_voter(connection: Connection, node_id: str, seconds: float) -> None:
-    """Wait until a learner is a voter. Raises CommandError if it is not one in time."""
-    if not _wait(connection, node_id, seconds, _is_voter):
-        member = _find(_view(connection), node_id)
-        if member is None:
-            raise CommandError(f"{node_id} was removed before it became a voter")
-        progress = "it is not connected" if not member["connected"] else "it has not caught up yet"
-        lag = f" ({member['lag']} entries behind)" if member["connected"] and member["lag"] is not None else ""
-        raise CommandError(
-            f"{node_id} is still a learner: {progress}{lag}. It becomes a voter automatically when it has caught up; "
-            "check its log and `runstate member list`"
-        )
-
-
-def _has_left(view: View, node_id: str) -> bool:
-    if view["node"] == node_id:  # the others disconnect it, so it may never apply the last entry about itself
-        return not any(member["connected"] for member in view["members"] if member["id"] != node_id)
-    return view["leader"] is not None and _find(view, node_id) is None
-
-
-def _is_voter(view: View, node_id: str) -> bool:
-    member = _find(view, node_id)
-    return member is not None and bool(member["counts"])
-
-
-def _wait(connection: Connection, node_id: str, seconds: float, is_done: Callable[[View, str], bool]) -> bool:
-    """Poll all endpoints until the view of one satisfies `is_done`. Returns False on timeout."""
-    deadline = time.monotonic() + seconds
-    while True:
-        for endpoint in connection.endpoints:
-            with suppress(ClusterUnavailableError):
-                if is_done(_view(msgspec.structs.replace(connection, endpoints=(endpoint,))), node_id):
-                    return True
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_INTERVAL_SECONDS)
-
-
-def _view(connection: Connection) -> View:
-    return operator_call(connection, "GET", "/admin/v1/cluster")
-
-
-def _find(view: View, node_id: str) -> Member | None:
-    return next((member for member in view["members"] if member["id"] == node_id), None)
 
 
 def _require_level(view: View) -> None:

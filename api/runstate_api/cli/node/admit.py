@@ -9,8 +9,8 @@ import json
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from runstate_api.cli.admin.member import wait_until_voter
 from runstate_api.cli.client.http import operator_call
+from runstate_api.cli.client.members import wait_until_voter
 from runstate_api.cli.client.settings import configure_operator_command, find_connection
 from runstate_api.cli.core.durations import whole_seconds
 
