@@ -109,6 +109,10 @@ async def test_null_is_absent_where_a_field_is_optional(api: Api, declared: Oper
     nulls = {f.name: None for f in specimen.fields if not f.required and f.name not in specimen.in_path}
     if "amountMinor" in nulls:  # either it or `amount` is required
         nulls["amount"] = "0.0004"
+    if declared.name == "purges.create":  # either it or `scopeId` is required
+        nulls["olderThanSeconds"] = 0
+    if declared.name == "cluster.add-member":
+        nulls["peerAddress"] = "127.0.0.1:7080"
     if declared.name == "calls.begin":  # a step needs exactly one field
         nulls["steps"] = [{"once": {"key": "k", "fingerprint": None}, "pool": None}]
     if declared.name == "calls.end":

@@ -21,7 +21,7 @@ from runstate_statemachine.primitives.queues import backlog, dispatch
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.tasks import subscriptions
 from runstate_statemachine.primitives.work_limits import state as work_limits
-from runstate_statemachine.runs import space_deletion
+from runstate_statemachine.runs import purging, space_deletion
 from runstate_statemachine.runs import state as runs
 from tests.statemachine.invariants.test_properties import happen
 
@@ -41,6 +41,7 @@ STEPS = [
     (reservations, "OVERDUE_MAX", 1),
     (reservations, "STEP_RECORDS", 2),
     (runs, "STEP_RECORDS", 2),
+    (purging, "STEP_RECORDS", 2),
     (dispatch, "SKIPPED_MAX", 1),
     (space_deletion, "STEP_RECORDS", 2),
     (subscriptions, "STEP_RECORDS", 2),
