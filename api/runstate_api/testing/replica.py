@@ -14,12 +14,13 @@ import time
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from runstate_api.core.replica import MemoryReading, OutcomeUnknown, TransferRejected, TransportError
+from runstate_api.core.replica import MemoryReading, OutcomeUnknown, TransferRejected
 from runstate_cluster.backup.create import back_up_machine
 from runstate_cluster.replica.cron_scheduler import CronScheduler
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.log_throttle import InternalErrorLog
 from runstate_cluster.runtime.metrics import Metrics
+from runstate_cluster.transport.address_policy import peer_address
 from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry, encode_entry, genesis_entry
 
@@ -156,7 +157,7 @@ class MemoryReplica:
         return INCARNATION if node_id == NODE else None
 
     def check_peer_address(self, node_id: str, address: str) -> None:
-        raise TransportError("the in-memory server cannot have other members; use `runstate up`")
+        peer_address(address, f"the address of {node_id}", encrypted=False, allow_plaintext=False)
 
     def subscribe(self, callback: Callable[[int, ApplyResult], None]) -> None:
         self._subscribers.append(callback)

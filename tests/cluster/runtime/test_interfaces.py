@@ -36,7 +36,7 @@ def test_journals_have_what_the_core_asks_for(journal: type) -> None:
 
 @pytest.mark.parametrize("transport", [PeerTransport, SimulatedTransport])
 def test_transports_have_what_the_core_asks_for(transport: type) -> None:
-    assert _names(TransportPort) - {"before_send", "boot_history"} <= set(dir(transport))
+    assert _names(TransportPort) - {"before_send", "boot_history", "member_lists"} <= set(dir(transport))
 
 
 @pytest.mark.parametrize(

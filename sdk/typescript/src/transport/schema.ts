@@ -402,6 +402,7 @@ export interface components {
             health: "DEGRADED" | "HEALTHY" | "NO_LEADER";
             mayLose: number;
             refusesNewWork: boolean | null;
+            shortage: ("DISK" | "MEMORY") | null;
             members: components["schemas"]["MemberHealth"][];
         };
         CompleteMessage: {
@@ -817,6 +818,8 @@ export interface components {
             state: "candidate" | "follower" | "leader" | "unreachable";
             lag: number | null;
             counts: boolean | null;
+            memory: ("CRITICAL" | "FULL" | "LOW" | "OK") | null;
+            membership: "learner" | "leaving" | "voter";
         };
         MessageRenewed: {
             leaseExpiresAt: string;
@@ -1134,6 +1137,18 @@ export interface components {
         };
         PoolViews: {
             permits: components["schemas"]["PoolView"][];
+        };
+        PurgeView: {
+            id: string;
+            state: "DONE" | "RUNNING";
+            purged: number;
+            skipped: number;
+            freedRecords: number;
+            freedBytes: number;
+        };
+        PurgesCreateRequest: {
+            scopeId?: string | null;
+            olderThanSeconds?: number | null;
         };
         QueueList: {
             now: string;
@@ -1545,7 +1560,7 @@ export interface components {
             limit?: number;
         };
         Trouble: {
-            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
             severity: "bad" | "warn";
             id: string;
             name: string;
@@ -2097,6 +2112,16 @@ export interface components {
             "POST /permits/{permitId}/wait": {
                 body: components["schemas"]["PermitsWaitRequest"];
                 response: components["schemas"]["PermitWaiterView"];
+            };
+            "POST /purges": {
+                body: components["schemas"]["PurgesCreateRequest"];
+                response: components["schemas"]["PurgeView"];
+            };
+            "GET /purges/{purgeId}": {
+                query: {
+                    waitMs?: number;
+                };
+                response: components["schemas"]["PurgeView"];
             };
             "PUT /runs/{name}": {
                 body: components["schemas"]["RunsJoinRequest"];
