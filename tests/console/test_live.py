@@ -36,6 +36,24 @@ def test_events_come_in_but_never_under_the_pointer_nor_while_paused(console: Sc
     expect(feed.locator(".ev").first).to_contain_text("three")
 
 
+def test_an_event_that_arrives_while_the_feed_is_loading_is_shown(console: Screen, swarm: Swarm) -> None:
+    console.page.evaluate("""async () => {
+        const [original, loaded] = [fetch, new Promise((resolve) => (window.finishLoading = resolve))];
+        window.stream = (await import('./console/lib/event_stream.js')).stream;
+        window.fetch = async (path, options) => {
+            const response = await original(path, options);
+            if (path.includes('/events?')) await ((window.isLoading = true) && loaded);
+            return response;
+        };
+        location.hash = '#/events';
+    }""")
+    console.page.wait_for_function("() => window.isLoading && stream.open")
+    swarm.claim("meanwhile", "runner-1", "nightly-eval")
+    console.page.wait_for_function("() => stream.recent.some((event) => event.payload.key === 'meanwhile')")
+    console.page.evaluate("finishLoading()")
+    expect(console.page.locator("#feed")).to_contain_text("claim.acquired meanwhile")
+
+
 def test_an_empty_space_has_first_steps_until_something_happens(browser: Browser, cluster: Cluster) -> None:
     empty = cluster.space("empty")
     with screen(browser, cluster.nodes[0].url) as console:

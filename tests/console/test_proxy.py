@@ -35,7 +35,7 @@ def test_events_arrive_and_the_right_claim_is_revoked(
         console.sign_in(space.key)
         console.page.goto(f"{console.url}/console/#/events")
         expect(console.page).to_have_url(f"{console.url}/console#/events")
-        expect(console.button("Live")).to_be_visible()
+        console.open("events")
         similar = swarm.claim(key.replace("//", "/"), "writer-1", "report")
         swarm.claim(key, "writer-2", "report")
         expect(console.page.locator("#feed")).to_contain_text(f"claim.acquired {key}")

@@ -80,7 +80,9 @@ async function refresh() {
   } finally {
     [refreshing, refreshedAt, refreshMs] = [false, Date.now(), Date.now() - began];
   }
-  if (here === route) draw();
+  if (here !== route) return;
+  draw();
+  if (!here.error) showNewEvents(); // those that arrived while the view was loading
 }
 
 /** Show the route in the URL. A new page moves the focus to its heading; a change of tab or filter does not. */
