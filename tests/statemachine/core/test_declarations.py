@@ -142,7 +142,9 @@ def test_every_integer_of_a_request_is_one_that_a_record_can_keep(name: str) -> 
             continue
         assert integer.le is not None, field
         msgspec.msgpack.encode((integer.ge, integer.le))
-        assert integer.le <= COUNT_MAX or field in ("incarnation", "members", "connected"), "too large for some JSON clients"
+        assert integer.le <= COUNT_MAX or field in ("incarnation", "members", "connected"), (
+            "too large for some JSON clients"
+        )
 
 
 @pytest.mark.parametrize(
