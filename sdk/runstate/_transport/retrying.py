@@ -2,7 +2,7 @@
 
 Every write carries an idempotency key that all its retries reuse, so it is applied at most once. The transport moves to
 the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a paused
-node still accepts connections; it doubles with each attempt. If the deadline passes and an attempt may have been
+node still accepts connections; it doubles after each slow attempt. If the deadline passes and an attempt may have been
 applied, the error has `outcome_unknown` set. A request fails at once when every node has failed in a way that retries
 cannot mend, such as an untrusted certificate.
 """
@@ -99,7 +99,7 @@ class Transport:
             idempotency_key: The key of a write. Generated if None.
             hold_seconds: How long the server may hold a long poll. Added to both timeouts.
             within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
-            attempt_seconds: The timeout of the first attempt. It doubles on each retry, up to `Config.attempt_seconds`.
+            attempt_seconds: The timeout of the first attempt. Slow attempts double it, up to `Config.attempt_seconds`.
 
         Raises:
             UnavailableError: No node responded in time, or the client is closed.
@@ -226,12 +226,15 @@ class _RetryLoop:
                 endpoint = self._endpoints.pick(tried)
                 assert endpoint is not None
             tried.add(endpoint)
-            attempt_seconds = min(attempt_seconds * (2.0 if attempts else 1.0), self._config.attempt_seconds)
-            timeout = attempt_seconds + self._hold_seconds
-            response = await self._attempt(endpoint, max(min(timeout, deadline - self._time()), 0.05))
+            attempt_seconds = min(attempt_seconds, self._config.attempt_seconds)
+            timeout, began = attempt_seconds + self._hold_seconds, self._time()
+            response = await self._attempt(endpoint, max(min(timeout, deadline - began), 0.05))
             if isinstance(response, Response):
                 return _reply(response, sent_at, self._in_doubt)
             attempts += 1
+            # Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
+            if self._time() - began >= attempt_seconds / 2:
+                attempt_seconds *= 2
             logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, response)
             permanent.pop(endpoint, None)
             if isinstance(response, AttemptError) and response.permanent:

@@ -13,7 +13,9 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.ports import HOST
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
-from runstate._transport.endpoints import Endpoints
+from runstate._transport.endpoints import Endpoint, Endpoints
+from runstate._transport.http import Response
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, _RetryLoop
 from tests.sdk.proxy import Proxy
 from tests.sdk.settings import options
 
@@ -226,3 +228,17 @@ def test_a_place_in_line_outlives_the_node_through_which_it_was_taken(crashable_
             await lease.release()
 
     asyncio.run(main())
+
+
+def test_attempts_that_fail_at_once_do_not_lengthen_the_next_one(shared_cluster: Cluster) -> None:
+    """Otherwise a few removed nodes in the endpoints would let one node that hangs use up a whole lease."""
+    space, timeouts = shared_cluster.space("refusals"), list[float]()
+    attempt = _RetryLoop._attempt
+
+    async def refuse_three(loop: _RetryLoop, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
+        timeouts.append(within_seconds)
+        return ConnectionRefusedError() if len(timeouts) <= 3 else await attempt(loop, endpoint, within_seconds)
+
+    with patch.object(_RetryLoop, "_attempt", refuse_three), Runstate(**options(space)) as client:
+        client.scopes.create()
+    assert timeouts[:4] == [FIRST_ATTEMPT_SECONDS] * 4

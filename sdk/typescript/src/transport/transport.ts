@@ -35,7 +35,7 @@ export interface SendOptions {
   holdMs?: number;
   /** The timeout of all attempts together. Defaults to the client's `timeout`. */
   withinMs?: number;
-  /** The timeout of the first attempt. It doubles with each retry. */
+  /** The timeout of the first attempt. It doubles after each slow attempt. */
   attemptMs?: number;
 }
 
@@ -94,6 +94,7 @@ export class Transport {
     const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;
     let inDoubt = false;
+    let slowAttempts = 0;
     for (let retries = 0; ; retries++) {
       let endpoint = this.#endpoints.pick(tried);
       if (endpoint === undefined && retries > 0) {
@@ -106,7 +107,7 @@ export class Transport {
       endpoint ??= this.#endpoints.soonest();
       tried.add(endpoint);
 
-      const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** retries, this.#config.attemptMs);
+      const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** slowAttempts, this.#config.attemptMs);
       const timeoutMs = Math.max(Math.min(attemptMs + holdMs, leftMs), 50);
       // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
       // thousands of new connections would make a slow node slower.
@@ -126,6 +127,8 @@ export class Transport {
 
       debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
       leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
+      // Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
+      if (now() - began >= attemptMs / 2) slowAttempts++;
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
       permanent.delete(endpoint);
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
