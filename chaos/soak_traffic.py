@@ -44,7 +44,8 @@ class Totals:
 
 
 class _Traffic:
-    def __init__(self, options: dict[str, Any]) -> None:
+    def __init__(self, options: dict[str, Any], stall_seconds: float = STALL_SECONDS) -> None:
+        self._stall_seconds = stall_seconds
         self.totals = Totals()
         self._ids = count(FIRST_ID)
         self._random = random.Random(1)
@@ -76,7 +77,7 @@ class _Traffic:
             steps = (self._gather, self._call, self._call, self._call, self._claim, self._claim)
             await asyncio.gather(*(self._repeat(step, is_over) for step in steps))
             stop.set()
-            await asyncio.wait_for(worker, STALL_SECONDS)
+            await asyncio.wait_for(worker, self._stall_seconds)
             budget = await self._run.budget("llm").status()
         totals.spent = Decimal(budget["spent"])
         totals.expect("executions", totals.executed, totals.requested)
@@ -96,11 +97,11 @@ class _Traffic:
         while not is_over() and not totals.problems:
             began = time.monotonic()
             try:
-                await asyncio.wait_for(step(), STALL_SECONDS)
+                await asyncio.wait_for(step(), self._stall_seconds)
             except runstate.RunstateError as error:
                 totals.problems.append(f"{step.__name__} failed: {error!r}")
             except TimeoutError:
-                totals.problems.append(f"{step.__name__} stalled for {STALL_SECONDS:g} s")
+                totals.problems.append(f"{step.__name__} stalled for {self._stall_seconds:g} s")
             totals.slowest_seconds = max(totals.slowest_seconds, time.monotonic() - began)
 
     async def _gather(self) -> None:
@@ -138,9 +139,11 @@ def send_traffic(options: dict[str, Any], seconds: float) -> Totals:
     return send_traffic_until(options, lambda: time.monotonic() >= until)
 
 
-def send_traffic_until(options: dict[str, Any], is_over: Callable[[], bool]) -> Totals:
-    """Like `send_traffic`, but run until `is_over` returns true."""
-    return asyncio.run(_Traffic(options).run(is_over))
+def send_traffic_until(
+    options: dict[str, Any], is_over: Callable[[], bool], stall_seconds: float = STALL_SECONDS
+) -> Totals:
+    """Like `send_traffic`, but run until `is_over` returns true. A step may take `stall_seconds`."""
+    return asyncio.run(_Traffic(options, stall_seconds).run(is_over))
 
 
 def repeat_calls(options: dict[str, Any], questions: list[int]) -> list[str]:

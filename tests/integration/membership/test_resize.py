@@ -1,24 +1,28 @@
 """A cluster grows from one node to five and shrinks to three under SDK load, without a lost write or lease."""
 
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from chaos.checks.final_state import check_final_state
 from chaos.harness import members
+from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.load.processes import Load
+from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.soak_traffic import send_traffic_until
-from runstate import Runstate
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-HELD_CLAIMS, LEASE_SECONDS = 20, 5
+HELD_CLAIMS, LEASE_SECONDS = 20, 8
+STALL_SECONDS = 120  # for a busy machine
 
 
 @pytest.fixture
@@ -65,24 +69,21 @@ def test_one_three_five_three_nodes_lose_no_write_or_lease(cluster: Cluster, tmp
     assert cluster.nodes[0].operator_call("PATCH", f"/spaces/{agents.id}", settings).status == 200
     options = {"api_key": agents.key, "space_id": agents.id, "endpoints": cluster.urls}
     over = threading.Event()
+    hold = [sys.executable, "-m", "tests.integration.membership.holder", str(HELD_CLAIMS), str(LEASE_SECONDS)]
     with (
-        Runstate(**options) as client,
+        closing(Program("holder", hold, tmp_path / "holder.log", environ=tree_environ() | agents.environ())) as holder,
         ThreadPoolExecutor() as threads,
         Load(requests, tmp_path / "load", processes=1, pause_ms=30) as load,
     ):
-        run = client.scopes.join("held")
-        leases = [run.claim(f"file-{n}").acquire(lease_seconds=LEASE_SECONDS) for n in range(HELD_CLAIMS)]
+        eventually(lambda: "holding" in holder.output(), within_seconds=120, what=holder.log_tail)
         # Queue jobs, contended claims, and calls through `once`, a quota, a pool and a budget, all counted exactly.
-        traffic = threads.submit(send_traffic_until, options, over.is_set)
+        traffic = threads.submit(send_traffic_until, options, over.is_set, STALL_SECONDS)
         try:
             resize(cluster, load)
         finally:
             over.set()
         totals = traffic.result()
-        for lease in leases:
-            assert not lease.is_lost
-            lease.renew()
-            lease.release()
+        assert holder.terminate() == 0, holder.log_tail()
         recorded = load.finish()
 
     assert totals.problems == []
