@@ -141,6 +141,17 @@ def changes_overlap(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
+def requests_go_before_the_current_change(patch: pytest.MonkeyPatch) -> None:
+    """The leader promotes or drops a member only while no membership request is queued."""
+
+    def when_idle(complete: Any) -> Any:
+        return lambda changes, now: not changes._queue._member_changes and complete(changes, now)
+
+    for name in ("_promote", "_drop"):
+        patch.setattr(MemberChanges, name, when_idle(getattr(MemberChanges, name)))
+
+
+@mutant
 def a_lagging_learner_is_promoted(patch: pytest.MonkeyPatch) -> None:
     """A learner only needs the entry that added it, however far behind it is."""
 

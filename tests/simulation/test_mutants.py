@@ -50,6 +50,9 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "hands-over-to-one-that-lags": test_leadership_transfer.test_the_target_is_asked_once_it_has_everything,
     "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
     "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
+    "requests-go-before-the-current-change": (
+        test_changes.test_retries_of_conflicting_requests_do_not_delay_the_current_change
+    ),
     "a-lagging-learner-is-promoted": test_changes.test_a_lagging_learner_is_promoted_only_when_it_keeps_up,
     "removal-in-one-step": test_changes.test_a_removed_leader_votes_for_the_follower_that_missed_the_commit,
     "a-leaving-node-never-campaigns": test_changes.test_a_removed_leader_with_the_longest_log_is_elected_and_hands_over,

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import json
 from collections.abc import AsyncIterator
 from functools import partial
 
@@ -12,9 +13,12 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.replica.peer_set import REMOVED_AFTER_S
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
-from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
+from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation, genesis_entry
+from tests.simulation.cluster import WALL_MS, SimulatedCluster, SimulatedNode, attempt, simulate
+from tests.simulation.disk import Disk
 from tests.simulation.membership.history import Members
 from tests.simulation.membership.operator import Operator, assert_accepted
+from tests.simulation.network import REQUEST_S
 from tests.simulation.seeds import EARLY, progress
 
 
@@ -149,6 +153,30 @@ def test_only_one_of_two_simultaneous_removals_succeeds() -> None:
         assert [outcome and outcome.code for outcome in outcomes] == ["", "CONFLICT"]
         await operator.exited(first)
         await check_healthy(cluster, leader.id, second)
+
+    simulate(scenario)
+
+
+def test_retries_of_conflicting_requests_do_not_delay_the_current_change() -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        operator, leader = Operator(cluster), await cluster.elected()
+        cluster.network.latency_s = (0.05, 0.05)
+        removed = followers_of(leader)[0].id
+
+        async def retry_until_added(node_id: str) -> None:
+            async def retry() -> None:
+                while node_id not in cluster.members.current.ids:
+                    await operator.request_add(leader.id, node_id)
+                    await asyncio.sleep(0.01)
+
+            retrying = [cluster.spawn(retry()) for _ in range(4)]
+            await cluster.until(lambda: all(task.done() for task in retrying), what=f"{node_id} is added")
+
+        await cluster.until(cluster.settled)
+        assert_accepted(await operator.request_remove(leader.id, removed))
+        await retry_until_added("z1")  # needs the drop
+        await operator.set_up("z1").start()
+        await retry_until_added("z2")  # needs the promotion
 
     simulate(scenario)
 
@@ -325,6 +353,34 @@ def test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_remove
         await check_healthy(cluster, "n1", "n2", "n3", "z1")
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("node_id", ["z1", "n2"], ids=["new ID", "initial ID"])
+def test_a_learner_of_an_upgraded_cluster_exits_if_it_is_removed_before_it_has_the_log(node_id: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        entry = genesis_entry("simulated", cluster.members.current.voters, WALL_MS, bytes(16), feature_level=1)
+        for node in cluster.nodes.values():
+            node.disk = Disk.with_genesis(entry)
+        cluster.genesis = cluster["n1"].disk.records[0]
+        await cluster.start()
+        levels = json.dumps({"featureLevel": 2, "spoken": dict.fromkeys(cluster.ids, 2)}).encode()
+        raise_level = encode_operation("cluster.raise-feature-level", "", OPERATOR, 0, None, levels)
+        assert_accepted(await cluster.propose("n1", raise_level))
+        operator = Operator(cluster)
+        await operator.remove("n2")
+        await operator.exited("n2")
+        assert_accepted(await operator.request_add("n1", node_id))
+        learner = operator.set_up(node_id)
+        await learner.start()
+        await cluster.until(lambda: bool(learner.disk.records))
+        cluster.partition(node_id)
+        await operator.remove(node_id)
+        await asyncio.sleep(REQUEST_S)  # until no member is still trying to reach it
+        cluster.network.heal()
+        assert learner.running.machine.feature_level == 1
+        await operator.exited(node_id)
+
+    simulate(scenario, start=False)
 
 
 @pytest.mark.parametrize("wipe", [True, False], ids=["empty disk", "old disk"])
