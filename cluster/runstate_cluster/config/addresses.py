@@ -39,6 +39,10 @@ def parse_url(text: str) -> SplitResult | None:
 
 def _is_host(text: str) -> bool:
     """Return whether the text could be a host name or an IP address."""
+    try:
+        text.encode("idna")  # as the resolver does; its UnicodeError is not an OSError, so no dialler expects it
+    except UnicodeError:
+        return False
     labels = text.rstrip(".").split(".")
     short = len(text) <= _HOST_CHARACTERS and all(0 < len(label) <= _LABEL_CHARACTERS for label in labels)
     return short and text.isprintable() and not any(character in " /@[]" for character in text)

@@ -38,6 +38,8 @@ def test_parses_and_formats(text: str, parsed: tuple[str, int]) -> None:
         "a\x00b:1",
         "a\nb:1",
         "a..b:1",
+        "host..:1",
+        "é" * 60 + ":1",
     ],
 )
 def test_refuses_what_is_no_address(text: str) -> None:
