@@ -14,6 +14,7 @@ import secrets
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 
 from runstate_cluster.bootstrap.protocol import (
     WRITTEN,
@@ -27,11 +28,12 @@ from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.runtime.log_throttle import ConnectionWarnings
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
+from runstate_cluster.transport.address_policy import TransportError, peer_address
 from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
 from runstate_cluster.transport.framing import encode_frame
-from runstate_cluster.transport.handshake import HELLO, refusal_frame
+from runstate_cluster.transport.handshake import HELLO, HandshakeError, refusal_frame
 from runstate_cluster.transport.listener import listen_for_peers, renew_certificates
-from runstate_cluster.transport.member_exchange import is_members_frame
+from runstate_cluster.transport.member_exchange import is_members_frame, read_members
 from runstate_cluster.transport.requests import FRAME_MAX_BYTES, RequestError, RequestRefused
 from runstate_statemachine.schema.log_entry import genesis_entry
 
@@ -193,12 +195,14 @@ class _BootstrapServer:
     """Serves the peer port of a node that has no WAL. Implements `transport.connection.Owner`."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
+        self._config = config
         self._members = config.peers.keys()
         self._directory = directory
         self._responder = BootstrapResponder(directory, self._members)
         self._connections: set[Connection] = set()
         self._warnings = ConnectionWarnings(log)
         self.written = asyncio.Event()
+        self.added: dict[str, str] = {}  # the addresses of members that have called, but are not in `peers`
 
     def accept(self) -> Connection:
         return Connection(self, None, FRAME_MAX_BYTES)
@@ -212,6 +216,8 @@ class _BootstrapServer:
         for frame in frames:
             if connection.closed.is_set() or self.written.is_set():
                 return
+            if is_members_frame(frame):
+                self._note_caller(connection, frame)
             if is_members_frame(frame) or (isinstance(frame, list) and frame[:1] == [HELLO]):
                 reason = f"{self._directory.node_id} has no WAL yet and is waiting for bootstrap"
                 connection.close("received a peer handshake before bootstrap", encode_frame(refusal_frame(reason)))
@@ -223,6 +229,23 @@ class _BootstrapServer:
                 connection.send(encode_frame(response))
                 if response == WRITTEN:
                     self.written.set()
+
+    def _note_caller(self, connection: Connection, frame: object) -> None:
+        """Note a cluster that has this node as a member, but that neither `peers` nor a bootstrap would find."""
+        config, certificate = self._config, connection.certificate
+        with suppress(HandshakeError, TransportError):
+            sender, members = read_members(frame, None, None if certificate is None else certificate.names)
+            if sender in config.peers or config.id not in members.addresses:
+                return
+            self._responder.objection = (
+                f"{config.id} is a member of a running cluster with {', '.join(members.addresses)}, which needs no "
+                "bootstrap: list these in `peers` and restart the node, or stop them to create a new cluster"
+            )
+            address = members.addresses.get(sender, "")
+            peer_address(
+                address, sender, encrypted=certificate is not None, allow_plaintext=config.allow_plaintext_peers
+            )
+            self.added = {name: at for name, at in self.added.items() if name in members.addresses} | {sender: address}
 
     def on_lost(self, connection: Connection, reason: str) -> None:
         if connection in self._connections and reason != OTHER_SIDE_CLOSED:
@@ -249,13 +272,14 @@ async def _discover_cluster(
     while True:
         await asyncio.sleep(_DISCOVERY_SECONDS)
         server.close_old(asyncio.get_running_loop().time())
-        for name in sorted(config.peers.keys() - {config.id}):
+        peers = {**config.peers, **server.added}
+        for name in [*sorted(config.peers.keys() - {config.id}), *server.added]:
             try:
                 context = None if certificates is None else certificates.client
-                status = await query_status(name, config.peers[name], context, _REQUEST_SECONDS)
+                status = await query_status(name, peers[name], context, _REQUEST_SECONDS)
             except RequestError as error:
                 if isinstance(error, RequestRefused):
-                    warnings.warn(name, f"failed to query {config.peers[name]}: {error}")
+                    warnings.warn(name, f"failed to query {peers[name]}: {error}")
                 continue
             if status.genesis is None or status.cluster_id is None or directory.has_wal:
                 continue

@@ -55,6 +55,7 @@ class BootstrapResponder:
         self._directory = directory
         self._members = frozenset(members)
         self._genesis = genesis
+        self.objection: str | None = None  # why this node must not be part of a new cluster
 
     def __call__(self, frame: object) -> list[object] | None:
         """Return the response to a frame, or None if it is not a bootstrap request."""
@@ -77,6 +78,8 @@ class BootstrapResponder:
         """Durably create the WAL with this genesis entry. Returns the reason for a rejection, or None."""
         if entry == self._genesis:
             return None
+        if self.objection is not None:
+            return self.objection
         try:
             members = read_genesis(entry).members.keys()
             if members != self._members:

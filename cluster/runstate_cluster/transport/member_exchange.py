@@ -30,11 +30,12 @@ def is_members_frame(frame: object) -> bool:
 
 
 def read_members(
-    frame: object, cluster_id: str, certificate_names: Collection[str] | None = None
+    frame: object, cluster_id: str | None, certificate_names: Collection[str] | None = None
 ) -> tuple[str, MemberList]:
     """Return the sender's ID and its list. Raises HandshakeError for an invalid frame or another cluster's.
 
-    `certificate_names` are the DNS names in the sender's certificate, if they have not been checked yet.
+    `cluster_id` is None if this node has no cluster yet. `certificate_names` are the DNS names in the sender's
+    certificate, if they have not been checked yet.
     """
     if not isinstance(frame, list) or not is_members_frame(frame):
         raise HandshakeError("the frame is not a member list")
@@ -44,7 +45,7 @@ def read_members(
         raise HandshakeError(f"malformed member list: {error}") from None
     if not read.addresses or not all(map(is_node_id, [read.node_id, *read.addresses])):
         raise HandshakeError("malformed member list: it is empty or has an invalid node ID")
-    if read.cluster_id != cluster_id:
+    if cluster_id not in (None, read.cluster_id):
         raise HandshakeError(f"the member list of {read.node_id} is not of cluster {cluster_id}")
     if certificate_names is not None and read.node_id not in certificate_names:
         raise HandshakeError(f"the peer claims to be {read.node_id}, but its certificate is not issued to that name")

@@ -18,12 +18,14 @@ from runstate_cluster.bootstrap.protocol import (
     query_status,
 )
 from runstate_cluster.config.node_config import NodeConfig
+from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.storage.data_directory import DataDirectory, open_data_directory, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame
+from runstate_cluster.transport.member_exchange import members_frame
 from runstate_cluster.transport.peers import PeerTransport
-from runstate_cluster.transport.requests import RequestError, RequestRefused
+from runstate_cluster.transport.requests import RequestError, RequestRefused, request
 from runstate_cluster.wal.log import WalError
 from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.cluster.support.certificates import Authority
@@ -303,6 +305,27 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
         assert not three.directory("n3").has_wal
 
     nodes(AsyncioLoop, tmp_path, work)
+
+
+def test_a_node_whose_peers_predate_the_other_members_rejoins_and_starts_no_second_cluster(tmp_path: Path) -> None:
+    async def work(two: Nodes) -> None:
+        alone = {"n1": two.peers["n1"]}
+        entry = genesis_entry("cluster-a", {"n1": two.directory("n1").incarnation}, 1000, b"e" * 16)
+        members = MemberList(9, {"n1": "", "n2": two.peers["n2"]})
+        two.directory("n2").join(entry, "cluster-a", members.index)
+        two.lose("n1")
+        config = NodeConfig(id="n1", listen="127.0.0.1:1", peers=alone, data=two.folder / "n1")
+        two.waiting["n1"] = asyncio.create_task(await_genesis(config, two.directory("n1")))
+        await bootstrap_module._query("n1", alone["n1"], None, asyncio.get_running_loop().time() + 30)
+        with pytest.raises(RequestRefused, match="has no WAL yet"):
+            await request("n1", alone["n1"], None, members_frame("cluster-a", "n2", members), 30)
+        with pytest.raises(BootstrapError, match="n1 is a member of a running cluster with n1, n2"):
+            await bootstrap(alone)
+        async with two.running("n2"):
+            await two.begun("n1")
+        assert two.directory("n1").cluster_id == "cluster-a"
+
+    nodes(AsyncioLoop, tmp_path, work, 2)
 
 
 # ------------------------------------------------------------------ rejections
