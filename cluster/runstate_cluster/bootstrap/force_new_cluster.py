@@ -25,7 +25,7 @@ from pathlib import Path
 import lmdb
 import msgspec
 
-from runstate_cluster.raft.state import ENTRY, NO_OP
+from runstate_cluster.raft.state import ENTRY, GENESIS_INDEX, NO_OP
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.disk_thread import DiskThread
 from runstate_cluster.runtime.fatal import fatal
@@ -70,6 +70,7 @@ class ReplicaSummary:
         members: The voters according to its state, with their incarnations.
         others: The IDs of all other members.
         condemned: The reason why the directory is permanently disabled, if it is.
+        committed_voters: The number of voters at the stored commit index, whose quorum it needs when it starts.
     """
 
     node_id: str
@@ -81,6 +82,7 @@ class ReplicaSummary:
     members: dict[str, int]
     others: list[str]
     condemned: str | None = None
+    committed_voters: int = 1
 
     @property
     def counted(self) -> bool:
@@ -118,7 +120,7 @@ async def recover_cluster(path: Path, node_id: str, points: failpoints.Failpoint
     try:
         if directory.recovering_to is None:
             found = await _read(directory)
-            if found.counted and len(found.members) == 1:
+            if found.counted and len(found.members) == found.committed_voters == 1:
                 raise RecoveryError(
                     f"{node_id} is the only voter of cluster {found.cluster_id} and has a quorum alone, so there is "
                     "nothing to recover. Start the node"
@@ -162,7 +164,7 @@ async def _read(directory: DataDirectory) -> ReplicaSummary:
     """Run crash recovery, replay the whole log to verify it, and summarize the result."""
     wal = directory.open_wal()
     try:
-        machine, _ = await _replay(directory, wal)
+        machine, _, committed_voters = await _replay(directory, wal)
         known = cluster(machine.store)
         assert known is not None
         return ReplicaSummary(
@@ -175,13 +177,14 @@ async def _read(directory: DataDirectory) -> ReplicaSummary:
             dict(known.members),
             [name for name in machine.member_ids() if name != directory.node_id],
             directory.condemned,
+            committed_voters,
         )
     finally:
         wal.close()
 
 
-async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int]:
-    """Return the state machine after the last log entry, and the index of the snapshot used (0 if none).
+async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int, int]:
+    """Return the state machine after the last entry, the snapshot's index (0 if none) and the result of `_apply_log`.
 
     The snapshot is closed on return, so the state machine can no longer read finished records.
     """
@@ -190,23 +193,28 @@ async def _replay(directory: DataDirectory, wal: Wal) -> tuple[Machine, int]:
         resources = SnapshotResources(SnapshotDirectory(directory.path / SNAPSHOT_FOLDER), worker, wal.identity)
         snapshot = await recover(wal, resources, machine)
         try:
-            _apply_log(wal, machine, snapshot.index + 1)
+            committed_voters = _apply_log(wal, machine, snapshot.index + 1)
         finally:
             worker.submit(snapshot.close)
     finally:
         worker.close()
-    return machine, snapshot.index
+    return machine, snapshot.index, committed_voters
 
 
-def _apply_log(wal: Wal, machine: Machine, index: int) -> None:
+def _apply_log(wal: Wal, machine: Machine, index: int) -> int:
+    """Apply the log from `index`, and return the number of voters at the stored commit index."""
+    commit_index, voters = max(wal.getRaftCommitIndex(), GENESIS_INDEX), len(machine.members())
     while entries := wal.entries(index, READ_ENTRIES, READ_BYTES):
         for command, index, _ in entries:
             if command[0] == ENTRY:
                 machine.apply(index, decode_entry(memoryview(command)[1:]))
             elif command[0] != NO_OP:
                 raise FormatError(f"entry {index} has command type {command[0]}, which this build does not support")
+            if index <= commit_index:
+                voters = len(machine.members())
         machine.freeze()  # discard the tracked changes; no snapshot is written here
         index += 1
+    return voters
 
 
 async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints) -> None:
@@ -216,7 +224,7 @@ async def _change_owner(directory: DataDirectory, points: failpoints.Failpoints)
     old, new = wal.identity, msgspec.structs.replace(wal.identity, cluster_id=directory.recovering_to)
     try:
         if old != new:
-            machine, snapshot_index = await _replay(directory, wal)
+            machine, snapshot_index, _ = await _replay(directory, wal)
             state, entries = _with_recovery_entry(wal, machine, new, max(snapshot_index, wal.first_index))
     finally:
         wal.close()

@@ -28,7 +28,14 @@ from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
 from runstate_statemachine.core.cluster_record import GENERATIONS_PER_SECOND, Learner, cluster, generation_floor
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.membership.replacement import promote_operation, recover_operation
-from runstate_statemachine.schema.log_entry import decode_entry, decode_operation, encode_entry
+from runstate_statemachine.schema.log_entry import (
+    OPERATOR,
+    decode_entry,
+    decode_operation,
+    encode_entry,
+    encode_operation,
+    genesis_entry,
+)
 from tests.cluster.storage.test_crash_recovery import LOG, TERM, Node
 from tests.cluster.storage.test_snapshot_loader import threaded
 from tests.cluster.support.snapshots import OWNER
@@ -171,6 +178,24 @@ def test_it_can_be_done_again_to_a_cluster_that_grew_again(node: Node) -> None:
     second = recovered(node)
     assert (second.epoch, second.last_index, second.others) == (EPOCH + 2, 63, first.others)
     assert second.cluster_id not in (first.cluster_id, OWNER.cluster_id)
+
+
+def test_an_uncommitted_removal_of_the_other_voter_does_not_prevent_it(tmp_path: Path) -> None:
+    """The node cannot commit the removal alone, so starting it would not help."""
+    directory = open_data_directory(tmp_path, "n1")
+    members = {"n1": directory.incarnation, "n2": 77}
+    directory.write_genesis(genesis_entry("cluster-a", members, 1000, bytes(16)))
+    arguments = json.dumps({"nodeId": "n2", "connected": members}).encode()
+    removal = encode_operation("cluster.remove-member", "", OPERATOR, 0, None, arguments)
+    journal = directory.open_wal()
+    journal.setCurrentTerm(2, "n1")
+    journal.add(b"\x20" + encode_entry(0, 1000, bytes(16), [removal], [("", 0, 0)]), 2, 2)
+    journal.sync()
+    journal.close()
+    directory.close()
+    assert list(asyncio.run(inspect_replica(tmp_path, "n1")).members) == ["n1"]
+    made = asyncio.run(recover_cluster(tmp_path, "n1"))
+    assert (made.last_index, list(made.members), made.others) == (3, ["n1"], [])
 
 
 def test_a_damaged_copy_is_refused_and_left_as_it_is(node: Node) -> None:

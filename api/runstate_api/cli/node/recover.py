@@ -58,16 +58,17 @@ def _run(arguments: argparse.Namespace) -> int:
 
 
 def _format_dry_run(replica: "ReplicaSummary") -> str:
+    others = _join_with_and(replica.others) or "other nodes"
     lines = [
         f"{replica.node_id} stores cluster {replica.cluster_id} up to log entry {replica.last_index} "
         f"(term {replica.last_term}).",
         f"Recovery creates a new cluster from this data, with {replica.node_id} as the only voter.",
-        f"Acknowledged writes that reached only {_join_with_and(replica.others)} will be permanently lost.",
+        f"Acknowledged writes that reached only {others} will be permanently lost.",
     ]
     if replica.condemned is not None:
         lines.append(
             f"WARNING: the data of {replica.node_id} is OUTDATED or has DIVERGED ({replica.condemned}). Look for a "
-            f"newer copy, or for the data of {_join_with_and(replica.others)}, first."
+            f"newer copy, or for the data of {others}, first."
         )
     if not replica.counted:
         lines.append(
@@ -78,18 +79,19 @@ def _format_dry_run(replica: "ReplicaSummary") -> str:
 
 
 def _format_result(recovered: "ReplicaSummary") -> str:
-    return "\n".join(
-        (
-            f"Recovered as cluster {recovered.cluster_id} with {recovered.node_id} as the only voter: entry "
-            f"{recovered.last_index}, epoch {recovered.epoch}.",
-            "Acknowledged writes that had not reached this node are lost. Next steps:",
-            f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
+    lines = [
+        f"Recovered as cluster {recovered.cluster_id} with {recovered.node_id} as the only voter: entry "
+        f"{recovered.last_index}, epoch {recovered.epoch}.",
+        "Acknowledged writes that had not reached this node are lost. Next steps:",
+        f"  1. Start {recovered.node_id} with the same configuration. It serves requests immediately.",
+    ]
+    if recovered.others:
+        lines += [
             f"  2. On the machines of {_join_with_and(recovered.others)}: move the data directory aside, "
             "even if it is intact, and start the node. It joins automatically.",
             "  3. Wait until `runstate status` shows no learners and exits with 0.",
-            "The new cluster rejects nodes that still have the old cluster's data.",
-        )
-    )
+        ]
+    return "\n".join([*lines, "The new cluster rejects nodes that still have the old cluster's data."])
 
 
 def _join_with_and(names: list[str]) -> str:
