@@ -178,7 +178,10 @@ class WallClock:
 
     def _majority_median(self, own_ms: int, now: float) -> float | None:
         """Return the median of the voters' clocks, or None unless a majority is within AGREEMENT_MS of it."""
-        clocks = sorted(self._clocks(own_ms, now).values())
+        voters = self._quorum.members  # a leader that is being removed is not one
+        clocks = sorted(clock for node_id, clock in self._clocks(own_ms, now).items() if node_id in voters)
+        if not clocks:
+            return None
         median = clocks[(len(clocks) - 1) // 2]
         agreeing = sum(abs(clock - median) <= AGREEMENT_MS for clock in clocks)
         return median if agreeing >= self._quorum.size else None

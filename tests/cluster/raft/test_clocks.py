@@ -119,6 +119,15 @@ def test_without_a_majority_that_agrees_time_runs_on_and_alarm_is_raised(bad_ms:
     assert clocks.clock.alarm
 
 
+def test_the_clock_of_a_leader_that_is_not_a_voter_moves_nothing() -> None:
+    clock = WallClock(Quorum(lambda: {"n2": 2, "n3": 3}, "n1", 1))
+    clock.record_sample("n2", 9_000_000, 0.0)
+    clock.start_leading(1000, 9_000_000, 0.0)
+    assert (clock.now_ms(0.0), clock.alarm) == (1000, True)
+    clock.adjust(9_000_000, 60.0)  # no voter has been heard recently
+    assert (clock.now_ms(60.0), clock.alarm) == (61_000, True)
+
+
 def test_how_far_ahead_each_clock_is_that_was_heard_lately() -> None:
     clocks = Clocks(n2=-3_600_000)  # n3 is down
     clocks.run(1.0)
