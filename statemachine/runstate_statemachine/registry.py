@@ -11,7 +11,7 @@ _MODULES = {
     "core": ("audit", "events"),
     "tenancy": ("api_keys", "organizations", "spaces", "usage", "whoami"),
     "idempotency": ("state",),
-    "runs": ("state", "handlers", "purge_handlers", "space_deletion"),
+    "runs": ("state", "handlers", "purge_handlers", "space_deletion", "tombstones"),
     "leasing": ("wait_queue", "waiter_outcomes"),
     "membership": ("changes", "feature_level", "genesis", "replacement", "restore"),
     "primitives.claims": ("state", "handlers"),

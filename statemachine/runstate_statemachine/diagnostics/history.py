@@ -9,7 +9,8 @@ from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.core.events import Event, notable_before
 from runstate_statemachine.core.notable_events import NotableKind, classify
 from runstate_statemachine.diagnostics.watch import Aggregate, cursor_of, read_back
-from runstate_statemachine.runs.state import find, in_subtree
+from runstate_statemachine.runs.state import find
+from runstate_statemachine.runs.tombstones import is_or_was_in_subtree
 from runstate_statemachine.schema.errors import NOT_FOUND
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 
@@ -50,7 +51,7 @@ def history(view: View, request: ListHistory) -> History:
     def matches(event: Event) -> bool:
         if request.kind is not None and classify(event.type, event.payload) != request.kind:
             return False
-        return root is None or (event.scope_id is not None and in_subtree(view, event.scope_id, root))
+        return root is None or (event.scope_id is not None and is_or_was_in_subtree(view, event.scope_id, root))
 
     page = read_back(view, notable_before, request, matches)
     events = [_event_view(event) for event in page.events]

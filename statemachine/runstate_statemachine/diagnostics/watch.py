@@ -21,7 +21,8 @@ from runstate_statemachine.core.events import EVENTS, Event, events_after, event
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import TASK_EVENTS, TASK_FINAL_STATES, Message, message_id_of
 from runstate_statemachine.primitives.tasks.views import TaskView, task_view
-from runstate_statemachine.runs.state import find, in_subtree
+from runstate_statemachine.runs.state import find
+from runstate_statemachine.runs.tombstones import is_or_was_in_subtree
 from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
 from runstate_statemachine.store.pagination import EXAMINED_MAX
@@ -115,7 +116,7 @@ class Filter:
     def _in_subtree(self, scope_id: str, root_id: str) -> bool:
         below = self._subtree_cache.get(scope_id)
         if below is None:
-            below = self._subtree_cache[scope_id] = in_subtree(self._view, scope_id, root_id)
+            below = self._subtree_cache[scope_id] = is_or_was_in_subtree(self._view, scope_id, root_id)
         return below
 
 

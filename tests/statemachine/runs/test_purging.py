@@ -7,9 +7,11 @@ from typing import Any
 
 import pytest
 
+from runstate_statemachine.core.events import TRIM
 from runstate_statemachine.primitives.budgets.reservations import RETRY_RETENTION_MS
 from runstate_statemachine.runs.purging import PURGES, RESCAN_MS, RETENTION_MS, STEP_RECORDS
 from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.store.tables import TABLES
 from runstate_statemachine.tenancy.spaces import PURGE_GRACE_SECONDS, usage_of
 from tests.statemachine.support.driver import Driver
@@ -216,6 +218,48 @@ def test_a_settlement_can_be_retried_or_arrive_late_after_a_purge(driver: Driver
     ok(driver.do("budgets.settle", amount_minor="20", work_key="w", final=True, **recent))
     ok(driver.do("budgets.settle", amount_minor="70", work_key="w", final=True, **expired))
     assert driver.ask("budgets.get", budget_id=budget)["spentMinor"] == "91"
+
+
+@pytest.mark.parametrize("on_expiry", ["CHARGE", "RELEASE"])
+def test_a_late_settlement_counts_for_the_parent_of_a_purged_run(driver: Driver, on_expiry: str) -> None:
+    budget, root = resources(driver)["budget"], driver.do("runs.join", name="active")["id"]
+    child = driver.do("scopes.create", parent_id=root, name="batch")["id"]
+    leaf = driver.do("scopes.create", parent_id=child)["id"]
+    expired = reserve(driver, budget, leaf, settle_by="2026-01-01T00:00:30Z", on_expiry=on_expiry)
+    wait(driver, 30_000)
+    driver.do("scopes.complete", scope_id=child)
+    assert purge(driver)["purged"] == 1
+    ok(driver.do("budgets.settle", amount_minor="10", work_key="w", final=True, **expired))
+    rows = driver.ask("spending.list", budget_id=budget, by="run")["spending"]
+    assert [(row["kind"], row["amount"]) for row in rows] == [("RUN", "0.10")]
+
+
+def test_the_events_of_an_active_run_include_those_of_its_purged_descendants(driver: Driver) -> None:
+    root, other = (driver.do("runs.join", name=name)["id"] for name in ("active", "other"))
+    child = driver.do("scopes.create", parent_id=root)["id"]
+    leaf = driver.do("scopes.create", parent_id=child)["id"]
+    store_result(driver, driver.do("scopes.create", parent_id=leaf)["id"], "page")
+    for run in leaf, child:
+        driver.do("scopes.complete", scope_id=run)
+        assert purge(driver)["purged"] == 1
+    expected = [one for one in driver.ask("events.list")["events"] if one["scopeId"] not in (None, other)]
+    assert driver.ask("events.list", scope_id=root)["events"] == expected
+    assert len(driver.ask("events.list", scope_id=other)["events"]) == 1
+    assert [one["type"] for one in driver.ask("ops.history", scope_id=root)["history"]].count("scope.purged") == 2
+
+
+def test_tombstones_go_with_the_events_that_need_them(driver: Driver) -> None:
+    configure(driver, eventCount=1)
+    root = driver.do("runs.join", name="active")["id"]
+    for _ in range(4):
+        children = driver.apply([driver.operation("scopes.create", parent_id=root)] * (TRIM // 2))
+        driver.apply([driver.operation("scopes.complete", scopeId=child["id"]) for child in children])
+        ok(driver.do("purges.create", older_than_seconds=0))
+        while len(driver.first.store.rows(RUNS)) > 1:
+            wait(driver, 1)
+        assert 0 < len(driver.first.store.rows(TOMBSTONES)) <= TRIM
+    wait(driver, 8 * 86_400_000)
+    assert not driver.first.store.rows(TOMBSTONES)
 
 
 def test_an_active_run_and_the_results_of_its_groups_are_kept(driver: Driver) -> None:

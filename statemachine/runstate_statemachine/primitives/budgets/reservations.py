@@ -56,6 +56,7 @@ class Reservation(Record, frozen=True):
         provisional_minor: The amount that the expiry charged, until a final settlement replaces it.
         provisional_period: The budget's `resets` at the time of that charge.
         model: The model that the money is spent on, for `spending`.
+        heir_id: The nearest ancestor that was kept when the run was purged early. It took over the run's spending.
     """
 
     id: str
@@ -77,6 +78,12 @@ class Reservation(Record, frozen=True):
     provisional_minor: amounts.Stored | UnsetType = UNSET
     provisional_period: int | UnsetType = UNSET
     model: str | UnsetType = UNSET
+    heir_id: str | UnsetType = UNSET
+
+    @property
+    def charged_run_id(self) -> str:
+        """The run for which a settlement counts."""
+        return self.heir_id or self.scope_id
 
     @property
     def amount(self) -> int:
@@ -501,6 +508,12 @@ def _run_if_closed(reservation: Reservation) -> str | None:
 CLOSED_IN_RUN: Ordered[Reservation] = Ordered(
     group=_run_if_closed, order=lambda r: r.id, states=(SETTLED, VOIDED), key=lambda _, id_: id_
 )
+AWAITING_FINAL_IN_RUN: Ordered[Reservation] = Ordered(
+    group=lambda r: r.charged_run_id if r.accepts_final else None,
+    order=lambda r: r.id,
+    states=(SETTLED, VOIDED, RELEASED),
+    key=lambda _, id_: id_,
+)
 
 RESERVATIONS = Table(
     "reservations",
@@ -509,7 +522,7 @@ RESERVATIONS = Table(
     space=lambda r: r.space,
     weight=lambda r: 512 + len(r.holder) + len(r.model or ""),
     topic=lambda r: r.budget_id,
-    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN, CLOSED_IN_RUN),
+    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN, CLOSED_IN_RUN, AWAITING_FINAL_IN_RUN),
     due=(Due("reservations.turn", "wall", at=next_deadline_ms, run=_expire_or_purge),),
 )
 
@@ -540,6 +553,17 @@ def _remove_closed(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
+def _pass_to_parent(context: Context, scope_id: str, budget: int) -> int:
+    """Make late settlements follow the spending of a run that is purged early, because they may correct it."""
+    rows, run = context.rows(RESERVATIONS), context.rows(runs.RUNS)[scope_id]
+    if run.parent_id is None or not runs.is_purged(context, run):
+        return 0
+    found = list(islice(rows.ordered(AWAITING_FINAL_IN_RUN, scope_id), budget))
+    for reservation in found:
+        rows.put(msgspec.structs.replace(reservation, heir_id=run.parent_id))
+    return len(found)
+
+
 def _remove_in_space(context: Context, space: str, budget: int) -> int:
     """Delete a space's reservations. Its runs have already been purged, so none is active."""
     left = budget
@@ -550,4 +574,5 @@ def _remove_in_space(context: Context, space: str, budget: int) -> int:
 
 cleanup_hooks.register_run("reservations", remove=_expire_in_run, in_use=cleanup_hooks.has_any(RESERVATIONS, IN_RUN))
 cleanup_hooks.register_run("reservations.closed", remove=_remove_closed)
+cleanup_hooks.register_run("reservations.late", remove=_pass_to_parent)
 cleanup_hooks.register_space("reservations", remove=_remove_in_space)

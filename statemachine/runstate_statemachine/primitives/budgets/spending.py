@@ -35,7 +35,7 @@ class Charged(Protocol):
     """The fields of a reservation that say who is charged."""
 
     @property
-    def scope_id(self) -> str: ...
+    def charged_run_id(self) -> str: ...
     @property
     def model(self) -> str | UnsetType: ...
 
@@ -126,7 +126,7 @@ def record(
         model = OTHER_MODELS
         found = rows.get((budget.id, model))
     rows.put(_plus(context, budget, found or Spending(budget.id, "", model, budget.space, ""), added, added))
-    _add_to_run(context, budget, reservation.scope_id, model, added, added)
+    _add_to_run(context, budget, reservation.charged_run_id, model, added, added)
 
 
 def forget(context: Context, budget_id: str) -> None:

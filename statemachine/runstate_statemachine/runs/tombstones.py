@@ -1,0 +1,75 @@
+"""Remember where purged child runs were, so that the events of their ancestors stay complete.
+
+An event names only its own run, and outlives it if the run is purged early. A tombstone is needed only while such
+events are retained. It is not charged to the space, because a purge must make room.
+"""
+
+from __future__ import annotations
+
+from runstate_statemachine.core import cleanup_hooks, events
+from runstate_statemachine.core.context import Context, View, last_number
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Due, Ordered, Table
+from runstate_statemachine.tenancy.spaces import DAY_MS, SPACES
+
+DROPPED_MAX = 2  # obsolete tombstones that each new one deletes, so the limit on events also bounds their number
+
+
+class Tombstone(Record, frozen=True):
+    """A run that was purged early while an ancestor was kept.
+
+    Attributes:
+        ancestor_id: The nearest ancestor that was kept.
+        position: No event from before the purge has a later position.
+        forget_at_ms: The wall time by which those events are too old to be retained.
+    """
+
+    id: str
+    space: str
+    ancestor_id: str
+    position: int
+    forget_at_ms: int
+
+
+def is_or_was_in_subtree(view: View, scope_id: str, root_id: str) -> bool:
+    """Like `runs.in_subtree`, for the run of a retained event. `root_id` must exist."""
+    while (tombstone := view.rows(TOMBSTONES).get(scope_id)) is not None:
+        scope_id = tombstone.ancestor_id
+    return runs.in_subtree(view, scope_id, root_id)
+
+
+def _leave(context: Context, scope_id: str, budget: int) -> int:
+    """Add the tombstone of a run that is being purged, if it needs one."""
+    rows, run = context.rows(TOMBSTONES), context.rows(RUNS)[scope_id]
+    marked = [one for one in runs.lineage(context, run) if one.purged is True]
+    if not marked or (ancestor_id := marked[-1].parent_id) is None or scope_id in rows:
+        return 0
+    forget_at_ms = context.wall_now_ms + (context.rows(SPACES)[run.space].settings.event_days + 1) * DAY_MS
+    rows.put(Tombstone(scope_id, run.space, ancestor_id, last_number(context), forget_at_ms))
+    changed, floor = 1, events.floor(context.store, run.space)
+    while changed < min(budget, 1 + DROPPED_MAX) and (oldest := rows.first(IN_SPACE, run.space)):
+        if oldest.position > floor:
+            break
+        rows.delete(oldest.id)
+        changed += 1
+    return changed
+
+
+def _forget(context: Context, tombstone: Tombstone) -> None:
+    context.rows(TOMBSTONES).delete(tombstone.id)
+
+
+IN_SPACE: Ordered[Tombstone] = Ordered(group=lambda t: t.space, order=lambda t: (t.position, t.id), fixed=True)
+
+TOMBSTONES = Table(
+    "tombstones",
+    Tombstone,
+    key=lambda t: t.id,
+    indexes=(IN_SPACE,),
+    due=(Due("tombstones.forget", "wall", at=lambda t: t.forget_at_ms, run=_forget),),
+)
+
+cleanup_hooks.register_run("tombstones", remove=_leave)
+cleanup_hooks.register_space("tombstones", cleanup_hooks.delete_step(TOMBSTONES, IN_SPACE))
