@@ -92,6 +92,8 @@ def test_full_nodes_reject_new_work_and_recover_when_the_backlog_is_gone(cluster
         assert send(space, node, "GET", f"/tasks/{taken['taskId']}").status == 200
         eventually(lambda node=node: node.metric("runstate_raft_memory_low"), within_seconds=WITHIN_S, what="a warning")
         assert node.metric("runstate_raft_memory_limit_bytes") == LIMIT_MIB * MIB
+    # The backlog's first worker creates the limits of its handler.
+    assert send(space, node, "PUT", "/permits/by-name/gpu", {"units": 1}).status == 201
     alerts = send(space, node, "GET", "/ops/attention").body["attention"]
     assert {"MEMORY", "DISK"} & {alert["kind"] for alert in alerts} == {"MEMORY"}
     environ = {**tree_environ(ROOT), **space.environ(), "RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}

@@ -23,8 +23,10 @@ from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.core.declarations import OPERATIONS, Access
 from runstate_statemachine.schema.log_entry import decode_operation
 
-# Deliveries, the limits that a handler waits for, and deletions. None of them stores a client's payload. Operations
-# that are declared `when_full` continue too.
+_RESOURCES = ("allowances", "budgets", "mailboxes", "permits")
+
+# Deliveries, the limits that a handler waits for, the resources that a new worker creates, and deletions. None of them
+# stores a client's payload. Operations that are declared `when_full` continue too.
 DRAINING = frozenset(
     {
         "allowances.consume",
@@ -42,6 +44,7 @@ DRAINING = frozenset(
         "permits.wait",
         "tasks.admit",
         "tasks.admit-many",
+        *(f"{kind}.{verb}" for kind in _RESOURCES for verb in ("create", "declare")),
     }
 )
 
