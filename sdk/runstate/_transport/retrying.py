@@ -259,7 +259,7 @@ class _RetryLoop:
             self._in_doubt = True
             return error
         self._endpoints.quiet = True
-        if response.status in _TRANSIENT_STATUSES:
+        if response.status in _TRANSIENT_STATUSES or _is_inconclusive(response, self._in_doubt):
             self._in_doubt = True  # even after a 503, the write may still commit
             rejection = _error(response)
             self._endpoints.record_failure(endpoint, rejection.retry_after)
@@ -328,10 +328,25 @@ def _reply(response: Response, sent_at: float, in_doubt: bool) -> Reply:
     return Reply(response.status, body or {}, sent_at, in_doubt)
 
 
-def _error(response: Response) -> RunstateError:
+def _is_inconclusive(response: Response, in_doubt: bool) -> bool:
+    """Return whether a response is a proxy's error page that leaves the request's outcome open.
+
+    Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
+    applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
+    """
+    if response.status < 300 or _envelope(response):
+        return False
+    return response.status > 504 or (in_doubt and _CODES_OF_STATUS.get(response.status) != "VALIDATION_FAILED")
+
+
+def _envelope(response: Response) -> dict[str, Any]:
+    """Return the `error` object of a response, which is empty if it came from a proxy or load balancer."""
     envelope = (_json(response) or {}).get("error")
-    if not isinstance(envelope, dict):
-        envelope = {}  # the response came from a proxy or load balancer
+    return envelope if isinstance(envelope, dict) else {}
+
+
+def _error(response: Response) -> RunstateError:
+    envelope = _envelope(response)
     code = envelope.get("code") or _CODES_OF_STATUS.get(response.status, "UNAVAILABLE")
     message = envelope.get("message") or _describe_status(response)
     return map_error(

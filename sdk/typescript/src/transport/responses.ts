@@ -55,6 +55,17 @@ function describeStatus(response: Response): string {
   return `${text} from a proxy or another server, not from a node`;
 }
 
+/**
+ * Whether a response is a proxy's error page that leaves the request's outcome open.
+ *
+ * Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
+ * applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
+ */
+export function isInconclusive({ status, body }: Response, inDoubt: boolean): boolean {
+  if (status < 300 || (isPlainObject(body) && isPlainObject(body.error))) return false;
+  return status > 504 || (inDoubt && CODE_OF_STATUS[status] !== 'VALIDATION_FAILED');
+}
+
 export function responseError(response: Response): RunstateError {
   const { status, body } = response;
   const error = isPlainObject(body) && isPlainObject(body.error) ? body.error : {};

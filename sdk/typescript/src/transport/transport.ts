@@ -18,7 +18,7 @@ import { type Endpoint, Endpoints } from './endpoints.js';
 import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import { requireIds } from './paths.js';
-import { header, responseError } from './responses.js';
+import { header, isInconclusive, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 
 const FIRST_ATTEMPT_MS = 2500;
@@ -116,7 +116,7 @@ export class Transport {
       if (coalesce && burst) await nextTurn();
       const began = now();
       const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
-      const outcome = await this.#attempt(endpoint, () => {
+      const outcome = await this.#attempt(endpoint, inDoubt, () => {
         if (coalesce) return this.#coalescer.send(attempt);
         return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
       });
@@ -163,7 +163,7 @@ export class Transport {
   }
 
   /** Returns the node's response, or the error that makes a retry necessary. */
-  async #attempt(endpoint: Endpoint, send: () => Promise<Response>): Promise<Response | Error> {
+  async #attempt(endpoint: Endpoint, inDoubt: boolean, send: () => Promise<Response>): Promise<Response | Error> {
     const began = now();
     let response: Response;
     try {
@@ -173,7 +173,7 @@ export class Transport {
       this.#endpoints.recordFailure(endpoint);
       return error;
     }
-    if (TRANSIENT_STATUSES.has(response.status)) {
+    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, inDoubt)) {
       const error = responseError(response);
       this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
       return error;

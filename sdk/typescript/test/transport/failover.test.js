@@ -44,6 +44,20 @@ describe('failover', { concurrency: true }, () => {
     assert.equal((await transport.request(WRITE, { attemptMs: 1000 })).status, 200);
   });
 
+  for (const [statuses, expected] of [
+    [[524, 524], { name: 'UnavailableError', outcomeUnknown: true }],
+    [[504, 404], { name: 'UnavailableError', outcomeUnknown: true }],
+    [[502, 429], { name: 'UnavailableError', outcomeUnknown: true }],
+    [[502, 413], { name: 'ValidationError' }],
+  ]) {
+    it(`throws ${expected.name} for a write that gets a proxy's ${statuses.join(', then ')}`, async (t) => {
+      const pages = statuses.map((status) => ({ status, body: '<html>' }));
+      const node = await startNode(t, () => pages.shift());
+      await assert.rejects(transportTo(t, [node], { retries: 1 }).request(WRITE), expected);
+      assert.equal(node.requests.length, 2);
+    });
+  }
+
   it('is not in doubt after a refused connection', async (t) => {
     const transport = transportTo(t, [await stoppedNode(), await startNode(t)]);
     assert.equal((await transport.request(WRITE)).inDoubt, false);
