@@ -1,6 +1,7 @@
 """Each mutant in `mutants.py` makes the test named here fail."""
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -50,8 +51,8 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "hands-over-to-one-that-lags": test_leadership_transfer.test_the_target_is_asked_once_it_has_everything,
     "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
     "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
-    "requests-go-before-the-current-change": (
-        test_changes.test_retries_of_conflicting_requests_do_not_delay_the_current_change
+    "requests-go-before-the-current-change": partial(
+        test_changes.test_retries_of_conflicting_requests_do_not_delay_the_current_change, remove_leader=False
     ),
     "a-lagging-learner-is-promoted": test_changes.test_a_lagging_learner_is_promoted_only_when_it_keeps_up,
     "removal-in-one-step": test_changes.test_a_removed_leader_votes_for_the_follower_that_missed_the_commit,

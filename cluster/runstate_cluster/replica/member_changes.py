@@ -60,10 +60,10 @@ class MemberChanges:
         if self._queue.paused or self._appended_index > self._state.applied_index:
             return
         # Complete the current change first. Requests conflict with it, so their retries could delay it indefinitely.
-        if self._promote(now) or self._drop(now) or self._queue.append_member_change():
-            self._appended_index = self._state.last_index
-        elif self._must_hand_over() and now >= self._transfer_at and self._transfer.begin(now, lambda _: None):
+        if self._must_hand_over() and now >= self._transfer_at and self._transfer.begin(now, lambda _: None):
             self._transfer_at = now + 3 * self._max_lag_s  # a transfer pauses writes, so space out the attempts
+        elif self._promote(now) or self._drop(now) or self._queue.append_member_change():
+            self._appended_index = self._state.last_index
 
     def _must_hand_over(self) -> bool:
         """Return whether this leader is not a voter. Only another leader can drop or promote it.

@@ -157,23 +157,26 @@ def test_only_one_of_two_simultaneous_removals_succeeds() -> None:
     simulate(scenario)
 
 
-def test_retries_of_conflicting_requests_do_not_delay_the_current_change() -> None:
+@pytest.mark.parametrize("remove_leader", [False, True], ids=["follower", "leader"])
+def test_retries_of_conflicting_requests_do_not_delay_the_current_change(remove_leader: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         operator, leader = Operator(cluster), await cluster.elected()
         cluster.network.latency_s = (0.05, 0.05)
-        removed = followers_of(leader)[0].id
+        through, other = followers_of(leader)
+        removed = leader if remove_leader else other
 
         async def retry_until_added(node_id: str) -> None:
             async def retry() -> None:
                 while node_id not in cluster.members.current.ids:
-                    await operator.request_add(leader.id, node_id)
+                    await operator.request_add(through.id, node_id)
                     await asyncio.sleep(0.01)
 
-            retrying = [cluster.spawn(retry()) for _ in range(4)]
+            retrying = [cluster.spawn(retry()) for _ in range(16)]
             await cluster.until(lambda: all(task.done() for task in retrying), what=f"{node_id} is added")
 
         await cluster.until(cluster.settled)
-        assert_accepted(await operator.request_remove(leader.id, removed))
+        cluster.spawn(operator.request_remove(through.id, removed.id))
+        await asyncio.sleep(0.001)  # the retries queue up behind the removal
         await retry_until_added("z1")  # needs the drop
         await operator.set_up("z1").start()
         await retry_until_added("z2")  # needs the promotion
