@@ -43,6 +43,7 @@ class Allocator:
         if self._heap_info is not None:
             self._heap_info.restype = _HeapInfo
         self._peak = (0, 0)  # the most small objects seen, and the mappings outside the C heap at that time
+        self._untouched = 0  # a lower bound on the mapped bytes that were never used, such as most of each stack
 
     def release(self) -> None:
         """Give the C heap's free pages back."""
@@ -57,4 +58,8 @@ class Allocator:
             self._peak = blocks, arenas
         returned = max(0, self._peak[1] - arenas)
         in_arenas = max(0, (self._peak[0] - blocks) * BLOCK_BYTES - returned)
-        return Reusable(in_arenas, in_arenas + heap.fordblks)  # trimmed pages stay mapped
+        # Trimming frees only whole pages, which stay mapped. The other free chunks of the C heap are still resident.
+        absent = usage.data - usage.resident
+        self._untouched = max(self._untouched, absent - heap.fordblks)
+        trimmed = max(0, absent - self._untouched)
+        return Reusable(in_arenas + heap.fordblks - trimmed, in_arenas + heap.fordblks)

@@ -3,9 +3,11 @@
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from runstate_cluster.memory.allocator import Reusable
 from runstate_cluster.memory.gauge import MIB, REFRESH_S, MemoryGauge, high_mark, pressure_of
 from runstate_cluster.memory.limits import PAGE_BYTES
 from runstate_cluster.runtime.interfaces import Pressure
@@ -40,7 +42,8 @@ def test_the_tightest_limit_counts_and_can_change(tmp_path: Path, caplog: pytest
     pages, now = 350 * MIB // PAGE_BYTES, [0.0]
     (tmp_path / "self").mkdir()
     (tmp_path / "self/statm").write_text(f"{pages} {pages} 0 0 0 {pages} 0")
-    gauge = MemoryGauge(512 * MIB, proc=tmp_path, clock=lambda: now[0])
+    nothing_freed = SimpleNamespace(release=lambda: None, reusable=lambda usage: Reusable())
+    gauge = MemoryGauge(512 * MIB, proc=tmp_path, allocator=nothing_freed, clock=lambda: now[0])
     assert "memory is low: this node uses 350 of 512 MiB (memory_limit_mib)" in caplog.text
     (tmp_path / "meminfo").write_text("MemTotal: 16777216 kB\nMemAvailable: 10240 kB")
     now[0] += REFRESH_S
