@@ -91,6 +91,9 @@ class ScriptedTransport(Transport):  # type: ignore[misc]
     def exchange_members(self, node_id: str) -> None:
         self.exchanges.append(node_id)
 
+    def is_address_verified(self, node_id: str) -> bool:
+        return True
+
     def address_of(self, node_id: str) -> str | None:
         return None
 

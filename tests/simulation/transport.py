@@ -75,6 +75,9 @@ class SimulatedTransport(Transport):  # type: ignore[misc]
     def set_addresses(self, addresses: Mapping[str, str]) -> None:
         self._addresses.configure(addresses)
 
+    def is_address_verified(self, node_id: str) -> bool:
+        return True
+
     def address_of(self, node_id: str) -> str | None:
         return self._addresses.address(node_id)
 

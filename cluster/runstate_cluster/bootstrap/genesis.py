@@ -34,7 +34,7 @@ from runstate_cluster.transport.framing import encode_frame
 from runstate_cluster.transport.handshake import HELLO, HandshakeError, refusal_frame
 from runstate_cluster.transport.listener import listen_for_peers, renew_certificates
 from runstate_cluster.transport.member_exchange import is_members_frame, read_members
-from runstate_cluster.transport.requests import FRAME_MAX_BYTES, RequestError, RequestRefused
+from runstate_cluster.transport.requests import FRAME_MAX_BYTES, ConnectionRejected, RequestError, RequestRefused
 from runstate_statemachine.schema.log_entry import genesis_entry
 
 log = logging.getLogger("cluster.bootstrap")
@@ -269,24 +269,31 @@ async def _discover_cluster(
 ) -> None:
     """Poll the other members until one lists this node as a member, then create the WAL from its genesis entry."""
     warnings = ConnectionWarnings(log)
+
+    async def query(name: str, address: str) -> BootstrapStatus | None:
+        try:
+            return await query_status(
+                name, address, None if certificates is None else certificates.client, _REQUEST_SECONDS
+            )
+        except RequestError as error:
+            if isinstance(error, RequestRefused | ConnectionRejected):
+                warnings.warn(name, f"failed to query {address}: {error}")
+            return None
+
     while True:
         await asyncio.sleep(_DISCOVERY_SECONDS)
         server.close_old(asyncio.get_running_loop().time())
-        peers = {**config.peers, **server.added}
-        for name in [*sorted(config.peers.keys() - {config.id}), *server.added]:
-            try:
-                context = None if certificates is None else certificates.client
-                status = await query_status(name, peers[name], context, _REQUEST_SECONDS)
-            except RequestError as error:
-                if isinstance(error, RequestRefused):
-                    warnings.warn(name, f"failed to query {peers[name]}: {error}")
-                continue
+        peers = {name: at for name, at in {**config.peers, **server.added}.items() if name != config.id}
+        statuses = await asyncio.gather(*(query(name, peers[name]) for name in sorted(peers)))
+        found = [status for status in statuses if status is not None]
+        # A partitioned member's list may be from before this node's ID was removed and added again.
+        for status in sorted(found, key=lambda one: 0 if one.members is None else -one.members.index):
             if status.genesis is None or status.cluster_id is None or directory.has_wal:
                 continue
             try:
                 _adopt_genesis(config, directory, status.genesis, status.cluster_id, status.members)
             except (ValueError, DataDirectoryError) as error:
-                warnings.warn(name, f"failed to join its cluster: {error}")
+                warnings.warn(status.node_id, f"failed to join its cluster: {error}")
             else:
                 server.written.set()
                 return

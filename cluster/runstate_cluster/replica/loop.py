@@ -309,7 +309,13 @@ class RaftLoop:
     def _build_membership(self, deps: Dependencies) -> None:
         """Build what changes the members on the leader, and what follows those changes on every node."""
         self.member_changes = MemberChanges(
-            self.state, deps.machine, self.replication, self.proposal_queue, self.transfer, self._max_timeout_s
+            self.state,
+            deps.machine,
+            self.replication,
+            self.proposal_queue,
+            self.transfer,
+            self._max_timeout_s,
+            deps.transport.is_address_verified,
         )
         self.peer_set = PeerSet(
             self.state,

@@ -10,6 +10,7 @@ therefore at most one change behind its log, and the quorums of any two leaders 
 """
 
 import logging
+from collections.abc import Callable
 
 from runstate_cluster.raft.leadership_transfer import LeadershipTransfer
 from runstate_cluster.raft.proposal_queue import ProposalQueue
@@ -29,6 +30,8 @@ class MemberChanges:
 
     Args:
         max_lag_s: A learner is promoted only while it is less than about this far behind the commit index.
+        is_address_verified: Whether a learner responds at its address. Until then it is not promoted, because members
+            that must dial it could not connect.
     """
 
     def __init__(
@@ -39,6 +42,7 @@ class MemberChanges:
         queue: ProposalQueue,
         transfer: LeadershipTransfer,
         max_lag_s: float,
+        is_address_verified: Callable[[str], bool],
     ) -> None:
         self._state = state
         self._machine = machine
@@ -46,6 +50,7 @@ class MemberChanges:
         self._queue = queue
         self._transfer = transfer
         self._max_lag_s = max_lag_s
+        self._is_address_verified = is_address_verified
         self.reset()
 
     def reset(self) -> None:
@@ -81,7 +86,11 @@ class MemberChanges:
         index, since = self._target
         for node_id, learner in learners.items():
             incarnation = self._replication.incarnation_at(node_id, max(learner.index, index), since)
-            if incarnation is not None and learner.incarnation in (0, incarnation):
+            if (
+                incarnation is not None
+                and learner.incarnation in (0, incarnation)
+                and self._is_address_verified(node_id)
+            ):
                 log.info("%s has caught up: promoting it to voter with incarnation %d", node_id, incarnation)
                 self._queue.append_alone(promote_operation(node_id, incarnation))
                 return True

@@ -3,6 +3,7 @@
 A node connects to the members in the newest member list that it knows. That is usually the list in its own state. A
 node that missed membership changes may not know the leader, though, and then cannot receive the log. Nodes therefore
 exchange their lists with every member that is not connected. A removed node learns of its removal in the same way.
+An exchange also verifies an added member's address, which a connection does not do if that member dialled it.
 
 Every list is applied state, so the one with the higher index is newer. A list from a peer only decides about
 connections. Votes are always counted against this node's own state.
@@ -86,7 +87,7 @@ class PeerSet:
         if may_change and now >= self._exchange_at:
             self._exchange_at = now + EXCHANGE_S
             for node_id in self._state.peer_ids:
-                if not self._state.is_connected(node_id):
+                if not (self._state.is_connected(node_id) and self._transport.is_address_verified(node_id)):
                     self._transport.exchange_members(node_id)
 
     def _connect_to(self, addresses: dict[str, str]) -> None:

@@ -23,6 +23,7 @@ class AddressBook:
         self._configured = dict(configured)
         self._added = dict.fromkeys(configured, "")
         self._failures: Counter[str] = Counter()
+        self._reached: dict[str, str] = {}  # the address at which each member last responded
 
     @property
     def members(self) -> Collection[str]:
@@ -45,6 +46,7 @@ class AddressBook:
     def set_members(self, addresses: Mapping[str, str]) -> None:
         """Replace the members and their replicated addresses, which are empty for the initial members."""
         self._added = dict(addresses)
+        self._reached = {node_id: at for node_id, at in self._reached.items() if node_id in addresses}
         for node_id, address in addresses.items():
             if address and node_id != self._node_id:
                 try:
@@ -62,6 +64,15 @@ class AddressBook:
         """Return the "host:port" at which to dial a member next, or None if it has no known address."""
         known = self.addresses(node_id)
         return known[self._failures[node_id] % len(known)] if known else None
+
+    def is_verified(self, node_id: str) -> bool:
+        """Return False for an added member that has not yet responded at any of its addresses."""
+        return not self._added.get(node_id) or self._reached.get(node_id) in self.addresses(node_id)
+
+    def on_reached(self, node_id: str, address: str) -> None:
+        """Note that a member responded at this address, and prefer it."""
+        if address in (known := self.addresses(node_id)):
+            self._reached[node_id], self._failures[node_id] = address, known.index(address)
 
     def on_failed(self, node_id: str) -> None:
         """Note that a member was not reached at its `address`."""

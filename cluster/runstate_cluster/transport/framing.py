@@ -12,6 +12,8 @@ LENGTH_BYTES = 4
 # A frame that contains None, sent on idle connections.
 KEEPALIVE = b"\x00\x00\x00\x01\xc0"
 
+_TLS_RECORDS = (b"\x15\x03", b"\x16\x03")  # how a TLS alert and a TLS handshake start
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
@@ -39,6 +41,8 @@ def decode_body(body: bytes | bytearray | memoryview) -> object:
 def body_length(header: bytes | bytearray | memoryview, limit_bytes: int) -> int:
     """Decode a frame's length prefix. Raises FramingError if the length exceeds the limit."""
     length = int.from_bytes(header, "big")
+    if length > limit_bytes and bytes(header).startswith(_TLS_RECORDS):
+        raise FramingError("the peer uses TLS, but this node does not: set tls_ca, tls_certificate and tls_key")
     if length > limit_bytes:
         raise FramingError(f"an incoming frame of {length} bytes exceeds the limit of {limit_bytes}")
     return length

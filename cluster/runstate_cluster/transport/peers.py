@@ -225,6 +225,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
         """Return the "host:port" at which this node reaches a member, or None if it is unknown."""
         return self._addresses.address(node_id)
 
+    def is_address_verified(self, node_id: str) -> bool:
+        """Return False for an added member until it has responded to an exchange at one of its addresses."""
+        return self._addresses.is_verified(node_id)
+
     def check_address(self, node_id: str, address: str) -> None:
         """Raise TransportError if this node may not connect to a member at this address."""
         self._addresses.check(node_id, address)
@@ -244,11 +248,19 @@ class PeerTransport(Transport):  # type: ignore[misc]
         context = None if self._certificates is None else self._certificates.client
         frame = members_frame(self.me.cluster_id, self.me.node_id, self.member_lists.newest())
         for address in self._addresses.addresses(name):
-            # The node that dials logs why the two cannot connect.
             with suppress(RequestError, handshake.HandshakeError):
                 response = await request(name, address, context, frame, EXCHANGE_SECONDS)
-                self.member_lists.receive(read_members(response, self.me.cluster_id)[1])
-                break
+                sender, members = read_members(response, self.me.cluster_id)
+                self.member_lists.receive(members)
+                if sender == name:
+                    self._addresses.on_reached(name, address)
+                    break
+        else:
+            if name in self._connections:  # otherwise, the node that dials logs why the two cannot connect
+                tried = " or ".join(self._addresses.addresses(name))
+                self._warnings.warn(
+                    name, f"it has called this node, but does not respond at {tried}: correct that address"
+                )
         self._exchanging.discard(name)
 
     def _respond_with_members(self, connection: Connection, frame: object) -> None:

@@ -15,6 +15,10 @@ class RequestError(Exception):
     """A request failed."""
 
 
+class ConnectionRejected(RequestError):
+    """The connection or its TLS handshake ended without a response. The node may just be restarting."""
+
+
 class RequestRefused(RequestError):
     """The node rejected the request or sent an invalid response. Retrying will not help."""
 
@@ -40,7 +44,10 @@ async def request(
                 response = decode_body(await reader.readexactly(length))
             finally:
                 writer.transport.abort()
-    except (OSError, TimeoutError, EOFError) as error:
+    except (EOFError, ConnectionResetError, ssl.SSLError) as error:
+        cause = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else "connection closed"
+        raise ConnectionRejected(f"{cause}; check that both nodes use TLS with the same CA, or neither does") from None
+    except (OSError, TimeoutError) as error:
         refused = isinstance(error, ConnectionRefusedError)
         raise RequestError("connection refused" if refused else str(error) or "no response") from None
     except FramingError as error:

@@ -13,10 +13,7 @@ No entry adds or removes more than one voter, so the quorums before and after it
 
 from __future__ import annotations
 
-from typing import Annotated
-
 import msgspec
-from msgspec import Meta
 
 from runstate_statemachine.core.cluster_record import (
     ADDED,
@@ -34,9 +31,7 @@ from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.membership.replacement import put_members, require_no_removal, system_operation
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
 from runstate_statemachine.schema.log_entry import name_prefix
-from runstate_statemachine.schema.types import Incarnation, Name, Request, Response
-
-NODE_ID_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_-]{0,62}\Z"
+from runstate_statemachine.schema.types import Incarnation, Name, NodeId, Request, Response
 
 # How the encoded operations start with which an operator changes the members.
 OPERATOR_CHANGES = tuple(map(name_prefix, ("cluster.add-member", "cluster.remove-member", "cluster.admit-node")))
@@ -50,7 +45,7 @@ class AddMember(Request, frozen=True):
         peerAddress: The `host:port` at which the other members reach it.
     """
 
-    node_id: Annotated[str, Meta(min_length=1, max_length=63, pattern=NODE_ID_PATTERN)]
+    node_id: NodeId
     peer_address: Name
     # The peer address of each member. Set by the node that receives the request.
     peers: dict[str, str] = msgspec.field(default_factory=dict)
@@ -83,13 +78,18 @@ def add_member(context: Context, request: AddMember) -> MemberAdded:
     """Add a node to the cluster as a learner.
 
     Start the node with an empty data directory. It becomes a voter when it has caught up. Adding a member again with
-    the same address has no effect. Fails with CONFLICT while another membership change is in progress.
+    the same address has no effect, and adding a learner again with another address corrects it. Fails with CONFLICT
+    while another membership change is in progress.
     """
     old, node_id = context.rows(CLUSTER)["cluster"], request.node_id
     added, action = AddedMember(node_id, request.peer_address, context.index), f"failed to add {node_id!r}"
     peers = dict(sorted({**request.peers, node_id: added.address}.items()))
     if node_id in old.members or node_id in old.awaited:
-        if (before := context.rows(ADDED).get(node_id)) is not None and before.address == added.address:
+        before = context.rows(ADDED).get(node_id)
+        if before is not None and before.address != added.address and node_id in old.awaited:
+            _require_own_address(added, peers, action)
+            before = context.rows(ADDED).put(msgspec.structs.replace(before, address=added.address))
+        if before is not None and before.address == added.address:
             return MemberAdded(node_id, added.address, node_id in old.members, peers)
         raise ApiError(
             CONFLICT,
@@ -100,12 +100,16 @@ def add_member(context: Context, request: AddMember) -> MemberAdded:
     _require_no_learner(old, action)
     if len(old.members) >= MEMBERS_MAX:
         raise ApiError(CONFLICT, f"{action}: a cluster has at most {MEMBERS_MAX} members; remove one first")
-    for other, address in peers.items():
-        if other != node_id and address == added.address:
-            raise ApiError(CONFLICT, f"{action}: {address} is the address of {other}; give each member its own")
+    _require_own_address(added, peers, action)
     context.rows(ADDED).put(added)
     put_members(context, old, members=old.members, awaited={node_id: Learner(0, context.index)})
     return MemberAdded(node_id, added.address, False, peers)
+
+
+def _require_own_address(added: AddedMember, peers: dict[str, str], action: str) -> None:
+    for other, address in peers.items():
+        if other != added.node_id and address == added.address:
+            raise ApiError(CONFLICT, f"{action}: {address} is the address of {other}; give each member its own")
 
 
 class RemoveMember(Request, frozen=True):

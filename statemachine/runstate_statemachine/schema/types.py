@@ -23,6 +23,7 @@ LimitKey: TypeAlias = Annotated[
     Key, Meta(description="Use a separate limit of the same size for this key, such as a tenant, host or model.")
 ]
 Id: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[A-Za-z0-9_-]+\Z")]
+NodeId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"\A[A-Za-z0-9][A-Za-z0-9_-]*\Z")]
 Token: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 Text: TypeAlias = Annotated[str, Meta(max_length=4096)]
 LeaseSeconds: TypeAlias = Annotated[int, Meta(ge=1, le=3600)]

@@ -512,7 +512,7 @@ def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.Log
     ("data", "reason"),
     [
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "exceeds the limit of 65536"),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "exceeds the limit"),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "the peer uses TLS"),
         (b"\xff\xff\xff\xff", "4294967295 bytes exceeds the limit"),
         ((70_000).to_bytes(4, "big"), "70000 bytes exceeds the limit of 65536"),
         (b"\x00\x00\x00\x01\xc1", "not valid msgpack"),

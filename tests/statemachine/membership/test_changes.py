@@ -55,6 +55,14 @@ def test_adding_a_member_again_changes_nothing(driver):
     assert add(driver, "n4").body["counts"] is True
 
 
+def test_adding_a_learner_again_corrects_its_address(driver):
+    add(driver, "n4", "mistyped.test:7080")
+    learners = driver.first.learners()
+    assert "is the address of n1" in conflict(add(driver, "n4", "10.0.0.1:7080", n1="10.0.0.1:7080"))
+    assert add(driver, "n4").body["peers"] == {"n4": "n4.test:7080"}
+    assert (driver.first.member_addresses()["n4"], driver.first.learners()) == ("n4.test:7080", learners)
+
+
 def test_an_id_or_address_in_use_is_rejected(driver):
     grow(driver, "n4", 104)
     assert "already a member" in conflict(add(driver, "n4", "elsewhere.test:7080"))

@@ -35,7 +35,8 @@ def register(commands: "Commands") -> None:
         "add",
         help="add a node as a learner, which becomes a voter when it has caught up",
         description="Add a node as a learner, and print the options to start it with. The node needs an empty data "
-        "directory, and may already be running. It becomes a voter automatically when it has caught up.",
+        "directory, and may already be running. It becomes a voter automatically when it has caught up. To "
+        "correct a learner's address, add it again.",
     )
     add.add_argument("node_id", metavar="NODE", help="ID of the new node")
     add.add_argument("address", metavar="HOST:PORT", help="peer address of the new node, such as 10.0.0.4:7080")
@@ -87,7 +88,10 @@ def _add(arguments: argparse.Namespace) -> int:
     if parse_address(address) is None:
         raise CommandError(f"{address!r} is not a peer address: write HOST:PORT, such as 10.0.0.4:7080", EXIT_USAGE)
     connection = find_connection(arguments)
-    _require_level(fetch_view(connection))
+    view = fetch_view(connection)
+    _require_level(view)
+    if any(member["id"] == node_id and _membership(member) == _NOT_ADMITTED for member in view["members"]):
+        raise CommandError(f"{node_id} is already a member, but has a new disk: run `runstate node admit {node_id}`")
     added = operator_call(connection, "POST", "/admin/v1/cluster/members", {"nodeId": node_id, "peerAddress": address})
     if not added["counts"] and not arguments.json:
         print(f"Added {node_id} as a learner. It becomes a voter when it is running and has caught up.")

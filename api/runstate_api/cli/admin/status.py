@@ -286,13 +286,14 @@ def _notes(rows: Sequence[Row], verdict: int, details: ClusterDetails) -> list[s
         if (memory := row.memory) is not None and memory["pressure"] != "OK":
             remarks.append(
                 f"{row.node}: memory is {memory['pressure'].lower()}, {_size(memory['usedBytes'])} of "
-                f"{_size(memory['limitBytes'])} ({memory['source']}); finish or purge work, or raise that limit"
+                f"{_size(memory['limitBytes'])} ({memory['source']}); finish or purge work, or raise that limit; if "
+                "the work is gone, restart the node"
             )
     remarks += filter(None, (details.backup, details.upgrade))
     memberships = {member["id"]: member.get("membership") for member in details.members}
     unused = [row.address for row in rows if row.node not in memberships]
     if memberships and unused and memberships.keys() <= {row.node for row in rows}:
-        remarks.append(f"no member is at {', '.join(unused)}: take removed nodes out of the endpoints")
+        remarks.append(f"no member is at {', '.join(unused)}: take nodes that are not members out of the endpoints")
     for row in rows:
         if memberships.get(row.node) == "learner":
             remarks.append(f"{row.node} is a learner, and becomes a voter when it is running and has caught up")

@@ -23,11 +23,12 @@ def wait_until_voter(connection: Connection, node_id: str, seconds: float) -> No
         member = _find(fetch_view(connection), node_id)
         if member is None:
             raise CommandError(f"{node_id} was removed before it became a voter")
-        progress = "it is not connected" if not member["connected"] else "it has not caught up yet"
-        lag = f" ({member['lag']} entries behind)" if member["connected"] and member["lag"] is not None else ""
+        lag = "" if member["lag"] is None else f" ({member['lag']} entries behind)"
+        progress = f"it is connected{lag}" if member["connected"] else "it is not connected"
+        address = member.get("peerAddress") or "its address"
         raise CommandError(
-            f"{node_id} is still a learner: {progress}{lag}. It becomes a voter automatically when it has caught up; "
-            "check its log and `runstate member list`"
+            f"{node_id} is still a learner: {progress}. It becomes a voter automatically when it has caught up and the "
+            f"leader can reach it at {address}; check its log and the leader's"
         )
 
 

@@ -36,6 +36,26 @@ def test_a_learner_that_never_starts_is_shown_and_can_be_removed(tmp_path):
         assert [(member["id"], member["membership"]) for member in members] == [("n1", "voter")]
 
 
+def test_a_learner_with_a_wrong_address_is_promoted_only_when_it_is_corrected(tmp_path):
+    with Cluster(tmp_path / "cluster", count=1) as cluster:
+        cluster.start()
+        flags, (wrong,), (leader,) = operator_flags(cluster), free_addresses(1), cluster.nodes
+        node = cluster.spare("n2")
+        assert run(tmp_path, "member", "add", node.id, wrong, *flags).status == 0
+        node.start()
+        eventually(
+            lambda: f"does not respond at {wrong}" in leader.program.output() and node.readiness().get("learner"),
+            within_seconds=120,
+            what="a learner that has caught up",
+        )
+        assert (
+            "still a learner: it is connected"
+            in run(tmp_path, "member", "add", node.id, wrong, "--wait", "2", *flags).err
+        )
+        corrected = run(tmp_path, "member", "add", node.id, cluster.member_address(node), "--wait", "120", *flags)
+        assert corrected.out.endswith(f"{node.id} is a voter.\n")
+
+
 def test_removal_keeps_the_quorum_and_works_through_the_removed_node(tmp_path):
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
@@ -56,4 +76,7 @@ def test_removal_keeps_the_quorum_and_works_through_the_removed_node(tmp_path):
             assert node.program.wait(120) == EXIT_REMOVED
             assert f"{node.id} was removed from the cluster" in node.program.log_tail()
         assert cluster.leader() is other
-        assert "take removed nodes out of the endpoints" in run(tmp_path, "status", *operator_flags(cluster)).out
+        assert (
+            "take nodes that are not members out of the endpoints"
+            in run(tmp_path, "status", *operator_flags(cluster)).out
+        )

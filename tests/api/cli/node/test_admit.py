@@ -38,6 +38,9 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
             in shown.out
         )
 
+        added = run(tmp_path, "member", "add", replaced.id, cluster.member_address(replaced), *operator_flags(cluster))
+        assert f"has a new disk: run `runstate node admit {replaced.id}`" in added.err
+
         for admitted in (run(tmp_path, "node", "admit", replaced.id, *operator_flags(cluster)) for _ in range(2)):
             assert (admitted.status, admitted.err) == (0, "")
             assert admitted.out.startswith(f"{replaced.id} is a voter with incarnation ")
