@@ -26,6 +26,9 @@ async def test_members_with_what_is_known_of_them(api: Api) -> None:
             "certificateExpiresAt": "2026-01-01T00:00:00.000Z",
             "featureLevel": 1,
             "release": "0.1.0",
+            "memory": None,
+            "membership": "voter",
+            "peerAddress": None,
         },
         {
             "id": "n2",
@@ -40,6 +43,9 @@ async def test_members_with_what_is_known_of_them(api: Api) -> None:
             "certificateExpiresAt": None,
             "featureLevel": None,
             "release": None,
+            "memory": None,
+            "membership": "voter",
+            "peerAddress": None,
         },
     ]
 

@@ -8,8 +8,11 @@ from tests.api.support.server import Api, served
 
 def health(may_lose: int, *members: tuple[State, bool | None], refuses: bool | None = False) -> ClusterHealth:
     """Build n1's view of nodes n1, n2, … with the given states and voter flags."""
-    told = [MemberHealth(f"n{number}", None, state, 0, counts) for number, (state, counts) in enumerate(members, 1)]
-    return ClusterHealth("n1", "n1", None, 1, "DEGRADED", may_lose, refuses, told)
+    told = [
+        MemberHealth(f"n{number}", None, state, 0, counts, None, "voter")
+        for number, (state, counts) in enumerate(members, 1)
+    ]
+    return ClusterHealth("n1", "n1", None, 1, "DEGRADED", may_lose, refuses, None, told)
 
 
 @served

@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncGenerator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -53,7 +54,8 @@ class Node:
         self.backups = BackupScheduler(self, now=lambda: self.now)
 
     def status(self) -> NodeStatus:
-        return replace(initial_status(self.config.id), leader_id="n1")
+        members = [SimpleNamespace(id=name) for name in self.config.peers]
+        return replace(initial_status(self.config.id), leader_id="n1", members=members)
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
         async def parts() -> AsyncGenerator[bytes, None]:

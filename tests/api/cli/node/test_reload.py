@@ -35,7 +35,7 @@ def configured(folder: Path, peers: Mapping[str, str]) -> Path:
     [
         ({**PEERS, "n1": "127.0.0.1:9081"}, True, "SIGHUP: reloaded peer addresses: n1=127.0.0.1:9081, n2="),
         ({**PEERS, "n2": "127.0.0.1:9082"}, False, "SIGHUP: peer_listen, peers changed; restart the node"),
-        ({"n1": PEERS["n1"], "n2": PEERS["n2"], "n4": PEERS["n3"]}, False, "SIGHUP: peers changed; restart the"),
+        ({"n1": PEERS["n1"], "n2": PEERS["n2"], "n4": PEERS["n3"]}, True, "SIGHUP: reloaded peer addresses: n1="),
         ({**PEERS, "n1": "nowhere"}, False, "SIGHUP: failed to reload the configuration, keeping the previous"),
     ],
     ids=["another one moved", "it moves itself", "another member", "no address"],
