@@ -6,6 +6,8 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
+from operator import methodcaller
 from typing import Any
 
 import psutil
@@ -20,6 +22,7 @@ from ops.bench.framework.figures import Figure
 from ops.bench.framework.rounds import Bench
 
 P99_MS = 250
+P99_MAX_MS = 1000  # the rate keeps rising until the p99 exceeds this too
 _CONTROL_SAMPLES = 3
 _RECOVERED_SECONDS = 2.0  # without a slow call
 
@@ -77,9 +80,10 @@ class Step:
     leader_memory: int
     connections: float
 
-    @property
-    def passed(self) -> bool:
-        return all(figure.meets(figure.value, figure.target) for figure in self.figures() if figure.target is not None)
+    def meets(self, p99_ms: float) -> bool:
+        """Return whether the step kept this p99 latency, without an error, a lost lease or an election."""
+        is_fast = not self.calls or _percentile_ms(self.calls, 0.99) <= p99_ms
+        return is_fast and not (self.errors or self.lost_leases or self.elections)
 
     def figures(self) -> list[Figure]:
         step = f"{self.rate:,.0f} calls/s ({self.calls_per_minute:g}/min per agent)" if self.calls else "Idle"
@@ -105,14 +109,22 @@ async def _raise_rate(cluster: BenchCluster, plan: Plan) -> list[Figure]:
     async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
         steps = [idle := await _run_step(cluster, swarm, plan, 0)]
         records = []  # after each step that passed; after another, the cluster may have no leader to ask
-        while steps[-1].passed:
+        while steps[-1].meets(P99_MAX_MS):
             records.append(await asyncio.to_thread(_records, cluster))
             if (calls_per_minute := next(rates, None)) is None:
                 break
             steps.append(await _run_step(cluster, swarm, plan, calls_per_minute))
-    best = next((step for step in reversed(steps) if step.passed), idle)
+    best = next((step for step in reversed(steps) if step.meets(P99_MAX_MS)), idle)
     figures = [
-        _figure(f"Decorated calls sustained with {plan.agents:,} agents", "/s", best.rate, headline=True),
+        *(
+            _figure(
+                f"Decorated calls with {plan.agents:,} agents, p99 within {p99_ms:,} ms",
+                "/s",
+                max((step.rate for step in takewhile(methodcaller("meets", p99_ms), steps)), default=0),
+                headline=True,
+            )
+            for p99_ms in (P99_MS, P99_MAX_MS)
+        ),
         _figure("Leader CPU per idle agent and second", "µs", 1e6 * idle.leader_cpu / plan.agents),
         _figure("Leader memory per idle agent", "kB", (idle.leader_memory - empty_memory) / plan.agents / 1000),
     ]
@@ -152,7 +164,7 @@ async def _run_step(cluster: BenchCluster, swarm: Swarm, plan: Plan, calls_per_m
             connections=cluster.metric("runstate_connections", [node]),
         )
     )
-    print(f"  {rate:.0f} calls/s: {'passed' if step.passed else 'missed'}; {tally}", file=sys.stderr)
+    print(f"  {rate:.0f} calls/s: {'passed' if step.meets(P99_MAX_MS) else 'missed'}; {tally}", file=sys.stderr)
     return step
 
 
