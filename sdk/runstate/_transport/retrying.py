@@ -4,7 +4,7 @@ Every write carries an idempotency key that all its retries reuse, so it is appl
 the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a paused
 node still accepts connections; it doubles after each slow attempt. If the deadline passes and an attempt may have been
 applied, the error has `outcome_unknown` set. A request fails at once when every node has failed in a way that retries
-cannot mend, such as an untrusted certificate.
+cannot fix, such as an untrusted certificate.
 """
 
 from __future__ import annotations
