@@ -144,8 +144,8 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
     At the end of the block, the server and the clients that it created are closed.
 
     Args:
-        feature_level: The cluster's feature level, 1 or 2. Defaults to the highest, 2. Use 1 to imitate a cluster whose
-            level has not been raised after an upgrade.
+        feature_level: The cluster's feature level, 1 to 3. Defaults to the highest. Use a lower one to imitate a
+            cluster whose level has not been raised after an upgrade.
 
     Yields:
         The `Server`.
@@ -154,7 +154,7 @@ def server(*, feature_level: int | None = None) -> Iterator[Server]:
         ConfigError: The `runstate-cluster` distribution is not installed, or `feature_level` is invalid.
     """
     if feature_level is not None:
-        check_count(feature_level, "feature_level", 1, 2)
+        check_count(feature_level, "feature_level", 1, 3)
     opened = Server(_host(), feature_level)
     try:
         with opened._as_default():

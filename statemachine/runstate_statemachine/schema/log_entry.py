@@ -17,7 +17,7 @@ from typing import TypeAlias
 import msgspec
 
 FORMAT = 1
-FEATURE_LEVEL = 2
+FEATURE_LEVEL = 3
 OPERATOR = b"operator"  # the actor of requests made with the operator key
 SYSTEM = b"system"  # the actor of operations that the cluster proposes itself
 
