@@ -14,6 +14,7 @@ from chaos.harness.builds import cli_module, tree_environ
 from chaos.harness.cli import run as cli
 from chaos.harness.ports import PortBlock
 from runstate import ConflictError, Runstate
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.earlier_build import unpack
 from tests.integration.test_up import up
 
@@ -115,8 +116,8 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
     folder, variables = written
     with up(folder, port) as started, connect(variables) as rs:
         assert started.wait_ready() == variables
-        assert "raised the feature level to 2" in started.program.output()
-        assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == 2
+        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
+        assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
         check_contents(rs)
         assert rs.once(lambda: "computed again", name="late")() == "in the WAL"
         with pytest.raises(ConflictError):
@@ -127,7 +128,7 @@ def test_the_backup_restores(written, port, tmp_path):
     folder, variables = written
     with up(tmp_path, port, "--restore", str(folder / "backup")) as started, connect(variables) as rs:
         started.wait_ready()
-        assert "raised the feature level to 2" in started.program.output()
+        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
         check_contents(rs)
 
 

@@ -11,6 +11,7 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.earlier_build import unpack
 from tests.integration.test_backup import back_up, restored
 from tests.integration.test_kill import SHORT_LOG
@@ -72,7 +73,7 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
             cluster.restart([node])
         assert [in_segments(node) for node in cluster.nodes] == [0, 0, 0]
 
-        cluster.leader().operator_call("POST", "/cluster/feature-level", {"featureLevel": 2})
+        cluster.leader().operator_call("POST", "/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
         armed = list(cluster.nodes)
         while armed:  # a node may need the others to learn of the new level
             node = eventually(lambda: next((n for n in armed if not n.alive), None), within_seconds=60, what="a crash")

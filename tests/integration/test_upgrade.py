@@ -13,6 +13,7 @@ from chaos.harness.builds import ROOT, cli_module
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.earlier_build import unpack
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -25,6 +26,7 @@ class Build(NamedTuple):
 
 THIS = Build(ROOT)
 NEXT = Build(ROOT, ("-m", "tests.integration.next_build"))
+CURRENT_LEVEL, NEXT_LEVEL = {"featureLevel": FEATURE_LEVEL}, {"featureLevel": FEATURE_LEVEL + 1}
 
 
 @pytest.fixture
@@ -77,7 +79,7 @@ def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cl
     cluster.restart(cluster.nodes)
     space, leader = cluster.space("new"), cluster.leader()
     assert space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []}).code == "NOT_FOUND"
-    assert leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 2}).body == {"featureLevel": 2}
+    assert leader.operator_call("POST", "/cluster/feature-level", CURRENT_LEVEL).body == CURRENT_LEVEL
     assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
     assert len(set(cluster.digests().values())) == 1
 
@@ -93,12 +95,12 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
     give(cluster, first, THIS)
     for node in cluster.nodes:
         assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
-    refused = leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 3})
+    refused = leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL)
     assert refused.code == "CONFLICT"
-    assert f"{first.id} up to 2" in refused.body["error"]["message"]
+    assert f"{first.id} up to {FEATURE_LEVEL}" in refused.body["error"]["message"]
 
     give(cluster, first, NEXT)
-    assert leader.operator_call("POST", "/cluster/feature-level", {"featureLevel": 3}).body == {"featureLevel": 3}
+    assert leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL).body == NEXT_LEVEL
     for times, node in enumerate(cluster.nodes, start=1):
         assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
     assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"

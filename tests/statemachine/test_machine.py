@@ -11,7 +11,7 @@ from runstate_statemachine.core.events import events_after
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.machine import CHANGED_MAX, SWEPT_MAX, Machine
 from runstate_statemachine.runs import state as run_state
-from runstate_statemachine.schema.log_entry import SYSTEM, FormatError
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, SYSTEM, FormatError
 from tests.statemachine.support.driver import WALL_START_MS, Driver
 from tests.statemachine.support.specimens import Specimen
 from tests.statemachine.support.state import differences, snapshot
@@ -32,7 +32,7 @@ def runs(driver: Driver, specimens: SimpleNamespace) -> dict[str, int]:
 
 def test_genesis_says_who_the_cluster_is(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
-    assert driver.first.feature_level == 2
+    assert driver.first.feature_level == FEATURE_LEVEL
     assert driver.first.members() == {"n1": 101, "n2": 102, "n3": 103}
 
 

@@ -104,7 +104,7 @@ def test_failures_in_both_languages_count_towards_the_same_attempts(rs, node):
     assert in_node(args=["globex"]).outcome() == {**failed, "message": "LookupError: société inconnue"}
 
 
-@pytest.mark.parametrize("server", [1, 2], indirect=True, ids=["level 1", "level 2"])
+@pytest.mark.parametrize("server", [1, None], indirect=True, ids=["level 1", "current level"])
 def test_attempts_that_never_started_count_in_neither_language(rs, node):
     rs.setup(budgets={"llm": {"limit": 1}})
     attempts = []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.api.support.server import Api, served
 
 
@@ -10,7 +11,7 @@ async def test_members_with_what_is_known_of_them(api: Api) -> None:
     body = (await api.operate("GET", "/cluster")).body
     index = api.replica.machine.index
     assert (body["node"], body["leader"], body["leaderUrl"]) == ("n1", "n1", api.url)
-    assert (body["clusterId"], body["featureLevel"], body["term"]) == ("cls_memory", 2, 1)
+    assert (body["clusterId"], body["featureLevel"], body["term"]) == ("cls_memory", FEATURE_LEVEL, 1)
     assert (body["commit"], body["applied"], body["last"]) == (index, index, index)
     assert body["members"] == [
         {
@@ -89,10 +90,11 @@ async def test_a_transfer_that_cannot_be_is_refused_by_name(api: Api) -> None:
 
 @served
 async def test_the_feature_level_is_raised_only_once_all_members_know_it(api: Api) -> None:
-    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 2})).body == {"featureLevel": 2}
-    refused = await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3})
+    current, higher = {"featureLevel": FEATURE_LEVEL}, {"featureLevel": FEATURE_LEVEL + 1}
+    assert (await api.operate("POST", "/cluster/feature-level", current)).body == current
+    refused = await api.operate("POST", "/cluster/feature-level", higher)
     assert refused.code == "CONFLICT"
     assert refused.error["message"] == "failed to check the release of n2: not connected; start all nodes first"
-    for body in ({}, {"featureLevel": 0}, {"featureLevel": 3, "spoken": {"n1": 3, "n2": 3}}):
+    for body in ({}, {"featureLevel": 0}, {**higher, "spoken": dict.fromkeys(("n1", "n2"), FEATURE_LEVEL + 1)}):
         assert (await api.operate("POST", "/cluster/feature-level", body)).code == "VALIDATION_FAILED"
-    assert (await api.operate("POST", "/cluster/feature-level", {"featureLevel": 3}, key=api.key)).code == "FORBIDDEN"
+    assert (await api.operate("POST", "/cluster/feature-level", higher, key=api.key)).code == "FORBIDDEN"

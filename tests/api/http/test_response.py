@@ -21,6 +21,7 @@ from runstate_statemachine.schema.errors import (
     UNAVAILABLE,
     ApiError,
 )
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.api.support.replica import LocalReplica
 
 
@@ -46,7 +47,7 @@ def test_an_outcome() -> None:
         "Content-Length": "7",
         "X-Request-Id": "req_1",
         "X-Raft-Index": "12/3",
-        "X-Feature-Level": "2",
+        "X-Feature-Level": str(FEATURE_LEVEL),
         "X-Raft-Leader": "http://leader",
     }
 

@@ -27,7 +27,7 @@ from runstate_cluster.transport.member_exchange import members_frame
 from runstate_cluster.transport.peers import PeerTransport
 from runstate_cluster.transport.requests import RequestError, RequestRefused, request
 from runstate_cluster.wal.log import WalError
-from runstate_statemachine.schema.log_entry import genesis_entry
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, genesis_entry
 from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.cluster.transport.test_peers import Raw
@@ -128,7 +128,11 @@ def test_all_nodes_begin_with_one_genesis(loop: LoopFactory, tmp_path: Path, cou
         entries = {three.genesis(name) for name in three.peers}
         assert len(entries) == 1
         genesis = read_genesis(entries.pop() or b"")
-        assert (genesis.cluster_id, genesis.members, genesis.feature_level) == (cluster_id, three.members(), 2)
+        assert (genesis.cluster_id, genesis.members, genesis.feature_level) == (
+            cluster_id,
+            three.members(),
+            FEATURE_LEVEL,
+        )
         assert {three.directory(name).cluster_id for name in three.peers} == {cluster_id}
 
     nodes(loop, tmp_path, work, count)

@@ -15,7 +15,7 @@ from runstate_cluster.storage.data_directory import DataDirectory, DataDirectory
 from runstate_cluster.wal.log import Wal, WalError, WalIdentity
 from runstate_cluster.wal.segments import SEGMENT_BYTES
 from runstate_cluster.wal.store import BEFORE_COMMIT
-from runstate_statemachine.schema.log_entry import encode_entry, encode_operation, genesis_entry
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, encode_entry, encode_operation, genesis_entry
 
 OTHERS = {"n2": 22, "n3": 33}
 
@@ -105,7 +105,7 @@ def test_a_genesis_that_does_not_list_this_incarnation_is_refused(directory: Dat
 def test_a_genesis_of_a_later_release_is_refused(directory: DataDirectory) -> None:
     arguments = {"clusterId": "c", "members": {"n1": directory.incarnation}, "featureLevel": 99}
     operation = encode_operation("cluster.genesis", "", b"", 0, None, json.dumps(arguments).encode())
-    with pytest.raises(ValueError, match="feature level 99, but n1 supports 2"):
+    with pytest.raises(ValueError, match=f"feature level 99, but n1 supports {FEATURE_LEVEL}"):
         directory.write_genesis(encode_entry(0, 0, b"", [operation], [("", 0, 0)]))
 
 

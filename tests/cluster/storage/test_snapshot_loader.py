@@ -17,6 +17,7 @@ from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
 from runstate_cluster.storage.snapshot_format import META_KEY, SnapshotError, decode_meta, encode_meta, seal
 from runstate_cluster.storage.snapshot_loader import STEP_RECORDS, drop_store, load_snapshot
 from runstate_statemachine.machine import Machine
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from runstate_statemachine.store.tables import Store
 from tests.cluster.support.snapshots import OWNER, history, run, same
 from tests.statemachine.support.specimens import Specimen, declared
@@ -100,7 +101,7 @@ def test_another_format_says_to_start_a_newer_build(file: SnapshotFile) -> None:
     snapshot = file.reader()
     meta = decode_meta(snapshot.meta() or b"")
     snapshot.close()
-    values = msgspec.structs.replace(meta.values, feature_level=3)
+    values = msgspec.structs.replace(meta.values, feature_level=FEATURE_LEVEL + 1)
     change(file, META_KEY, encode_meta(msgspec.structs.replace(meta, values=values)))
     assert "start a newer build" in refusal(file)
 

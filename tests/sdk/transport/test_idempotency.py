@@ -62,7 +62,7 @@ def _small_batches(monkeypatch):
 
 @pytest.mark.parametrize("work", [claim, delivery, decorators])
 def test_less_than_one_batch_of_responses_stays_stored(work):
-    run(work, 2, lambda stored: stored < BATCH_KEYS)
+    run(work, None, lambda stored: stored < BATCH_KEYS)
 
 
 def test_a_level_1_cluster_keeps_all_responses_without_warnings(caplog):

@@ -6,10 +6,11 @@ import pytest
 
 from runstate import Runstate
 from runstate.testing import server
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.sdk.settings import options
 
 
-@pytest.fixture(params=[1, 2], ids=["level 1", "level 2"])
+@pytest.fixture(params=[1, FEATURE_LEVEL], ids=["level 1", "current level"])
 def each_level(request: pytest.FixtureRequest) -> Iterator[Runstate]:
     """A client of an empty in-memory server."""
     with server(feature_level=request.param) as made:

@@ -20,14 +20,15 @@ from runstate import (
     report_cost,
 )
 from runstate.testing import Server, server
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 PRICED: dict[str, Any] = {"name": "llm", "reserve": 0.004, "cost": lambda _: 0.0004}
-BOTH_LEVELS = pytest.mark.parametrize("level", [1, 2])
+BOTH_LEVELS = pytest.mark.parametrize("level", [1, FEATURE_LEVEL])
 
 
 @pytest.fixture
 def level() -> int:
-    return 2
+    return FEATURE_LEVEL
 
 
 @pytest.fixture
@@ -63,7 +64,7 @@ def serving(rs: Runstate) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("kind", [float, str, Decimal])
-@pytest.mark.parametrize(("level", "calls", "total"), [(2, 23, "0.092"), (1, 10, "0.10")])
+@pytest.mark.parametrize(("level", "calls", "total"), [(FEATURE_LEVEL, 23, "0.092"), (1, 10, "0.10")])
 def test_sub_cent_costs_exhaust_a_budget(
     rs: Runstate, kind: type, level: int, calls: int, total: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -273,7 +274,9 @@ def test_reports_go_to_the_budgets_of_the_innermost_function(rs: Runstate) -> No
         report_cost(1)
 
 
-@pytest.mark.parametrize(("level", "amounts"), [(2, ("0.025", "0.0004", "0.0246")), (1, ("0.03", "0.01", "0.02"))])
+@pytest.mark.parametrize(
+    ("level", "amounts"), [(FEATURE_LEVEL, ("0.025", "0.0004", "0.0246")), (1, ("0.03", "0.01", "0.02"))]
+)
 def test_handles_reserve_and_settle_sub_cent_amounts(rs: Runstate, level: int, amounts: tuple[str, ...]) -> None:
     budget = rs.scopes.create().budget("llm")
     held = budget.reservation(budget.reserve(amount="0.025").id)

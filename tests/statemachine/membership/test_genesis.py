@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.membership.genesis import CHECKPOINT
-from runstate_statemachine.schema.log_entry import OPERATOR
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, OPERATOR
 from tests.statemachine.support.driver import Driver
 
 
 def test_genesis_lists_the_members(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
-    assert driver.first.feature_level == 2
+    assert driver.first.feature_level == FEATURE_LEVEL
     assert driver.first.members() == {"n1": 101, "n2": 102, "n3": 103}
 
 

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_statemachine.schema.log_entry import (
+    FEATURE_LEVEL,
     FORMAT,
     SYSTEM,
     Entry,
@@ -82,5 +83,5 @@ def test_genesis_is_the_same_however_its_members_are_listed() -> None:
     assert msgspec.json.decode(command.arguments) == {
         "clusterId": "cls_1",
         "members": {"a": 1, "b": 2},
-        "featureLevel": 2,
+        "featureLevel": FEATURE_LEVEL,
     }

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from runstate_statemachine.idempotency.state import OLDEST, RESPONSES, StoredResponse
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.schema.log_entry import decode_entry
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry
 from runstate_statemachine.store.snapshot import (
     DROPPED_AT_ONCE,
     ContentDigest,
@@ -232,7 +232,7 @@ def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypa
     assert isinstance(store.rows(RESPONSES)._indexes[OLDEST].groups[0], SortedSet)
 
 
-@pytest.mark.parametrize("changed", [{"format": 3}, {"format": 0}, {"feature_level": 3}])
+@pytest.mark.parametrize("changed", [{"format": 3}, {"format": 0}, {"feature_level": FEATURE_LEVEL + 1}])
 def test_values_of_another_release_are_refused(changed: dict[str, int]) -> None:
     fine = Driver().first.freeze().values
     check_values(fine)

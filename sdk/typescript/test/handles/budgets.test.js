@@ -9,7 +9,7 @@ async function startBudget(t, featureLevel) {
   return { ...started, budget: started.run.budget('llm') };
 }
 
-for (const featureLevel of [2, 1]) {
+for (const featureLevel of ['highest', 1]) {
   describe(`budget handles at feature level ${featureLevel}`, { concurrency: true }, () => {
     it('settle in parts, once for each usage key, and void the rest', async (t) => {
       const { budget, balance } = await startBudget(t, featureLevel);

@@ -54,8 +54,8 @@ describe('admission', { concurrency: true }, () => {
   }
 });
 
-for (const level of [2, 1]) {
-  const rounded = (amount) => (level === 2 ? amount : Math.ceil(amount * 100) / 100);
+for (const level of ['highest', 1]) {
+  const rounded = (amount) => (level !== 1 ? amount : Math.ceil(amount * 100) / 100);
 
   describe(`the charge of a job at feature level ${level}`, { concurrency: true }, () => {
     for (const [outcome, handler, cost, amount] of [
@@ -113,7 +113,7 @@ for (const level of [2, 1]) {
       await spends(0.02);
       if (level === 1) await eventually(() => warned('did not start and keeps its attempts') > 1);
       await worker.stop();
-      const succeeded = level === 2 ? 5 : 2;
+      const succeeded = level !== 1 ? 5 : 2;
       await eventually(async () => (await states()).filter((state) => state === 'PENDING').length === 6 - succeeded);
       assert.equal((await states()).filter((state) => state === 'SUCCEEDED').length, succeeded);
     });

@@ -154,14 +154,14 @@ it('send takes a priority and a delay', async (t) => {
   assert.equal(await later.result(), 3);
 });
 
-for (const featureLevel of [1, 2]) {
+for (const featureLevel of ['highest', 1]) {
   it(`label names the jobs of send and gather, or is ignored, at feature level ${featureLevel}`, async (t) => {
     const { rs, serve } = await start(t, { featureLevel });
     const pages = rs.queue('pages', fails, { attempts: 1, label: ({ url }) => url });
     serve();
     const input = { url: 'a'.repeat(300), token: 'secret' };
     const errors = [await failure(pages(input)), ...(await pages.gather([input], { returnExceptions: true }))];
-    for (const { label } of errors) assert.equal(label === `${'a'.repeat(117)}...`, featureLevel === 2);
+    for (const { label } of errors) assert.equal(label === `${'a'.repeat(117)}...`, featureLevel !== 1);
     await assert.rejects(pages.send({}), /label: must return a non-empty string/);
   });
 }

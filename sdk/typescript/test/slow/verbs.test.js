@@ -11,7 +11,7 @@ import { abortable, gated, startClient } from '../support/verbs.js';
 const priced = { reserve: 0.4, limit: 10, cost: (response) => response.usd };
 
 describe('wrapped functions', { concurrency: true }, () => {
-  for (const featureLevel of [2, 1]) {
+  for (const featureLevel of ['highest', 1]) {
     for (const [outcome, make, spent] of [
       ['returns', gated, 0.31],
       ['throws', abortable, 0.4],

@@ -27,13 +27,13 @@ function command(fields) {
 }
 
 /** Starts an empty server that ends, with its clients, when the test `t` does. */
-export async function startServer(t, { featureLevel } = {}) {
+export async function startServer(t, { featureLevel = 'highest' } = {}) {
   const {
     server,
     url,
     space_id: spaceId,
     api_key: apiKey,
-  } = await command({ do: 'open', feature_level: featureLevel });
+  } = await command({ do: 'open', feature_level: featureLevel === 'highest' ? undefined : featureLevel });
   const clients = [];
   const warnings = [];
   t.after(async () => {

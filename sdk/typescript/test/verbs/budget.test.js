@@ -19,7 +19,7 @@ async function exhaust(call) {
   return Infinity;
 }
 
-for (const featureLevel of [2, 1]) {
+for (const featureLevel of ['highest', 1]) {
   describe(`budget: what a call is charged at feature level ${featureLevel}`, { concurrency: true }, () => {
     const reporting = (amounts, end) => () => (amounts.forEach((amount) => reportCost(amount)), end());
     const respond = (usd) => () => ({ usd });
@@ -97,15 +97,15 @@ for (const featureLevel of [2, 1]) {
       const calls = await exhaust(rs.budget('llm', respond(0.004), { ...priced, reserve: 0.01, limit: 0.1 }));
       assert.deepEqual(
         [calls, await balance(), server.warnings.length],
-        featureLevel === 2 ? [23, spent(0.092), 0] : [10, spent(0.1), 1],
+        featureLevel !== 1 ? [23, spent(0.092), 0] : [10, spent(0.1), 1],
       );
     });
 
     it('a cost above the limit: in full at level 2, and up to the limit with a warning at level 1', async (t) => {
       const { rs, server, balance } = await startClient(t, { featureLevel });
       assert.equal(await exhaust(rs.budget('llm', respond(12.5), priced)), 1);
-      assert.deepEqual(await balance(), spent(featureLevel === 2 ? 12.5 : 10));
-      assert.match(server.warnings.join(), featureLevel === 2 ? /^$/ : /2\.50? of a cost of 12\.5 was not charged/);
+      assert.deepEqual(await balance(), spent(featureLevel !== 1 ? 12.5 : 10));
+      assert.match(server.warnings.join(), featureLevel !== 1 ? /^$/ : /2\.50? of a cost of 12\.5 was not charged/);
     });
 
     it('a result that an inner or outer once cannot store: its cost', async (t) => {

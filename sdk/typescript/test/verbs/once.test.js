@@ -170,7 +170,7 @@ describe('once: invalid input', { concurrency: true }, () => {
   });
 });
 
-for (const featureLevel of [2, 1]) {
+for (const featureLevel of ['highest', 1]) {
   describe(`once: failures at feature level ${featureLevel}`, { concurrency: true }, () => {
     it('throws the error of the function until the attempts are used, and then OnceFailedError', async (t) => {
       const { rs } = await startClient(t, { featureLevel });

@@ -8,6 +8,7 @@ import pytest
 from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 from runstate_api.cli.admin.feature_level import describe_upgrade
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
 pytestmark = pytest.mark.slow
 
@@ -16,19 +17,23 @@ def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, 
     shown = run(tmp_path, "cluster", "feature-level", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     first, *nodes = shown.out.splitlines()
-    assert first == "the cluster uses feature level 2"
+    assert first == f"the cluster uses feature level {FEATURE_LEVEL}"
     assert [line.partition(":")[0] for line in nodes] == ["n1", "n2", "n3"]
-    assert all(line.endswith("supports levels up to 2") for line in nodes)
+    assert all(line.endswith(f"supports levels up to {FEATURE_LEVEL}") for line in nodes)
     shown = run(tmp_path, "cluster", "feature-level", "--json", *operator_flags(shared_cluster))
-    assert json.loads(shown.out) == {"featureLevel": 2, "known": {"n1": 2, "n2": 2, "n3": 2}}
+    assert json.loads(shown.out) == {
+        "featureLevel": FEATURE_LEVEL,
+        "known": dict.fromkeys(("n1", "n2", "n3"), FEATURE_LEVEL),
+    }
 
 
 def test_a_level_that_no_release_here_knows_is_refused(shared_cluster: Cluster, tmp_path: Path) -> None:
-    shown = run(tmp_path, "cluster", "feature-level", "2", *operator_flags(shared_cluster))
-    assert (shown.status, shown.out) == (0, "the cluster uses feature level 2\n")
-    shown = run(tmp_path, "cluster", "feature-level", "3", *operator_flags(shared_cluster))
+    shown = run(tmp_path, "cluster", "feature-level", str(FEATURE_LEVEL), *operator_flags(shared_cluster))
+    assert (shown.status, shown.out) == (0, f"the cluster uses feature level {FEATURE_LEVEL}\n")
+    shown = run(tmp_path, "cluster", "feature-level", str(FEATURE_LEVEL + 1), *operator_flags(shared_cluster))
     assert shown.status != 0
-    assert "not all nodes support feature level 3: n1 up to 2, n2 up to 2, n3 up to 2" in shown.err
+    nodes = ", ".join(f"n{number} up to {FEATURE_LEVEL}" for number in (1, 2, 3))
+    assert f"not all nodes support feature level {FEATURE_LEVEL + 1}: {nodes}" in shown.err
 
 
 def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -84,7 +84,9 @@ class World:
 
 
 @contextmanager
-def world(order: Sequence[str] = FOUR, kind: str = "sync", *, level: int = 2, timeout: float = 20) -> Iterator[World]:
+def world(
+    order: Sequence[str] = FOUR, kind: str = "sync", *, level: int | None = None, timeout: float = 20
+) -> Iterator[World]:
     with server(feature_level=level) as made:
         yield World(made, order, kind, timeout)
 
