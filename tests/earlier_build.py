@@ -1,29 +1,47 @@
-"""Unpack the baseline build, which every later build must stay compatible with.
+"""The source trees of the baselines: the released builds that every later build must stay compatible with.
 
-`tests/compatible-since` names its commit. Its files run with this environment's packages.
+`tests/compatible-since` lists their feature levels and commits. Their files run with this environment's packages.
 """
 
 from __future__ import annotations
 
+import fcntl
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from chaos.harness.builds import baseline_commit, unpack_baseline
+from chaos.harness.builds import ROOT, baseline_commit, baseline_commits, unpack_baseline
 
-ROOT = Path(__file__).resolve().parents[1]
-BASELINE = baseline_commit()
+RELEASED_LEVELS = sorted(baseline_commits())
+TREES = ROOT / "build/baselines"
 
 
-def unpack(folder: Path) -> Path:
-    """Extract the baseline into the folder and return it. Skips the test if the git history is not available."""
+def baseline_id(level: int) -> str:
+    """Name a baseline in a test's ID."""
+    return baseline_commit(level)[:8]
+
+
+def baseline_tree(level: int) -> Path:
+    """Return the tree of the build that released a feature level. Skips the test if the git history is not available.
+
+    All tests share the tree and its bytecode, so they must not change it.
+    """
+    commit = baseline_commit(level)
     if not (ROOT / ".git").exists():
         pytest.skip("this is not a git clone, so the baseline build is not available")
-    missing = _git("cat-file", "-e", BASELINE).returncode
+    missing = _git("cat-file", "-e", commit).returncode
     if missing and _git("rev-parse", "--is-shallow-repository").stdout.strip() == b"true":
         pytest.skip("this clone is shallow: run `git fetch --unshallow` to get the baseline build")
-    return unpack_baseline(folder)
+    TREES.mkdir(parents=True, exist_ok=True)
+    tree, partial = TREES / commit, TREES / "partial"
+    with (TREES / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not tree.exists():
+            shutil.rmtree(partial, ignore_errors=True)
+            unpack_baseline(partial, level).rename(tree)
+    return tree
 
 
 def _git(*arguments: str) -> subprocess.CompletedProcess[bytes]:

@@ -12,14 +12,20 @@ SOURCE_ROOTS = ("statemachine", "cluster", "api")
 NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
 
 
-def baseline_commit() -> str:
-    """Return the commit of the baseline build, which every later build must stay compatible with."""
-    return (ROOT / "tests/compatible-since").read_text().strip()
+def baseline_commits() -> dict[int, str]:
+    """Return the commit that released each feature level. Every later build must stay compatible with all of them."""
+    lines = (ROOT / "tests/compatible-since").read_text().splitlines()
+    return {int(level): commit for level, commit in map(str.split, lines)}
 
 
-def unpack_baseline(folder: Path) -> Path:
-    """Extract the baseline build into the folder and return it. Raises CalledProcessError if git does not have it."""
-    archive = subprocess.run(["git", "archive", baseline_commit()], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+def baseline_commit(level: int = 1) -> str:
+    """Return the commit that released a feature level."""
+    return baseline_commits()[level]
+
+
+def unpack_baseline(folder: Path, level: int = 1) -> Path:
+    """Extract a level's baseline into the folder and return it. Raises CalledProcessError if git does not have it."""
+    archive = subprocess.run(["git", "archive", baseline_commit(level)], cwd=ROOT, stdout=subprocess.PIPE, check=True)
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added it
         files.extractall(folder)
@@ -29,7 +35,7 @@ def unpack_baseline(folder: Path) -> Path:
 def cli_module(tree: Path = ROOT) -> str:
     """Return the module that `python -m` runs as the `runstate` command of this tree.
 
-    The name differs in the baseline build. With today's name, Python would run the installed current build instead.
+    The name differs in the first baseline. With today's name, Python would run the installed current build instead.
     """
     for module, path in (("runstate_api.cli", "api/runstate_api/cli"), ("api.cli", "api/cli")):
         if (tree / path / "__main__.py").is_file():

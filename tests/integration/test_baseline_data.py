@@ -15,7 +15,7 @@ from chaos.harness.cli import run as cli
 from chaos.harness.ports import PortBlock
 from runstate import ConflictError, Runstate
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 from tests.integration.test_up import up
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ def port():
 @pytest.fixture(scope="module")
 def written(tmp_path_factory, port):
     """The folder with the baseline's `here` (three nodes), `backup` and `export`, and the variables of its space."""
-    baseline, folder = unpack(tmp_path_factory.mktemp("baseline")), tmp_path_factory.mktemp("written")
+    baseline, folder = baseline_tree(1), tmp_path_factory.mktemp("written")
     with up(folder, port, tree=baseline) as started:
         variables = started.wait_ready()
         environ = {**tree_environ(), **variables, "PYTHONPATH": f"{baseline}:{baseline}/sdk"}

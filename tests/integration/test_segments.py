@@ -12,7 +12,7 @@ from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 from tests.integration.test_backup import back_up, restored
 from tests.integration.test_kill import SHORT_LOG
 from tests.integration.test_snapshots import check_images, die
@@ -58,7 +58,7 @@ def wait_for_segments(node: Node) -> None:
 
 
 def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tmp_path: Path) -> None:
-    tree = unpack(tmp_path / "baseline")
+    tree = baseline_tree(1)
     baseline = Build(tree, ("-m", cli_module(tree)))
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:

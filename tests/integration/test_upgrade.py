@@ -14,7 +14,7 @@ from chaos.harness.cluster import Cluster, Node
 from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -70,7 +70,7 @@ def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -
 
 
 def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cluster], tmp_path: Path) -> None:
-    tree = unpack(tmp_path / "earlier")
+    tree = baseline_tree(1)
     earlier = Build(tree, ("-m", cli_module(tree)))
     cluster = begun(earlier)
     # The nodes really run the baseline: no later build is limited to feature level 1.

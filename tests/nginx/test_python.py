@@ -39,7 +39,7 @@ def test_every_name_addresses_its_own_record(front: Front, space: Space) -> None
 
 def test_names_also_work_with_a_node_of_the_baseline(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", count=1) as old:
-        node, tree = old.nodes[0], earlier_build.unpack(tmp_path / "baseline")
+        node, tree = old.nodes[0], earlier_build.baseline_tree(1)
         node.tree, node.command = tree, ("-m", cli_module(tree))
         space = old.start().space()
         assert "x-cluster-date" not in node.call("GET", "/readyz").headers, "the node must run the baseline"

@@ -1,38 +1,54 @@
 """Replay logs from standard input in a separate process, and print their digests.
 
-Each line is one base64-encoded entry, and an empty line starts a new log. The output has the chain digest and the
-content digest of each log. The script uses the build in the current directory, which may be the baseline; `--source`
-prints its path.
+Each line is one base64-encoded entry, and an empty line starts a new log. The output has a line for each log, with a
+digest of the chain and of all records after each entry. The script uses the build in the current directory, which may
+be a baseline; `--source` prints its path.
 """
 
 from __future__ import annotations
 
+import gc
 import sys
 from base64 import b64decode
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from pathlib import Path
 
-if Path("statemachine/machine.py").exists():  # the baseline; today's names would import the installed current build
-    from statemachine.entry import decode_entry
-    from statemachine.image_state import content_of
+from msgspec import msgpack
+
+if Path("statemachine/machine.py").exists():  # the first baseline; today's names would import the installed build
+    from statemachine.entry import FormatError, decode_entry
+    from statemachine.image_state import encode_record
     from statemachine.machine import Machine
 else:
     from runstate_statemachine.machine import Machine
-    from runstate_statemachine.schema.log_entry import decode_entry
-    from runstate_statemachine.store.snapshot import content_of
+    from runstate_statemachine.schema.log_entry import FormatError, decode_entry
+    from runstate_statemachine.store.tables import encode_record
 
 
-def digests(log: Iterable[bytes]) -> str:
-    """The chain digest and the content digest of a machine that ran the log."""
-    machine = Machine()
+def digests(log: Iterable[bytes]) -> Iterator[str]:
+    """Apply each entry and yield a digest of the state, so that a record is compared even if it is deleted later."""
+    machine, hashes, content = Machine(), {}, 0
+    machine.store.take_dirty()
     for index, data in enumerate(log, start=1):
-        machine.apply(index, decode_entry(data))
-    return f"{machine.chain.hex()} {content_of(machine.store).digest.hex()}"
+        try:
+            machine.apply(index, decode_entry(data))
+        except FormatError:
+            yield "stopped"
+            return
+        for key, record in machine.store.take_dirty().items():
+            content ^= hashes.pop(key, 0)
+            if record is not None:
+                hashes[key] = int.from_bytes(blake2b(msgpack.encode(key) + encode_record(record)).digest())
+                content ^= hashes[key]
+        yield blake2b(machine.chain + content.to_bytes(64), digest_size=8).hexdigest()
 
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["--source"]:
         print(sys.modules[Machine.__module__].__file__)
         sys.exit()
+    gc.freeze()
+    gc.set_threshold(20_000)
     for log in sys.stdin.buffer.read().split(b"\n\n"):
-        print(digests(map(b64decode, log.splitlines())))
+        print(*digests(map(b64decode, log.splitlines())))

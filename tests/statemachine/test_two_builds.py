@@ -1,4 +1,4 @@
-"""This build and the baseline reach the same state from the same log, whichever of them generated it.
+"""This build and each baseline reach the same state from the same log, whichever of them generated it.
 
 Otherwise nodes would diverge and stop during a rolling upgrade. A failure reports the first entry on which they differ.
 """
@@ -7,38 +7,58 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 from chaos.harness.builds import ROOT, tree_environ
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
-from tests.earlier_build import unpack
+from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+from tests.statemachine.compatibility.variations import variations_of
 
 pytestmark = pytest.mark.slow
 
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
-SEEDS = ("1", "2", "3", "4", "5", "6")
-RANDOM_LOGS = ("-m", "tests.statemachine.random_logs")
+SEEDS = range(1, 7)
 REPLAY = str(Path(__file__).with_name("replay.py"))
-# Runs in the baseline, so it uses the module names of that build.
-SCRIPT_LOGS = r"""
-import base64, pathlib, sys
-from tests.statemachine.script import Driver, Script
+RECORD = str(Path(__file__).with_name("compatibility") / "record_logs.py")
+# These reach what scripts do not: the limits of one step, large batches and multi-step purges, at every released level.
+UNIT_TESTS = ("idempotency", "leasing", "membership", "primitives", "runs", "tenancy", "models/holds")
 
-logs = []
-for path in sys.argv[1:]:
-    driver = Driver(checked=False, reload_every=1_000)
-    Script(driver).run(pathlib.Path(path).read_text(encoding="utf-8"))
-    logs.append(b"\n".join(base64.b64encode(data) for _, data in driver.log))
-sys.stdout.buffer.write(b"\n\n".join(logs))
-"""
+each_baseline = pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack(tmp_path_factory.mktemp("earlier"))
+@each_baseline
+@pytest.mark.parametrize("proposed_by", ["the baseline", "this build"])
+def test_random_logs_replay_to_the_same_state(level, proposed_by):
+    earlier = baseline_tree(level)
+    seeds = [str(seed) for seed in SEEDS[RELEASED_LEVELS.index(level) :: len(RELEASED_LEVELS)]]
+    tree = earlier if proposed_by == "the baseline" else ROOT
+    logs = run(tree, "-m", "tests.statemachine.random_logs", str(level), *seeds).split(b"\n\n")
+    compare(earlier, {f"seed {seed}": [*map(b64decode, log.split())] for seed, log in zip(seeds, logs, strict=True)})
+
+
+@each_baseline
+def test_golden_scripts_of_the_baseline_and_their_variations_replay_to_the_same_state(level, tmp_path):
+    earlier = baseline_tree(level)
+    logs = record(earlier, tmp_path, "tests/statemachine/test_scripts.py")
+    assert len(logs) == len(list(earlier.glob("tests/statemachine/scripts/*.txt")))
+    compare(earlier, logs | dict(varied for name, log in logs.items() for varied in variations_of(name, log)))
+
+
+def test_unit_tests_of_the_newest_baseline_replay_to_the_same_state(tmp_path):
+    earlier = baseline_tree(RELEASED_LEVELS[-1])
+    logs = record(earlier, tmp_path, "--tier=fast", *(f"tests/statemachine/{name}" for name in UNIT_TESTS))
+    assert len(logs) > 900
+    compare(earlier, logs)
+
+
+def test_each_side_of_the_comparison_runs_its_own_build():
+    for tree in (ROOT, *map(baseline_tree, RELEASED_LEVELS)):
+        source = Path(run(tree, REPLAY, "--source").decode().strip())
+        assert source.is_relative_to(tree / "statemachine")
 
 
 def run(tree: Path, *arguments: str, data: bytes = b"") -> bytes:
@@ -49,50 +69,35 @@ def run(tree: Path, *arguments: str, data: bytes = b"") -> bytes:
         env=tree_environ(tree),
         cwd=tree,
         capture_output=True,
-        timeout=200,
+        timeout=250,
         check=False,
     )
-    assert ran.returncode == 0, ran.stderr.decode()
+    assert ran.returncode == 0, (ran.stdout[-2_000:] + ran.stderr).decode()
     return ran.stdout
 
 
-def level_of(tree: Path) -> str:
-    program = "from statemachine.entry import FEATURE_LEVEL; print(FEATURE_LEVEL)"
-    asked = subprocess.run([sys.executable, "-c", program], env=tree_environ(tree), cwd=tree, capture_output=True)
-    return asked.stdout.decode().strip()
+def record(tree: Path, folder: Path, *arguments: str) -> dict[str, list[bytes]]:
+    """Run pytest with these arguments in a build, and return the logs of its tests by name."""
+    run(tree, RECORD, str(folder / "logs"), f"--basetemp={folder / 'temporary'}", *arguments)
+    recorded = msgpack.decode((folder / "logs").read_bytes())
+    return {f"{test} #{number}": log for test, logs in recorded.items() for number, log in enumerate(logs, start=1)}
 
 
-@pytest.mark.parametrize("proposed_by", ["the earlier build", "this build"])
-def test_two_builds_come_to_the_same_state(earlier: Path, proposed_by: str) -> None:
-    logs = run(earlier if proposed_by == "the earlier build" else ROOT, *RANDOM_LOGS, level_of(earlier), *SEEDS)
-    compare(earlier, logs, len(SEEDS))
+def compare(earlier: Path, logs: dict[str, list[bytes]]) -> None:
+    data = b"\n\n".join(b"\n".join(map(b64encode, log)) for log in logs.values())
+    there, here = (run(tree, REPLAY, data=data).splitlines() for tree in (earlier, ROOT))
+    differing = [
+        f"{name}: {first_difference(log, theirs.split(), ours.split())}"
+        for (name, log), theirs, ours in zip(logs.items(), there, here, strict=True)
+        if theirs != ours
+    ]
+    if differing:
+        pytest.fail("\n".join([f"{len(differing)} of {len(logs)} logs differ. {WHAT_TO_DO}", *differing[:5]]))
 
 
-def test_golden_scripts_of_the_baseline_replay_to_the_same_state(earlier: Path) -> None:
-    scripts = sorted(map(str, earlier.glob("tests/statemachine/scripts/*.txt")))
-    compare(earlier, run(earlier, "-c", SCRIPT_LOGS, *scripts), len(scripts))
-
-
-def test_each_side_of_the_comparison_runs_its_own_build(earlier: Path) -> None:
-    for tree in (earlier, ROOT):
-        assert Path(run(tree, REPLAY, "--source").decode().strip()).is_relative_to(tree)
-
-
-def compare(earlier: Path, logs: bytes, count: int) -> None:
-    there, here = (run(tree, REPLAY, data=logs).splitlines() for tree in (earlier, ROOT))
-    assert len(here) == count
-    for log, theirs, ours in zip(logs.split(b"\n\n"), there, here, strict=True):
-        if theirs != ours:
-            pytest.fail(f"{first_difference(earlier, log.splitlines())}. {WHAT_TO_DO}")
-
-
-def first_difference(earlier: Path, log: list[bytes]) -> str:
-    """Return the operations of the first entry after which the builds' digests differ."""
-    agreed, apart = 0, len(log)
-    while apart - agreed > 1:
-        middle = (agreed + apart) // 2
-        theirs, ours = (run(tree, REPLAY, data=b"\n".join(log[:middle])) for tree in (earlier, ROOT))
-        agreed, apart = (middle, apart) if theirs == ours else (agreed, middle)
-    operations = [decode_operation(data) for data in decode_entry(b64decode(log[apart - 1])).operations]
-    said = ", ".join(f"{one.name} {one.arguments.decode(errors='replace')}" for one in operations)
-    return f"the builds differ after entry {apart}, of {said or 'nothing but what was due'}"
+def first_difference(log: list[bytes], theirs: list[bytes], ours: list[bytes]) -> str:
+    """Describe the first entry after which the builds' digests differ."""
+    index = next(index for index, (one, other) in enumerate(zip(theirs, ours, strict=False)) if one != other)
+    operations = [decode_operation(data) for data in decode_entry(log[index]).operations]
+    said = ", ".join(f"{one.name} {one.arguments.decode(errors='replace')[:200]}" for one in operations[:6])
+    return f"the builds differ after entry {index + 1}, of {said or 'due items only'}"

@@ -13,7 +13,7 @@ from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import count_snapshot_installs
 from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -160,7 +160,7 @@ def test_backup_and_recovery_work_when_no_initial_member_is_left(single: Cluster
 
 def test_an_upgraded_baseline_cluster_grows_only_at_level_2(single: Cluster, tmp_path: Path) -> None:
     (first,) = single.nodes
-    first.tree = unpack(tmp_path / "earlier")
+    first.tree = baseline_tree(1)
     first.command = ("-m", cli_module(first.tree))
     space = single.start().space()
     run_id = create_run(space, first, "kept")

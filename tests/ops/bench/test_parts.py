@@ -9,7 +9,7 @@ from ops.bench.framework.load import Load, UnexpectedResponse
 from ops.bench.peers import etcd
 from ops.bench.peers.grpc_client import encode
 from ops.bench.peers.programs import MissingProgram, program
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 
 
 def require(*names: str) -> None:
@@ -34,15 +34,15 @@ def test_a_quick_run_measures_every_system_but_cannot_be_published(part, program
         result.publish(tmp_path)
 
 
-def test_calls_runs_the_server_and_sdk_of_each_build(tmp_path):
-    unpack(tmp_path)  # skips the test without the git history
+def test_calls_runs_the_server_and_sdk_of_each_build():
+    baseline_tree(1)  # skips the test without the git history
     figures = {figure.label: figure for figure in run_part("calls", quick=True).figures}
     stack = figures["Log operations of four stacked decorators"]
     assert (round(stack.value), round(stack.peers[0].values[0])) == (2, 8)
 
 
-def test_finished_restarts_both_builds_on_the_same_tasks(tmp_path):
-    unpack(tmp_path)  # skips the test without the git history
+def test_finished_restarts_both_builds_on_the_same_tasks():
+    baseline_tree(1)  # skips the test without the git history
     figures = {figure.label: figure for figure in run_part("finished", quick=True).figures}
     disk = figures["Disk per finished task"]
     assert min(disk.value, *disk.peers[0].values) > 100  # the size of a result

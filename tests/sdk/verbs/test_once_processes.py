@@ -10,7 +10,7 @@ import pytest
 
 from runstate.testing import server
 from tests.clients.released import installed
-from tests.earlier_build import unpack
+from tests.earlier_build import baseline_tree
 
 pytestmark = pytest.mark.slow
 
@@ -93,8 +93,8 @@ def test_scripts_of_one_name_warn_when_both_directory_and_body_differ() -> None:
 
 
 @pytest.mark.parametrize("release", ["0.3.0", "baseline"])
-def test_released_clients_share_results_except_for_rounded_integers(release: str, tmp_path: Path) -> None:
-    old = unpack(tmp_path / "baseline") / "sdk" if release == "baseline" else installed(release)
+def test_released_clients_share_results_except_for_rounded_integers(release: str) -> None:
+    old = baseline_tree(1) / "sdk" if release == "baseline" else installed(release)
     script = write("jobs.py")
     assert python(script, path=old, query=2**60) == python(script, query=2**60)
     assert python(script) == python(script, path=old)
