@@ -100,7 +100,15 @@ class HttpServer:
         pages.bind(self.endpoints)
         body_budget = BodyBudget(free_memory=lambda: replica.metrics.free_memory_bytes)
         self.handler = RequestHandler(
-            router, not_found, Authenticator(credentials), rate_limiter, guard, responder, counters, body_budget
+            replica,
+            router,
+            not_found,
+            Authenticator(credentials),
+            rate_limiter,
+            guard,
+            responder,
+            counters,
+            body_budget,
         )
         limiter = ConnectionLimiter(connections_allowed(limits.connections), limits.connections_of_address)
         self._http = Connections(self.handler.handle, responder, self.handler.request_id, limiter)

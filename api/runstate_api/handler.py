@@ -19,6 +19,7 @@ from runstate_api.auth.rate_limits import RateLimiter
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.limits import LEADER_WAIT_SECONDS
+from runstate_api.core.replica import Replica
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler
 from runstate_api.http.body import BodyBudget, encoding_error, read_body
@@ -47,6 +48,7 @@ class RequestHandler:
 
     def __init__(
         self,
+        replica: Replica,
         router: Router,
         not_found: NotFoundHandler,
         authenticator: Authenticator,
@@ -56,6 +58,7 @@ class RequestHandler:
         counters: HttpCounters,
         body_budget: BodyBudget,
     ) -> None:
+        self._replica = replica
         self._router = router
         self._not_found = not_found
         self._authenticator = authenticator
@@ -95,7 +98,9 @@ class RequestHandler:
             started,
             started + LEADER_WAIT_SECONDS,
         )
-        call.request = request
+        call.request, call.arrival_index = request, self._replica.machine.index
+        if (attempt := headers.get("Idempotency-Attempt")) is not None:
+            call.set_attempt(attempt)
         # aiohttp passes the last trailer of a chunked body to the next request as a header, such as an API key.
         last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)

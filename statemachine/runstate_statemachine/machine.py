@@ -3,9 +3,9 @@
 Every replica applies the same log and reaches the same state. The state machine does no I/O, reads no clock and draws
 no random numbers.
 
-A rejected operation changes nothing. An operation that hits a bug is rolled back and returns INTERNAL, identically on
-every replica. Any other exception stops the process before an outcome is returned, because other replicas might not
-raise it.
+A rejected operation changes nothing, except that it may fence its own delayed copies. An operation that hits a bug is
+rolled back and returns INTERNAL, identically on every replica. Any other exception stops the process before an outcome
+is returned, because other replicas might not raise it.
 """
 
 from __future__ import annotations
@@ -29,13 +29,22 @@ from runstate_statemachine.core.cluster_record import (
     member_ids,
 )
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.core.declarations import QUERIES, WORK_OR_READ, Access, Offer, Operation, request_decoder
+from runstate_statemachine.core.declarations import (
+    OPERATIONS,
+    QUERIES,
+    WORK_OR_READ,
+    Access,
+    Offer,
+    Operation,
+    request_decoder,
+)
+from runstate_statemachine.idempotency import late_copies
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.membership.feature_level import require_fields, require_operation
 from runstate_statemachine.primitives.queues import stored_payloads
 from runstate_statemachine.runs import purging
 from runstate_statemachine.schema.errors import INTERNAL, UNAVAILABLE, VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.log_entry import SYSTEM, Command, Entry, decode_operation
+from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, SYSTEM, Command, Entry, decode_operation
 from runstate_statemachine.schema.types import Response
 from runstate_statemachine.store import snapshot
 from runstate_statemachine.store.snapshot import FrozenState, SnapshotValues
@@ -222,10 +231,9 @@ class Machine:
         try:
             outcome = self._execute(context, require_operation(command.name, self.store), command, mark, event_mark)
             self._sequence = context.sequence
-            return outcome
         except ApiError as rejection:
             self.store.undo(mark, event_mark)
-            return error_outcome(rejection, index, position)
+            outcome = error_outcome(rejection, index, position)
         except DETERMINISTIC_ERRORS as error:
             self.store.undo(mark, event_mark)
             self.internal_errors += 1
@@ -233,6 +241,10 @@ class Machine:
             # This message is part of the chain digest. Do not reword it.
             message = f"a defect of the server ({type(error).__name__}); nothing was changed"
             return error_outcome(ApiError(INTERNAL, message), index, position)
+        may_have_copies = command.attempt != FIRST_ATTEMPT and command.idempotency is not None
+        if may_have_copies and _had_no_effect(command, outcome, changed=len(self.store.changes) > mark):
+            late_copies.fence_off(context, command, outcome.code)
+        return outcome
 
     def _execute(self, context: Context, declared: Operation, command: Command, mark: int, event_mark: int) -> Outcome:
         if 0 < command.deadline_ms < self.lease_now_ms:
@@ -264,6 +276,7 @@ class Machine:
         body = b"" if response is None else _encode(response)
         changed = len(self.store.changes) - mark + len(self.store.events) - event_mark
         if changed:
+            late_copies.reject_if_late(context, command)
             # Checked last, so that an ended run or a stale token is reported first. A request that adds no data
             # succeeds even in a full space.
             if guard is not None:
@@ -394,6 +407,15 @@ class Machine:
         view = self.view(space, actor)
         require_permission(authenticate(view, declared), declared)
         return declared.park.offer(view, request)
+
+
+def _had_no_effect(command: Command, outcome: Outcome, *, changed: bool) -> bool:
+    """Return whether the outcome tells the client that its request did nothing, although another copy of it could."""
+    if outcome.code:
+        return True
+    declared = OPERATIONS[command.name]
+    # A parked request that finds no work is proposed again under the same key.
+    return not (changed or outcome.replayed or declared.idempotent or declared.park is not None)
 
 
 def error_outcome(rejection: ApiError, index: int, position: int) -> Outcome:

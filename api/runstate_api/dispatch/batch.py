@@ -180,6 +180,7 @@ class BatchEndpoint:
             batch.deadline,
         )
         call.actor, call.space = batch.actor, batch.space
+        call.origin, call.attempt, call.arrival_index = batch.origin, batch.attempt, batch.arrival_index
         body = b"" if item.body is UNSET else bytes(item.body)
         call.body = b"" if body == b"null" else body
         return call, self._find(call)

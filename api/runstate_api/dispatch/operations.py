@@ -83,7 +83,10 @@ async def wait_in_queue(
                 assert not leave, take.name
                 since = call.read_index
                 continue
-            outcome = await writes.propose(take, call, None, msgspec.json.encode(request), safe=keyed)
+            # With the key, a rejection also fences the request's delayed copies. A client that has gone sees no
+            # rejection, and may start over.
+            idempotency = decoded.idempotency if presence.connected else None
+            outcome = await writes.propose(take, call, idempotency, msgspec.json.encode(request), safe=keyed)
             if outcome.status != WAITING or leave:
                 return outcome
             waiter, since = msgspec.json.decode(outcome.body), outcome.index

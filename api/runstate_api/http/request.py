@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from runstate_api.core.limits import IDEMPOTENCY_KEY_CHARACTERS
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.log_entry import UNNUMBERED
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.http.connection import Connection
 
 FINGERPRINT_BYTES = 16
+ATTEMPT_DIGITS = 9
 
 
 class Call:
@@ -30,6 +32,9 @@ class Call:
         space: The space ID in the path, or "".
         actor: The SHA-256 of the API key, OPERATOR, or empty without a key.
         connection: The client's connection, or None in a batch.
+        origin: The client's connection, also in a batch.
+        attempt: The value of the Idempotency-Attempt header, or UNNUMBERED.
+        arrival_index: The last log index that this node had applied when the request's headers arrived.
         request: The aiohttp request, or None in a batch.
         started: When the call arrived, in loop seconds.
         deadline: Until when the call may wait for a leader, in loop seconds.
@@ -43,6 +48,8 @@ class Call:
 
     __slots__ = (
         "actor",
+        "arrival_index",
+        "attempt",
         "body",
         "connection",
         "deadline",
@@ -52,6 +59,7 @@ class Call:
         "invalid",
         "method",
         "ordered",
+        "origin",
         "path",
         "query",
         "read_index",
@@ -81,7 +89,9 @@ class Call:
         self.body = b""
         self.held_bytes = 0
         self.idempotency_key = idempotency_key
-        self.connection = connection
+        self.connection = self.origin = connection
+        self.attempt = UNNUMBERED
+        self.arrival_index = 0
         self.started = started
         self.deadline = deadline
         self.actor = b""
@@ -93,6 +103,14 @@ class Call:
         self.ordered = False
         self.streaming = False
         self.waited = False
+
+    def set_attempt(self, header: str) -> None:
+        """Parse the Idempotency-Attempt header. An invalid value makes the call invalid."""
+        if header.isascii() and header.isdecimal() and len(header) <= ATTEMPT_DIGITS and (number := int(header)):
+            self.attempt = number
+        else:
+            text = f"Idempotency-Attempt: must be a whole number from 1 to {'9' * ATTEMPT_DIGITS}"
+            self.invalid = ApiError(VALIDATION_FAILED, text)
 
     def idempotency(self) -> tuple[str, bytes] | None:
         """Return the idempotency key and a fingerprint of the method, path and body, or None without a key.

@@ -1,7 +1,7 @@
 """Track the operations with an idempotency key that are in flight on this node, so that a retry waits for the original.
 
 The state machine replays a response only once it exists. An earlier retry would run a second time, or race with the
-original. An operation that fails stores nothing, and its retry then runs as a new request.
+original. If the original is rejected, so is a retry that was already waiting for it.
 """
 
 from __future__ import annotations

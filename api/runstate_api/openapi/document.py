@@ -77,8 +77,8 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
             described["x-permissions"] = sorted(declared.permissions) if endpoint.access is Access.SPACE else []
             described["x-events"] = list(declared.events)
             _bounds(parameters, schemas.fields(declared.request, "path"))
-            if not declared.idempotent:
-                parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
+            parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
+            parameters.append(_parameter("header", "Idempotency-Attempt", _ATTEMPT_SCHEMA))
             described |= _body(endpoint.decoder, declared, schemas)
             successes = responses.operation_successes(declared, schemas.reference(declared.response))
             codes = (
@@ -114,6 +114,7 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
 
 
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 255}
+_ATTEMPT_SCHEMA = {"type": "integer", "minimum": 1, "maximum": 999_999_999}
 
 
 def _body(decoder: OperationDecoder, declared: Operation | Query, schemas: Schemas) -> dict[str, Any]:

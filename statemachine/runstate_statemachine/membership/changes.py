@@ -30,11 +30,11 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
 from runstate_statemachine.membership.replacement import put_members, require_no_removal, system_operation
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
-from runstate_statemachine.schema.log_entry import name_prefix
+from runstate_statemachine.schema.log_entry import name_prefixes
 from runstate_statemachine.schema.types import Incarnation, Name, NodeId, Request, Response
 
 # How the encoded operations start with which an operator changes the members.
-OPERATOR_CHANGES = tuple(map(name_prefix, ("cluster.add-member", "cluster.remove-member", "cluster.admit-node")))
+OPERATOR_CHANGES = name_prefixes("cluster.add-member", "cluster.remove-member", "cluster.admit-node")
 
 
 class AddMember(Request, frozen=True):

@@ -20,6 +20,7 @@ FORMAT = 1
 FEATURE_LEVEL = 3
 OPERATOR = b"operator"  # the actor of requests made with the operator key
 SYSTEM = b"system"  # the actor of operations that the cluster proposes itself
+UNNUMBERED, FIRST_ATTEMPT = 0, 1  # values of `Command.attempt`
 
 Origin: TypeAlias = tuple[str, int, int]  # node ID, process session, sequence number in that session
 Idempotency: TypeAlias = tuple[str, bytes]  # idempotency key, fingerprint of method, path and raw body
@@ -46,6 +47,8 @@ class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
         deadline_ms: The lease time after which the operation must not be applied, or 0 for no deadline.
         idempotency: The idempotency key and the request's fingerprint, if the client sent a key.
         arguments: The request as JSON.
+        attempt: The client's number for this attempt with the idempotency key. See `idempotency.late_copies`.
+        seen_entry: For an unnumbered attempt, the last entry number that its node had applied when it arrived.
     """
 
     name: str
@@ -54,6 +57,8 @@ class Command(msgspec.Struct, array_like=True, frozen=True, gc=False):
     deadline_ms: int
     idempotency: Idempotency | None
     arguments: bytes
+    attempt: int = FIRST_ATTEMPT
+    seen_entry: int = 0
 
 
 class FormatError(Exception):
@@ -72,15 +77,18 @@ def encode_operation(
     deadline_ms: int,
     idempotency: Idempotency | None,
     arguments: bytes,
+    attempt: int = FIRST_ATTEMPT,
+    seen_entry: int = 0,
 ) -> bytes:
-    """Encode one operation. `Command` describes the arguments."""
-    return _encoder.encode((name, space, actor, deadline_ms, idempotency, arguments))
+    """Encode one operation. `Command` describes the arguments. The last two need feature level 3."""
+    fields = name, space, actor, deadline_ms, idempotency, arguments
+    return _encoder.encode(fields if attempt == FIRST_ATTEMPT else (*fields, attempt, seen_entry))
 
 
-def name_prefix(name: str) -> bytes:
-    """Return the bytes with which every encoded operation of this name starts."""
-    encoded = _encoder.encode(name)
-    return encode_operation(name, "", SYSTEM, 0, None, b"").partition(encoded)[0] + encoded
+def name_prefixes(*names: str) -> tuple[bytes, ...]:
+    """Return the byte strings with one of which every encoded operation of these names starts."""
+    headers = [encode_operation("", "", SYSTEM, 0, None, b"", attempt)[:1] for attempt in (FIRST_ATTEMPT, UNNUMBERED)]
+    return tuple(header + _encoder.encode(name) for name in names for header in headers)
 
 
 def encode_entry(

@@ -157,8 +157,9 @@ class Chaos:
         fingerprint = blake2b(name.encode() + raw, digest_size=16).digest()
         idempotency = None if random.randrange(6) else (random.choice(["one", "s:2", "s:3"]), fingerprint)
         deadline_ms = 0 if random.randrange(16) else max(0, self.driver.lease_ms + random.randint(-2, 2))
+        attempt = random.randrange(4) if idempotency and self.driver.first.feature_level >= 3 else 1
         data = self.driver.operation(
-            name, raw=raw, space=space, actor=actor, idempotency=idempotency, deadline_ms=deadline_ms
+            name, raw=raw, space=space, actor=actor, idempotency=idempotency, deadline_ms=deadline_ms, attempt=attempt
         )
         try:
             said = json.loads(raw)

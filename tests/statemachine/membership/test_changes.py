@@ -158,6 +158,7 @@ def test_the_members_are_fixed_at_feature_level_1():
         ("keys.create", False),
     ],
 )
-def test_a_change_is_recognized_without_decoding_it(name, is_change):
-    operation = encode_operation(name, "", OPERATOR, 5, ("cluster.add-member", b"x"), b"{}")
+@pytest.mark.parametrize("attempt", [0, 1, 2])
+def test_a_change_is_recognized_without_decoding_it(name, is_change, attempt):
+    operation = encode_operation(name, "", OPERATOR, 5, ("cluster.add-member", b"x"), b"{}", attempt)
     assert operation.startswith(OPERATOR_CHANGES) is is_change

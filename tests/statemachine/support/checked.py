@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Machine, Outcome
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Command, decode_operation
@@ -31,16 +32,17 @@ class CheckedMachine(Machine):
         command = decode_operation(data)
         found, offered, shortcut = self._found(command), self._offered(command), self._shortcut(command)
         outcome = super()._run(index, position, data, entropy)
+        changes = [change for change in self.store.changes[mark:] if change[0].table is not FENCES]
         if found is not None and not outcome.code and not outcome.replayed:
             assert (outcome.status, outcome.body) == (200, found), "the lookup and the operation disagree"
         if shortcut is not None and not outcome.code and not outcome.replayed:
             assert (outcome.status, outcome.body) == (200, shortcut), "the shortcut and the operation disagree"
-            assert len(self.store.changes) == mark, "the shortcut skips a change"
+            assert not changes, "the shortcut skips a change"
         if offered is not None and not outcome.code and not outcome.replayed:
             assert (outcome.status != 204) == offered, "the offer and the delivery disagree"
         if (outcome.code and not _leaves(command, outcome)) or outcome.replayed:
-            assert len(self.store.changes) == mark, f"{outcome.code} left changes: {self.store.changes[mark:]}"
-            if before is not None:
+            assert not changes, f"{outcome.code} left changes: {changes}"
+            if before is not None and len(self.store.changes) == mark:
                 assert not (left := differences(before, snapshot(self.store))), (outcome.body, left)
         events = [event[1] for _, event in self.store.events[told:]]
         conforms(OPERATIONS[command.name], outcome, events)

@@ -134,6 +134,8 @@ class Driver:
         actor: bytes | None = None,
         deadline_ms: int = 0,
         idempotency: tuple[str, bytes] | None = None,
+        attempt: int = 1,
+        seen_entry: int = 0,
         raw: bytes | None = None,
         **arguments: Any,
     ) -> bytes:
@@ -146,7 +148,7 @@ class Driver:
         space = _space_of(declared, self.space) if space is None else space
         actor = self._actor_of(declared) if actor is None else actor
         data = _encode_arguments(arguments) if raw is None else raw
-        return encode_operation(name, space, actor, deadline_ms, idempotency, data)
+        return encode_operation(name, space, actor, deadline_ms, idempotency, data, attempt, seen_entry)
 
     def do(self, name: str, /, **arguments: Any) -> Result:
         """Apply an entry of one operation. Accepts the arguments of `operation`, and `advance_ms`."""

@@ -9,6 +9,7 @@ from functools import cache, wraps
 from typing import Any
 
 from runstate_statemachine.core.declarations import OPERATIONS
+from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import DUE_KINDS
@@ -29,7 +30,7 @@ class FaultyDriver(Driver):
                 one, two = (machine.apply(index, decode_entry(data)) for machine in (self.first, self.second))
             assert one == two, (index, one, two)
             assert self.first.chain == self.second.chain, index
-            assert not one.touched, one.touched
+            assert {table for table, _ in one.touched} <= {FENCES.name}, one.touched
         return super().append(data)
 
 

@@ -228,6 +228,7 @@ class RetryingClient:
         self._endpoints = connection.endpoints
         self._proxy = connection.proxy
         self._headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
+        self._headers["Idempotency-Attempt"] = "1"  # a rejection must not outlast a restart that derives the same key
         self._path = path
         self._endpoint_index = 0
         self._connection: http.client.HTTPConnection | None = None

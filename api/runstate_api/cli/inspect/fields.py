@@ -70,6 +70,7 @@ _KINDS_BY_SOURCE = {
     "holds": {"key": Kind.PUBLIC},
     "idempotency": {"body": Kind.JSON},
     "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
+    "idempotency_fences": {"retry_from": Kind.PUBLIC},
     "key_uses": {"key": Kind.PUBLIC},
     "keys": {"keys": Kind.PUBLIC},
     "messages": {"key": Kind.PUBLIC},

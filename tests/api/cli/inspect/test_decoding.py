@@ -97,7 +97,7 @@ def test_only_secret_fields_are_masked():
     assert masked == {
         *("token", "hash", "fingerprint", "returned", "timers/acked_tokens", "waiters/keyed", "idempotency/key"),
         *("idempotency_acknowledged/session", "idempotency.acknowledge/keys", "messages.withdraw/idempotencyKey"),
-        *("wait_reports/delivery", "holds/keyed", "holds.withdraw/idempotencyKey"),
+        *("wait_reports/delivery", "holds/keyed", "holds.withdraw/idempotencyKey", "idempotency_fences/key"),
     }
 
 
