@@ -325,7 +325,7 @@ async def admit_many(source: Source, count: int) -> tuple[list[LeasedMessage], b
 
 
 async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
-    """Send a request for deliveries, and withdraw it if its response is missed."""
+    """Send a request for deliveries, and withdraw it if an attempt may deliver something unseen."""
     space, wait_ms = source.space, min(round(source.wait_ms), WAIT_MS_MAX)
     body = {
         "scopeId": source.scope_id,
@@ -338,12 +338,13 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
     }
     if source.admission:
         body["mailboxId"] = source.queue_id
+    reply = None
     try:
-        return await space.request("POST", path, body, idempotency_key=key, hold_seconds=wait_ms / 1000)
-    except (asyncio.CancelledError, RunstateError) as error:
-        if not isinstance(error, RunstateError) or _in_doubt(error):
+        reply = await space.request("POST", path, body, idempotency_key=key, hold_seconds=wait_ms / 1000)
+    finally:
+        if (reply is None or reply.status == 204) and space.is_in_doubt(key):
             private_loop().spawn(withdraw(space, key))
-        raise
+    return reply
 
 
 def _leased(source: Source, key: str | None, reply: Reply, delivery: Mapping[str, Any]) -> LeasedMessage:
@@ -386,10 +387,6 @@ def withdraw_all(batch: Iterable[LeasedMessage]) -> None:
     """Return deliveries whose work never started to their queue, in the background."""
     for received in batch:
         private_loop().spawn(received.withdraw())
-
-
-def _in_doubt(error: RunstateError) -> bool:
-    return isinstance(error, UnavailableError) and error.outcome_unknown
 
 
 async def withdraw(space: Space, key: str) -> None:

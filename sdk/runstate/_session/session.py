@@ -203,6 +203,10 @@ class Space:
         """Return an idempotency key for a caller that may resend its request. That caller also acknowledges it."""
         return self._transport.keys.new()
 
+    def is_in_doubt(self, key: str) -> bool:
+        """Return whether an attempt with this key got no response, and may have been applied or still arrive."""
+        return self._transport.keys.attempt(key) > 1
+
     def acknowledge(self, key: str) -> None:
         """Let the cluster delete the stored response of a request that will be neither retried nor withdrawn."""
         if keys := self._transport.keys.finish(key):

@@ -52,7 +52,7 @@ class Coalescer:
     """Groups the concurrent writes of one client. Use it only on the private loop."""
 
     def __init__(self, http: HttpClient, headers: Mapping[str, str]) -> None:
-        """`headers` are sent with each batch request."""
+        """`headers` are sent with each batch request, together with the attempt number of its writes."""
         self._http = http
         self._headers = headers
         self._open: dict[tuple[str, str, float], _Group] = {}  # by node, space and timeout
@@ -67,12 +67,13 @@ class Coalescer:
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        """Like `HttpClient.send`. `headers` must contain an idempotency key."""
+        """Like `HttpClient.send`. `headers` must contain an idempotency key and an attempt number."""
         time = asyncio.get_running_loop().time
         until = time() + within_seconds
         space, _, rest = target.removeprefix(_SPACES).partition("/")
         if (
             self._supported
+            and headers["Idempotency-Attempt"] == "1"  # a batch has one number for all its writes
             and target.startswith(_SPACES)
             and rest not in {"", "batch"}
             and len(data or b"") < LARGE_BYTES
@@ -95,16 +96,20 @@ class Coalescer:
         """Like `send`, but without sharing the request with other writes."""
         space, _, rest = target.removeprefix(_SPACES).partition("/")
         if target.startswith(_SPACES) and may_be_rewritten(f"/{rest}"):
-            batch = await self._post(url, space, [_operation(method, target, headers, data)], within_seconds)
+            operations = [_operation(method, target, headers, data)]
+            batch = await self._post(url, space, operations, within_seconds, headers["Idempotency-Attempt"])
             if batch.status == 200:
                 return _members(batch, 1)[0]
             if batch.status not in _NO_BATCHES:
                 return batch
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
-    async def _post(self, url: str, space: str, operations: Sequence[bytes], within_seconds: float) -> Response:
+    async def _post(
+        self, url: str, space: str, operations: Sequence[bytes], within_seconds: float, attempt: str = "1"
+    ) -> Response:
+        headers = {**self._headers, "Idempotency-Attempt": attempt}
         body = b'{"operations":[' + b",".join(operations) + b"]}"
-        return await self._http.send("POST", url, f"{_SPACES}{space}/batch", self._headers, body, within_seconds)
+        return await self._http.send("POST", url, f"{_SPACES}{space}/batch", headers, body, within_seconds)
 
     async def _send_grouped(self, group_key: tuple[str, str, float], operation: bytes) -> Response | None:
         """Join or start a group. Return the response, or None if the write must be sent individually."""

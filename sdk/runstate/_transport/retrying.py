@@ -39,6 +39,8 @@ FIRST_ATTEMPT_SECONDS = 2.5
 BUSY_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
+# A node can send these without consulting the log, so they say nothing about an earlier attempt.
+_LOCAL_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "RESOURCE_EXHAUSTED"})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
@@ -118,7 +120,7 @@ class Transport:
         if coalescer is None:
             require_ids(path)
         return await _RetryLoop(
-            self._endpoints, self._http, self._config, method, target, headers, data, hold_seconds, coalescer
+            self._endpoints, self._http, self._config, self.keys, method, target, headers, data, hold_seconds, coalescer
         ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
 
     async def request_with_backoff(
@@ -191,6 +193,7 @@ class _RetryLoop:
         endpoints: Endpoints,
         http: HttpClient,
         config: Config,
+        keys: IdempotencyKeys,
         method: str,
         target: str,
         headers: Mapping[str, str],
@@ -202,6 +205,8 @@ class _RetryLoop:
         self._endpoints = endpoints
         self._http = http
         self._config = config
+        self._keys = keys
+        self._key = headers.get("Idempotency-Key")
         self._method = method
         self._target = target
         self._headers = headers
@@ -248,24 +253,34 @@ class _RetryLoop:
     async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
         send, self._send = self._send, self._resend
+        number = 1 if self._key is None else self._keys.attempt(self._key)
+        headers = self._headers if self._key is None else {**self._headers, "Idempotency-Attempt": str(number)}
         try:
-            response = await send(self._method, endpoint.url, self._target, self._headers, self._data, within_seconds)
+            response = await send(self._method, endpoint.url, self._target, headers, self._data, within_seconds)
+        except asyncio.CancelledError:
+            self._note_unanswered()
+            raise
         except NotSent as error:
             self._endpoints.record_failure(endpoint)
             endpoint.refused = error.refused
             return error
         except NoResponse as error:
             self._endpoints.record_failure(endpoint)
-            self._in_doubt = True
+            self._note_unanswered()
             return error
         self._endpoints.quiet = True
-        if response.status in _TRANSIENT_STATUSES or _is_inconclusive(response, self._in_doubt):
-            self._in_doubt = True  # even after a 503, the write may still commit
+        if response.status in _TRANSIENT_STATUSES or _is_inconclusive(response, self._in_doubt, number):
+            self._note_unanswered()  # even after a 503, the write may still commit
             rejection = _error(response)
             self._endpoints.record_failure(endpoint, rejection.retry_after)
             return rejection
         self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
         return response
+
+    def _note_unanswered(self) -> None:
+        self._in_doubt = True
+        if self._key is not None:
+            self._keys.note_unanswered(self._key)
 
     def _unavailable(self, endpoint: Endpoint, last: Exception) -> UnavailableError:
         unknown = self._in_doubt and self._method != "GET"
@@ -328,14 +343,16 @@ def _reply(response: Response, sent_at: float, in_doubt: bool) -> Reply:
     return Reply(response.status, body or {}, sent_at, in_doubt)
 
 
-def _is_inconclusive(response: Response, in_doubt: bool) -> bool:
-    """Return whether a response is a proxy's error page that leaves the request's outcome open.
+def _is_inconclusive(response: Response, in_doubt: bool, attempt: int) -> bool:
+    """Return whether an error response leaves the request's outcome open.
 
     Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
     applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
     """
-    if response.status < 300 or _envelope(response):
+    if response.status < 300:
         return False
+    if envelope := _envelope(response):
+        return attempt > 1 and str(envelope.get("code")) in _LOCAL_CODES
     return response.status > 504 or (in_doubt and _CODES_OF_STATUS.get(response.status) != "VALIDATION_FAILED")
 
 

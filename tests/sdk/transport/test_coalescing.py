@@ -182,7 +182,7 @@ def test_who_goes_alone_in_the_end_has_only_the_time_that_is_left() -> None:
         wire = Noting()
         company = Coalescer(wire, {})
         async with serving(slow) as url:
-            headers = {"Idempotency-Key": "k"}
+            headers = {"Idempotency-Key": "k", "Idempotency-Attempt": "1"}
             calls = [company.send("POST", url, f"/v1/spaces/s/{n}", headers, b"{}", 20.0) for n in range(2)]
             assert [answer.status for answer in await asyncio.gather(*calls)] == [200, 200]
             await wire.close()

@@ -72,6 +72,11 @@ export class Space {
     return this.connection.transport.keys.next();
   }
 
+  /** Whether an attempt with this key got no response, and may have been applied or still arrive. */
+  isInDoubt(key: string): boolean {
+    return this.connection.transport.keys.attempt(key) > 1;
+  }
+
   /** Lets the cluster delete the stored response of a request that will be neither retried nor withdrawn. */
   acknowledge(key: string, weight = 1): void {
     const { transport } = this.connection;

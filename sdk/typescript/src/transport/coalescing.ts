@@ -40,8 +40,9 @@ export class Coalescer {
   async send(attempt: Attempt): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.sendAlone(attempt);
-    // A batch is detached if its first member is, so the others must be too.
-    const name = `${attempt.url}${space} ${attempt.timeoutMs} ${isDetached()}`;
+    // A batch has the attempt number of its first member, and is detached if that is, so the others must match.
+    const number = attempt.headers['idempotency-attempt'];
+    const name = `${attempt.url}${space} ${attempt.timeoutMs} ${number} ${isDetached()}`;
     const group = this.#open.get(name) ?? this.#startGroup(name, space);
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);

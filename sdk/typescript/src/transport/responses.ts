@@ -21,6 +21,9 @@ const CODE_OF_STATUS: Readonly<Record<number, string>> = {
   500: 'INTERNAL',
 };
 
+// A node can send these without consulting the log, so they say nothing about an earlier attempt.
+const LOCAL_CODES = new Set<unknown>(['RATE_LIMITED', 'SERVICE_RATE_LIMITED', 'RESOURCE_EXHAUSTED']);
+
 export function header(response: Response, name: string): string | undefined {
   return response.headers[name]?.toString();
 }
@@ -56,13 +59,14 @@ function describeStatus(response: Response): string {
 }
 
 /**
- * Whether a response is a proxy's error page that leaves the request's outcome open.
+ * Whether an error response leaves the request's outcome open.
  *
  * Some proxies report a lost response with a status of their own, such as 524. After an attempt that may have been
  * applied, a page is conclusive only if it rejects the request as invalid, and thus would have rejected that one too.
  */
-export function isInconclusive({ status, body }: Response, inDoubt: boolean): boolean {
-  if (status < 300 || (isPlainObject(body) && isPlainObject(body.error))) return false;
+export function isInconclusive({ status, body }: Response, inDoubt: boolean, attempt: number): boolean {
+  if (status < 300) return false;
+  if (isPlainObject(body) && isPlainObject(body.error)) return attempt > 1 && LOCAL_CODES.has(body.error.code);
   return status > 504 || (inDoubt && CODE_OF_STATUS[status] !== 'VALIDATION_FAILED');
 }
 

@@ -83,11 +83,11 @@ export class Transport {
     const batchable = method !== 'GET' && holdMs === 0;
     if (!batchable) requireIds(path);
     const data = body === undefined ? undefined : encodeBody(body);
-    const headers = {
+    const key = method === 'GET' ? undefined : (options.idempotencyKey ?? this.keys.next());
+    const headers: Record<string, string> = {
       authorization: `Bearer ${this.#config.apiKey}`,
       'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
       ...(data !== undefined && { 'content-type': 'application/json' }),
-      ...(method !== 'GET' && { 'idempotency-key': options.idempotencyKey ?? this.keys.next() }),
     };
 
     const sentAt = instant();
@@ -115,8 +115,9 @@ export class Transport {
       const coalesce = (retries === 0 || burst) && batchable;
       if (coalesce && burst) await nextTurn();
       const began = now();
-      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
-      const outcome = await this.#attempt(endpoint, inDoubt, () => {
+      const keyed = key !== undefined && { 'idempotency-key': key, 'idempotency-attempt': `${this.keys.attempt(key)}` };
+      const attempt = { url: endpoint.url, method, path, headers: { ...headers, ...keyed }, data, timeoutMs, signal };
+      const outcome = await this.#attempt(endpoint, inDoubt, key, () => {
         if (coalesce) return this.#coalescer.send(attempt);
         return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
       });
@@ -163,17 +164,25 @@ export class Transport {
   }
 
   /** Returns the node's response, or the error that makes a retry necessary. */
-  async #attempt(endpoint: Endpoint, inDoubt: boolean, send: () => Promise<Response>): Promise<Response | Error> {
+  async #attempt(
+    endpoint: Endpoint,
+    inDoubt: boolean,
+    key: string | undefined,
+    send: () => Promise<Response>,
+  ): Promise<Response | Error> {
     const began = now();
     let response: Response;
     try {
       response = await send();
     } catch (error) {
+      if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
       if (!(error instanceof AttemptError)) throw error;
       this.#endpoints.recordFailure(endpoint);
       return error;
     }
-    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, inDoubt)) {
+    const number = key === undefined ? 1 : this.keys.attempt(key);
+    if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, inDoubt, number)) {
+      if (key !== undefined) this.keys.noteUnanswered(key);
       const error = responseError(response);
       this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
       return error;

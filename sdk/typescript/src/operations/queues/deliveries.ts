@@ -6,7 +6,7 @@
  */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
-import { hasCode, isOutage, mayHaveApplied } from '../../codes.js';
+import { hasCode, isOutage } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
 import { type Instant, sleep, uniform } from '../../runtime/clock.js';
@@ -213,7 +213,10 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
       { ...request, max, waitMs },
       { idempotencyKey, holdMs: waitMs, signal },
     );
-    if (offers.length === 0) return [];
+    if (offers.length === 0) {
+      if (space.isInDoubt(idempotencyKey)) withdraw();
+      return [];
+    }
     delivered = true;
     const slice = new TimeSlice();
     const outcomes = await Promise.allSettled(
@@ -237,7 +240,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
     return [];
   } catch (error) {
     if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return []; // the watchdog withdrew the request
-    if (delivered || mayHaveApplied(error, signal)) withdraw();
+    if (delivered || space.isInDoubt(idempotencyKey)) withdraw();
     throw error;
   } finally {
     disarm();
