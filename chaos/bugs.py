@@ -7,6 +7,7 @@ process only. The server never imports this module.
 import itertools
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from runstate_api import cli
 from runstate_api.dispatch.proposals import WritePath
 from runstate_api.longpoll.watchers import WatchRegistry
+from runstate_cluster.bootstrap import genesis
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.wal.log import Wal
@@ -354,6 +356,12 @@ def mix_up_watched_results() -> None:
         return mixed
 
     replace(watch, "_read", make)
+
+
+@bug
+def stay_at_level_2() -> None:
+    """The cluster starts at feature level 2, which applies a delayed copy of a rejected request."""
+    replace(genesis, "genesis_entry", lambda old: partial(old, feature_level=2))
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -110,6 +110,7 @@ def check_nodes(
     for replay in replays:
         yield run_check("a log replay reproduces every write response", partial(replay.check_responses, requests))
         yield run_check("no request is applied twice", partial(_check_no_duplicates, replay, requests))
+        yield run_check("no rejected request is applied later", partial(replay.check_rejections, requests))
         yield run_check("each message is counted in exactly one state", lambda: recount.violations)
         of_workers = [one for one in replay.operations.values() if one.space == workers_space]
         yield run_check(

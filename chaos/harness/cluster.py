@@ -106,6 +106,8 @@ class Cluster:
         spares: The nodes that are not members yet, or no longer. Clients have their URLs too.
     """
 
+    bootstrap_command: Sequence[str] = ()  # arguments of the Python interpreter; the default is the first node's build
+
     def __init__(self, directory: Path, count: int = 3, options: Mapping[str, object] | None = None) -> None:
         """Write the configuration files. `options` apply to every node and use the file's key names."""
         self.directory = directory
@@ -199,9 +201,10 @@ class Cluster:
 
     def bootstrap(self) -> None:
         first = self.nodes[0]
+        command = self.bootstrap_command or ("-m", cli_module(first.tree))
         program = Program(
             "bootstrap",
-            [sys.executable, "-m", cli_module(first.tree), "bootstrap", "--config", str(first.config_path)],
+            [sys.executable, *command, "bootstrap", "--config", str(first.config_path)],
             self.directory / "bootstrap.log",
             environ=tree_environ(first.tree),
             fork_server=first.fork_server,

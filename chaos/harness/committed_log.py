@@ -90,6 +90,7 @@ class Replay:
         self.machine = Machine()
         self.operations: dict[tuple[int, int], AppliedOperation] = {}  # by index and position
         self.keys: Counter[str] = Counter()  # successes by idempotency key, replays not counted
+        self.applied_at: dict[str, tuple[int, int]] = {}  # by idempotency key, where it last had an effect
         # By run and key: the index of each completion with its result, and of each forget with no result.
         self._results: defaultdict[tuple[str, str], list[tuple[int, list[Any]]]] = defaultdict(list)
         for command, index, _ in log:
@@ -109,10 +110,10 @@ class Replay:
                 )
                 self.record(index, position, decided)
                 # Naturally idempotent operations and empty acquires or admissions store no idempotency record.
-                kept = request.name == "once.forget" or once_state(body) == "ACQUIRED"
-                kept = kept and not OPERATIONS[request.name].idempotent and outcome.status != 204
-                if request.idempotency is not None and kept and outcome.status < 300 and not outcome.replayed:
-                    self.keys[request.idempotency[0]] += 1
+                acted = (request.name == "once.forget" or once_state(body) == "ACQUIRED") and outcome.status != 204
+                if request.idempotency is not None and acted and outcome.status < 300 and not outcome.replayed:
+                    self.applied_at[request.idempotency[0]] = index, position
+                    self.keys[request.idempotency[0]] += not OPERATIONS[request.name].idempotent
 
     def record(self, index: int, position: int, applied: AppliedOperation) -> None:
         """Add the next operation of the log, and note its effect on `once` results."""
@@ -157,6 +158,14 @@ class Replay:
                 assert decided.body == one.reply, (one, decided)
             else:
                 assert decided.body["error"]["code"] == one.code, (one, decided)
+
+    def check_rejections(self, requests: Iterable[Request]) -> Iterator[str]:
+        """Check that no request took effect after the log had rejected it, or had reported its `once` key as held."""
+        for one in requests:
+            rejected = one.status >= 400 or (one.kind == "once.acquire" and once_state(one.reply) == "HELD")
+            if one.key is not None and rejected and one.status not in _NOT_IN_THE_LOG:
+                if (applied_at := self.applied_at.get(one.key, (0, 0))) > (one.index, one.position):
+                    yield f"applied at {applied_at}, after the response {one.code or 'HELD'}: {one}"
 
     def check_no_duplicates(self, requests: Iterable[Request]) -> None:
         """Assert that each idempotency key succeeded once, and that each task ended once.

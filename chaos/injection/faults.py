@@ -127,3 +127,13 @@ def clients_cut_off(context: FaultContext) -> Iterator[None]:
     """Partition the clients from the leader, which stays healthy."""
     with cut(context.cluster.client_channels(context.leader)):
         yield
+
+
+@fault
+def requests_stalled(context: FaultContext) -> Iterator[None]:
+    """Delay some writes until after their clients have given up on them and retried."""
+    for link in context.cluster.client_links:
+        link.stalls = 0.25
+    yield
+    for link in context.cluster.client_links:
+        link.stalls = 0.0

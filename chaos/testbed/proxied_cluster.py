@@ -54,7 +54,7 @@ class ProxiedCluster(Cluster):
         for node in self.all_nodes:
             if bug:
                 # -O disables the server's assertions, which would catch most bugs before the checkers do.
-                node.command = ("-O", "-m", "chaos.bugs", bug)
+                node.command = self.bootstrap_command = ("-O", "-m", "chaos.bugs", bug)
         self.has_small_disks = os.geteuid() == 0 and self._mount()
 
     def _mount(self) -> bool:
@@ -111,6 +111,10 @@ class ProxiedCluster(Cluster):
 
     def channels_to(self, node: Node) -> list[Channel]:
         return [self.channel(other, node) for other in self.all_nodes if other is not node]
+
+    @property
+    def client_links(self) -> list[Link]:
+        return list(self._clients.values())
 
     def client_channels(self, node: Node) -> list[Channel]:
         return list(self._clients[node.id].channels)

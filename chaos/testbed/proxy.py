@@ -1,18 +1,23 @@
 """A TCP proxy that can partition, delay and simulate packet loss in each direction separately.
 
 A partition behaves as it does under TCP: data is held back, and arrives after healing if both ends kept the connection
-open. No bytes are lost from the middle of a stream.
+open. No bytes are lost from the middle of a stream. A link that carries HTTP can also stall whole requests.
 """
 
 import asyncio
 import random
-from collections.abc import Callable
+import re
+import socket
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from chaos.testbed.background_loop import BackgroundLoop
 
 RETRANSMIT_SECONDS = 0.2  # TCP's minimum retransmission timeout
 CONNECT_TIMEOUT_SECONDS = 1.0  # how long a new connection waits on a partitioned link
+STALL_SECONDS = (0.1, 1.0)  # until a stalled request arrives
 _CHUNK_BYTES = 64 << 10
+_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 
 
 class Channel:
@@ -47,9 +52,9 @@ class Channel:
     async def wait_healthy(self) -> None:
         await self._healthy.wait()
 
-    async def forward(self, source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def forward(self, read: Callable[[], Awaitable[bytes]], target: asyncio.StreamWriter) -> None:
         """Copy data until EOF, applying the channel's current faults."""
-        while chunk := await source.read(_CHUNK_BYTES):
+        while chunk := await read():
             while self._rng.random() < self.loss:
                 await asyncio.sleep(RETRANSMIT_SECONDS)
             if self.delay_s:
@@ -61,11 +66,18 @@ class Channel:
 
 
 class Link:
-    """A proxy that listens at `address`. `upstream` carries data to the target, and `downstream` carries it back."""
+    """A proxy that listens at `address`. `upstream` carries data to the target, and `downstream` carries it back.
+
+    Attributes:
+        stalls: The probability that a write with an idempotency key stalls. Its client sees the connection close and
+            retries, and the request arrives afterwards.
+    """
 
     def __init__(self, background: BackgroundLoop, target: str, seed: str, opposite: "Link | None" = None) -> None:
         """Start listening. `target` is a host:port. `opposite` leads the other way, and has the same faults."""
-        rng = random.Random(seed)
+        self.stalls = 0.0
+        self._rng = rng = random.Random(seed)
+        self._stalled: set[asyncio.Task[None]] = set()
         self.upstream: Channel = opposite.downstream if opposite else Channel(background, rng)
         self.downstream: Channel = opposite.upstream if opposite else Channel(background, rng)
         host, _, port = target.rpartition(":")
@@ -88,8 +100,8 @@ class Link:
                 far_reader, far = await self._background.dial(*self._target)
             far.write(received)
             carrying = [
-                asyncio.create_task(self.upstream.forward(reader, far)),
-                asyncio.create_task(self.downstream.forward(far_reader, writer)),
+                asyncio.create_task(self.upstream.forward(lambda: self._read_unless_stalled(reader), far)),
+                asyncio.create_task(self.downstream.forward(lambda: far_reader.read(_CHUNK_BYTES), writer)),
             ]
             await asyncio.wait(carrying, return_when=asyncio.FIRST_COMPLETED)
         except (OSError, asyncio.CancelledError):  # the target is unreachable, or the suite is stopping
@@ -101,6 +113,29 @@ class Link:
             for end in (writer, far):
                 if end is not None:
                     end.close()
+
+    async def _read_unless_stalled(self, reader: asyncio.StreamReader) -> bytes:
+        """Return the client's next chunk, or EOF if it begins a request that stalls."""
+        chunk = await reader.read(_CHUNK_BYTES)
+        if not self.stalls:
+            return chunk
+        head, ended, body = chunk.partition(b"\r\n\r\n")
+        is_keyed = ended and head.startswith(b"POST ") and b"\r\nidempotency-key:" in head.lower()
+        if not is_keyed or (length := _LENGTH.search(head)) is None or self._rng.random() >= self.stalls:
+            return chunk
+        task = asyncio.create_task(self._send_late(chunk + await reader.readexactly(int(length[1]) - len(body))))
+        self._stalled.add(task)
+        task.add_done_callback(self._stalled.discard)
+        return b""
+
+    async def _send_late(self, request: bytes) -> None:
+        """Deliver a stalled request, with the client's close right behind it as in the original stream."""
+        await asyncio.sleep(self._rng.uniform(*STALL_SECONDS))
+        with suppress(OSError):  # the target is down
+            _, far = await self._background.dial(*self._target)
+            far.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
+            far.write(request)
+            far.close()
 
 
 class Switch:
