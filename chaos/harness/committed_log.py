@@ -163,9 +163,9 @@ class Replay:
         """Check that no request took effect after the log had rejected it, or had reported its `once` key as held."""
         for one in requests:
             rejected = one.status >= 400 or (one.kind == "once.acquire" and once_state(one.reply) == "HELD")
-            if one.key is not None and rejected and one.status not in _NOT_IN_THE_LOG:
-                if (applied_at := self.applied_at.get(one.key, (0, 0))) > (one.index, one.position):
-                    yield f"applied at {applied_at}, after the response {one.code or 'HELD'}: {one}"
+            applied_at = self.applied_at.get(one.key or "", (0, 0))
+            if rejected and one.status not in _NOT_IN_THE_LOG and applied_at > (one.index, one.position):
+                yield f"applied at {applied_at}, after the response {one.code or 'HELD'}: {one}"
 
     def check_no_duplicates(self, requests: Iterable[Request]) -> None:
         """Assert that each idempotency key succeeded once, and that each task ended once.
