@@ -77,6 +77,13 @@ def test_an_unlogged_result_must_be_current_at_its_index() -> None:
             replay.check_responses([begun(1, "DONE", result=result, index=index)])
 
 
+def test_a_request_that_is_applied_after_its_rejection_is_detected() -> None:
+    replay, reply = Replay([]), {"error": {"code": "CLAIM_HELD"}}
+    replay.applied_at["k"] = (5, 0)
+    rejected = [request(A, "claim.acquire", 1, 2, status=409, reply=reply, key="k", index=index) for index in (4, 6)]
+    assert [len(list(replay.check_rejections([one]))) for one in rejected] == [1, 0]
+
+
 def admitted_many(began: int, attempt: int) -> Request:
     return ok("task.admit-many", began, {"maxTasks": 2}, {"tasks": [admitted(A, began, attempt, 0).reply]})
 

@@ -67,6 +67,16 @@ def test_a_cut_way_keeps_what_it_is_given_and_the_other_way_goes_on(link: Link, 
         assert far.recv(100) == b"two"
 
 
+def test_a_stalled_request_arrives_whole_after_its_client_is_disconnected(link: Link, server: socket.socket) -> None:
+    request = b"POST /claims HTTP/1.1\r\nIdempotency-Key: k\r\nContent-Length: 2\r\n\r\n{}"
+    link.stalls = 1.0
+    with dial(link) as near, server.accept()[0] as far:
+        near.sendall(request)
+        assert (near.recv(100), far.recv(100)) == (b"", b"")
+    with server.accept()[0] as late:
+        assert late.recv(1000, socket.MSG_WAITALL) == request
+
+
 def test_nobody_gets_through_a_cut_wire(link: Link, server: socket.socket) -> None:
     link.downstream.cut()
     with dial(link) as near:
