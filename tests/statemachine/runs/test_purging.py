@@ -9,6 +9,7 @@ import pytest
 
 from runstate_statemachine.core.events import TRIM
 from runstate_statemachine.primitives.budgets.reservations import RETRY_RETENTION_MS
+from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.runs.purging import PURGES, RESCAN_MS, RETENTION_MS, STEP_RECORDS
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.runs.tombstones import TOMBSTONES
@@ -124,7 +125,7 @@ def test_no_record_of_a_purged_run_remains(driver: Driver, how: str) -> None:
     assert (result["purged"], result["skipped"]) == (1, 0)
     assert usage(driver) == (records - result["freedRecords"], size - result["freedBytes"])
     assert purge_events(driver) == [("old", "requested")]
-    wait(driver, RETRY_RETENTION_MS)
+    wait(driver, holds.RETENTION_MS[holds.EXPIRED])
     store = driver.first.store
     charged = {name for name, table in TABLES.items() if table.space and len(store.rows(table))}
     assert charged == {

@@ -56,7 +56,7 @@ class Reservation(Record, frozen=True):
         provisional_minor: The amount that the expiry charged, until a final settlement replaces it.
         provisional_period: The budget's `resets` at the time of that charge.
         model: The model that the money is spent on, for `spending`.
-        heir_id: The nearest ancestor that was kept when the run was purged early. It took over the run's spending.
+        heir_id: The nearest ancestor that was kept when the run was purged. It took over the run's spending.
     """
 
     id: str
@@ -554,9 +554,9 @@ def _remove_closed(context: Context, scope_id: str, budget: int) -> int:
 
 
 def _pass_to_parent(context: Context, scope_id: str, budget: int) -> int:
-    """Make late settlements follow the spending of a run that is purged early, because they may correct it."""
+    """Make late settlements follow the spending of a purged run, because they may correct it."""
     rows, run = context.rows(RESERVATIONS), context.rows(runs.RUNS)[scope_id]
-    if run.parent_id is None or not runs.is_purged(context, run):
+    if run.parent_id is None or (context.feature_level < 3 and not runs.is_purged(context, run)):
         return 0
     found = list(islice(rows.ordered(AWAITING_FINAL_IN_RUN, scope_id), budget))
     for reservation in found:

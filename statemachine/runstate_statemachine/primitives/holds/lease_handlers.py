@@ -1,7 +1,7 @@
 """Operations on an acquired hold: renew, settle, release and withdraw.
 
-A hold can be settled after its run has ended and after its lease has expired, because the work may have cost money in
-any case.
+A hold can be settled after its run has ended or been purged, and after its lease has expired, because the work may have
+cost money in any case.
 """
 
 from __future__ import annotations

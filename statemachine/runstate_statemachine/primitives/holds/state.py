@@ -16,6 +16,8 @@ all queues order holds alike, and holds cannot wait for each other in a cycle.
 
 The resources only wake a hold (`wait_queue.wake_hold`). It moves in a due item, which bounds the work of one operation
 and keeps the primitives from calling each other recursively.
+
+From feature level 3, an EXPIRED or SETTLED hold outlives a purge of its run, because its client may still settle it.
 """
 
 from __future__ import annotations
@@ -71,6 +73,7 @@ class Hold(Record, frozen=True):
         probed: How many needs of a READY hold have had their wait queue probed.
         lease: Set from READY on. Its `since_ms` is when the resources were taken.
         returned: The digest of the settlement, used to recognize a retry.
+        run_purged: The hold has outlived its run.
     """
 
     id: str
@@ -91,6 +94,7 @@ class Hold(Record, frozen=True):
     probed: int = 0
     lease: Lease | None = None
     returned: bytes = b""
+    run_purged: bool | UnsetType = UNSET
 
     def taken(self, kind: str) -> tuple[str, ...]:
         """Return the IDs of the grants (POOL) or reservations (BUDGET)."""
@@ -320,7 +324,10 @@ def find(view: View, hold_id: str) -> Hold | None:
 
 # ---------------------------------------------------------------------- table
 
-IN_RUN: Ordered[Hold] = Ordered(group=lambda h: h.scope_id, order=lambda h: h.id, fixed=True)
+IN_RUN: Ordered[Hold] = Ordered(group=lambda h: None if h.run_purged else h.scope_id, order=lambda h: h.id)
+WITHOUT_RUN: Ordered[Hold] = Ordered(
+    group=lambda h: h.space if h.run_purged else None, order=lambda h: h.id, states=(EXPIRED, SETTLED)
+)
 HELD_IN_RUN: Ordered[Hold] = Ordered(group=lambda h: h.scope_id, order=lambda h: h.id, states=(HELD,), fixed=True)
 
 HOLDS = Table(
@@ -329,7 +336,7 @@ HOLDS = Table(
     key=lambda h: h.id,
     space=lambda h: h.space,
     weight=lambda h: 768 + sum(192 + len(need.name) + len(need.key or "") for need in h.needs),
-    indexes=(IN_RUN, HELD_IN_RUN),
+    indexes=(IN_RUN, WITHOUT_RUN, HELD_IN_RUN),
     settled=lambda h: h.state in RETENTION_MS,
     due=(
         Due("holds.deadline", "lease", at=_deadline_ms, run=_on_deadline, lazy=True),
@@ -341,16 +348,20 @@ HOLDS = Table(
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
-    """Delete the holds of a purged run. Runs are purged by wall time, so some holds may still be open."""
+    """Delete or detach the holds of a purged run. Runs are purged by wall time, so some holds may still be open."""
+    kept = (EXPIRED, SETTLED) if context.feature_level >= 3 else ()
     rows, begun = context.rows(HOLDS), len(context.store.changes)
     found = [hold.id for hold in islice(rows.ordered(IN_RUN, scope_id), budget)]
     for hold_id in found:
         if len(context.store.changes) - begun > CHANGES_MAX:
             return budget
-        while hold_id in rows:
-            _on_deadline(context, rows[hold_id])
+        while (hold := rows.get(hold_id)) is not None and hold.state not in kept:
+            _on_deadline(context, hold)
+        if hold is not None:
+            rows.put(replace(hold, run_purged=True))
     return len(found)
 
 
 wait_queue.HOLD_OBSERVERS.append(_on_waiter_changed)
 cleanup_hooks.register_run("holds", remove=_remove, in_use=cleanup_hooks.has_any(HOLDS, HELD_IN_RUN))
+cleanup_hooks.register_space("holds", cleanup_hooks.delete_step(HOLDS, WITHOUT_RUN))

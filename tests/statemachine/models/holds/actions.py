@@ -169,7 +169,9 @@ class Actions(Observer):
         budgets = [id_ for id_, _ in client.needs if id_ in self.model.budgets]
         kept = [id_ in self.rows(RESERVATIONS) for id_ in client.received["reservations"]]
         lost = not all(kept) and not self.model.deleted.issuperset(budgets)
-        return lost or client.run in self.ended_runs or client.until_ms + 3_600_000 <= self.driver.lease_ms
+        # The end of its run's retention period expires a hold early, and the hour starts then.
+        expired_ms = min(client.until_ms, self.purged_ms.get(client.run, client.until_ms))
+        return lost or expired_ms + 3_600_000 <= self.driver.lease_ms
 
     def withdraw(self) -> None:
         client = self._recent(lambda one: one.kind == "hold" and one.used is None and bool(one.waiting or one.received))
@@ -228,6 +230,9 @@ class Actions(Observer):
         self.ended_runs.add(run)
         assert self.do("scopes.cancel", scope_id=run).status == 200
         self.runs.append(self.do("scopes.create")["id"])
+
+    def purge(self) -> None:
+        assert self.do("purges.create", older_than_seconds=0).status == 201
 
     def pass_time(self) -> None:
         self.driver.advance(self.random.choice([1, 19, 250, 999, 1_000, 2_500, 5_000, 5_000]))

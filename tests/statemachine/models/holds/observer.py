@@ -27,12 +27,14 @@ class Observer:
 
     Attributes:
         ended_runs: The runs that were cancelled.
+        purged_ms: The lease time at which each of them was purged.
     """
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
         self.model = Reference(driver.wall_ms)
         self.ended_runs: set[str] = set()
+        self.purged_ms: dict[str, int] = {}
         self._keys: dict[str, Resource] = {}  # by the ID of the key's record
 
     def rows(self, table: Any) -> Any:
@@ -46,6 +48,9 @@ class Observer:
         model, before = self.model, {waiter.id: waiter for waiter in self.rows(WAITERS).all()}
         model.advance(self.driver.wall_ms)
         results = self.driver.apply(operations)
+        for run in self.ended_runs:
+            if run not in self.rows(RUNS):
+                self.purged_ms.setdefault(run, self.driver.lease_ms)
         for record in [*self.rows(QUOTAS).all(), *self.rows(POOLS).all()]:
             if record.key is not UNSET:
                 self._keys[record.id] = record.key.parent_id, record.key.name
