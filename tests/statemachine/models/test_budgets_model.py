@@ -51,7 +51,7 @@ def asked(cents: Fraction) -> dict[str, str]:
 class Held:
     """One reservation. `answers` maps an action and work key to the requested amount and the response."""
 
-    run: int
+    run: int | None
     amount: Fraction
     settle_by_ms: int | None
     begun_ms: int
@@ -100,6 +100,7 @@ class BudgetsModel(RuleBasedStateMachine):
         self.runs = [str(self.driver.do("scopes.create")["id"]) for _ in range(2)]
         self.ended_ms: dict[int, int] = {}
         self.ids: list[tuple[str, str]] = []  # budget, reservation
+        self.direct: dict[tuple[str, str], str] = {}  # the reservation of each budget's direct charges, by work key
 
     # ------------------------------------------------------------------ effects of time
 
@@ -225,6 +226,27 @@ class BudgetsModel(RuleBasedStateMachine):
         held.answers["settle", key] = amount, expected
         assert self.warned() == (book.over_soft() and not before)
 
+    @rule(which=WHICH, run=WHICH, amount=AMOUNTS, key=KEYS)
+    def charge(self, which: int, run: int, amount: Fraction, key: str) -> None:
+        self.tick()
+        budget_id, book = list(self.books.items())[which]
+        before = book.over_soft()
+        given = {"scope_id": self.runs[run], "holder": "ann", "amount": dollars(amount), "work_key": key}
+        result = self.driver.do("budgets.charge", budget_id=budget_id, **given)
+        if (first := book.held.get(self.direct.get((budget_id, key), ""))) is not None:
+            assert self.answered(result, first, "settle", key, amount)
+            return
+        id_, charged = result["reservationId"], min(amount, HUGE - book.spent() - book.reserved())
+        amounts = both(charged=charged, uncharged=amount - charged, remaining=Fraction())
+        assert result.body == {"reservationId": id_, "state": "SETTLED", **amounts}
+        held = Held(None if self.forgotten(run) else run, Fraction(), None, self.now(), charged=charged)
+        self.end(held, "SETTLED")
+        held.answers["settle", key] = amount, result.body
+        book.held[id_], self.direct[budget_id, key] = held, id_
+        book.charges.append(charged)
+        self.ids.append((budget_id, id_))
+        assert self.warned() == (book.over_soft() and not before)
+
     @precondition(lambda self: self.ids)
     @rule(back=BACK, key=KEYS)
     def void(self, back: int, key: str) -> None:
@@ -318,7 +340,7 @@ class BudgetsModel(RuleBasedStateMachine):
                 one = shown[id_]
                 assert one["state"] == held.state
                 assert both(amount=held.amount, reserved=held.left, spent=held.charged).items() <= one.items()
-                assert one["scopeId"] == self.runs[held.run]
+                assert one["scopeId"] == ("" if held.run is None else self.runs[held.run])
                 stale = held.state == "ACTIVE" and held.settle_by_ms is None
                 assert one["stale"] == (stale and held.begun_ms + 3_600_000 <= self.now())
 

@@ -255,6 +255,12 @@ export interface components {
             softLimitMinor?: string | null;
             resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
         };
+        BudgetsChargeRequest: {
+            scopeId: string;
+            holder: string;
+            amount: string;
+            workKey: string;
+        };
         BudgetsCreateRequest: {
             name: string;
             currency: string;
@@ -1783,6 +1789,10 @@ export interface components {
             "PATCH /budgets/{budgetId}": {
                 body: components["schemas"]["BudgetsChangeRequest"];
                 response: components["schemas"]["BudgetSettings"];
+            };
+            "POST /budgets/{budgetId}/charge": {
+                body: components["schemas"]["BudgetsChargeRequest"];
+                response: components["schemas"]["Settled"];
             };
             "POST /budgets/{budgetId}/reserve": {
                 body: components["schemas"]["BudgetsReserveRequest"];

@@ -1,4 +1,4 @@
-"""Operations on reservations: reserve, settle and void.
+"""Operations on reservations: reserve, settle, void and charge directly.
 
 Settling and voiding are idempotent by work key. A retry with the same reservation, action and work key returns the
 first response, even after the reservation has ended. A retry with a different amount fails with IDEMPOTENCY_CONFLICT.
@@ -16,7 +16,9 @@ from runstate_statemachine.primitives.budgets import amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import (
     ACTIVE,
+    BY_CHARGE_KEY,
     PARTS_MAX,
+    RESERVATIONS,
     SETTLE,
     VOID,
     Reservation,
@@ -24,6 +26,7 @@ from runstate_statemachine.primitives.budgets.reservations import (
 )
 from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.schema.errors import (
     CONFLICT,
     DEADLINE_EXCEEDED,
@@ -93,6 +96,22 @@ class Settle(Request, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         amounts.require_either("amountMinor", self.amount_minor, self.amount)
+
+
+class Charge(Request, frozen=True):
+    """Charge a budget directly.
+
+    Attributes:
+        scope_id: The run in which the money was spent. It may have ended or been purged.
+        amount: Exact, in major units.
+        work_key: Identifies this charge among the direct charges of the budget.
+    """
+
+    budget_id: Id
+    scope_id: Id
+    holder: Name
+    amount: Exact
+    work_key: Key
 
 
 class Void(Request, frozen=True):
@@ -190,13 +209,35 @@ def settle(context: Context, request: Settle) -> Settled:
             _require_active(context, reservation)
             _require_covered(context, budget, reservation, amount, request.allow_overrun)
         stored = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
-    elif stored.amount != amount:
-        first, now = amounts.text(stored.amount, budget.scale), amounts.text(amount, budget.scale)
-        raise ApiError(
-            IDEMPOTENCY_CONFLICT,
-            f"workKey {request.work_key!r} already settled {first} {budget.currency}, not {now}; use a new workKey",
-            **amounts.facts(context, budget.scale, amount=stored.amount),
-        )
+    _require_same_amount(context, budget, stored, amount)
+    return _settle_response(context, budget, stored)
+
+
+@operation(
+    "budgets.charge",
+    "POST /budgets/{budgetId}/charge",
+    idempotent=True,
+    urgent=True,
+    errors=(NOT_FOUND, IDEMPOTENCY_CONFLICT),
+    events=("budget.reserved", "budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
+    since=3,
+)
+def charge(context: Context, request: Charge) -> Settled:
+    """Record the cost of finished work whose reservation is already settled or gone.
+
+    The amount is charged in full, even above the budget's limit and while new work is rejected. It is recorded as a
+    settled reservation. A retry with the same `workKey` charges nothing more, for as long as that is retained.
+    """
+    budget = budgets.find(context, request.budget_id)
+    amount, key = amounts.parse("amount", request.amount, budget.scale), request.work_key
+    reservation = context.rows(RESERVATIONS).find(BY_CHARGE_KEY, (budget.id, key))
+    if reservation is None:
+        scope_id = _run_or_heir(context, request.scope_id)
+        reservation = reservations.reserve(context, budget, scope_id, request.holder, 0, charge_key=key)
+        stored = reservations.settle(context, reservation, amount, key, final=True)
+    else:
+        stored = context.rows(reservations.RESPONSES)[reservation.id, SETTLE, key]
+        _require_same_amount(context, budget, stored, amount)
     return _settle_response(context, budget, stored)
 
 
@@ -229,6 +270,24 @@ def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Bud
         raise ApiError(VALIDATION_FAILED, "amount: give either amount or amountMinor, not both")
     amount = amounts.join(minor("amountMinor", request.amount_minor))  # checked before the budget is looked up
     return budgets.find(context, request.budget_id), amount
+
+
+def _run_or_heir(context: Context, scope_id: str) -> str:
+    """Return the ID of the run, of the ancestor that took over its spending, or "" if the space has neither."""
+    while (tombstone := context.rows(TOMBSTONES).get(scope_id)) is not None:
+        scope_id = tombstone.ancestor_id
+    run = context.rows(runs.RUNS).get(scope_id)
+    return run.id if run is not None and run.space == context.space else ""
+
+
+def _require_same_amount(context: Context, budget: Budget, stored: StoredResponse, amount: int) -> None:
+    if stored.amount != amount:
+        first, now = amounts.text(stored.amount, budget.scale), amounts.text(amount, budget.scale)
+        raise ApiError(
+            IDEMPOTENCY_CONFLICT,
+            f"workKey {stored.work_key!r} already settled {first} {budget.currency}, not {now}; use a new workKey",
+            **amounts.facts(context, budget.scale, amount=stored.amount),
+        )
 
 
 def _require_active(context: Context, reservation: Reservation) -> None:

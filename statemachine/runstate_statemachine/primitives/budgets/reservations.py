@@ -8,7 +8,8 @@ reservations, so it always agrees with the records.
 A reservation can ask to be charged instead of released when it expires, because a provider bills a caller that has
 crashed. That charge is provisional: one final settlement replaces it.
 
-After a run ends, it accepts no new reservations, but existing ones can still be settled or voided.
+After a run ends, it accepts no new reservations, but existing ones can still be settled or voided. A cost that has no
+reservation left is a direct charge: an empty reservation that one operation creates and settles.
 
 The response to each settle or void request is stored under its work key for as long as the reservation is kept, so that
 a retry gets the same response. Ended reservations and stored responses do not affect the balance.
@@ -33,7 +34,7 @@ from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record, time_text
-from runstate_statemachine.store.tables import Due, Ordered, Sum, Table, Topic
+from runstate_statemachine.store.tables import Due, Ordered, Sum, Table, Topic, Unique
 from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 ACTIVE = "ACTIVE"
@@ -47,6 +48,7 @@ class Reservation(Record, frozen=True):
 
     Attributes:
         number: Increases with every reservation.
+        scope_id: The run. Empty for a direct charge whose run and its ancestors are gone.
         amount_minor: The amount originally reserved.
         left_minor: The amount still held, or 0 once the reservation has ended.
         charged_minor: The total charged. An overrun can take it above the amount.
@@ -57,6 +59,7 @@ class Reservation(Record, frozen=True):
         provisional_period: The budget's `resets` at the time of that charge.
         model: The model that the money is spent on, for `spending`.
         heir_id: The nearest ancestor that was kept when the run was purged. It took over the run's spending.
+        charge_key: The work key of the direct charge that created this reservation.
     """
 
     id: str
@@ -79,6 +82,7 @@ class Reservation(Record, frozen=True):
     provisional_period: int | UnsetType = UNSET
     model: str | UnsetType = UNSET
     heir_id: str | UnsetType = UNSET
+    charge_key: str | UnsetType = UNSET
 
     @property
     def charged_run_id(self) -> str:
@@ -103,6 +107,11 @@ class Reservation(Record, frozen=True):
         return self.state != SETTLED or self.provisional_minor is not UNSET
 
     @property
+    def is_late(self) -> bool:
+        """Whether it has expired or is a direct charge. A client needs this record to be charged exactly once."""
+        return self.state == RELEASED or self.provisional_minor is not UNSET or self.charge_key is not UNSET
+
+    @property
     def release_at_ms(self) -> int | None:
         """When an active reservation is released. One that is charged instead holds its money until the sweep."""
         return self.settle_by_ms if self.state == ACTIVE and not self.charge_on_expiry else None
@@ -125,9 +134,14 @@ BY_SETTLE_BY: Ordered[Reservation] = Ordered(
 NEWEST: Ordered[Reservation] = Ordered(
     group=lambda r: (r.budget_id, r.state in (ACTIVE, RELEASED)), order=lambda r: -r.number
 )
+# Ended reservations are in one of these two.
 ENDED: Ordered[Reservation] = Ordered(
-    group=lambda r: None if r.state == ACTIVE else r.space, order=lambda r: (r.ended_at_ms, r.number)
+    group=lambda r: None if r.state == ACTIVE or r.is_late else r.space, order=lambda r: (r.ended_at_ms, r.number)
 )
+ENDED_LATE: Ordered[Reservation] = Ordered(
+    group=lambda r: r.space if r.state != ACTIVE and r.is_late else None, order=ENDED.order
+)
+BY_CHARGE_KEY: Unique[Reservation] = Unique(by=lambda r: None if r.charge_key is UNSET else (r.budget_id, r.charge_key))
 IN_RUN: Ordered[Reservation] = Ordered(
     group=lambda r: r.scope_id if r.state == ACTIVE else None, order=lambda r: r.number
 )
@@ -208,7 +222,7 @@ RESPONSES = Table(
 RELEASED_RETENTION_MS = 86_400_000  # wall time
 ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, for settled and voided reservations
 RETRY_RETENTION_MS = 15 * 60_000  # the same if their run is purged early; a settlement can still be retried
-ENDED_MAX = 250_000  # ended reservations per space; the oldest are evicted first
+ENDED_MAX = 250_000  # per space; the oldest are evicted. From feature level 3, ENDED and ENDED_LATE count separately
 PARTS_MAX = 10_000  # partial settlements per reservation
 OVERDUE_MAX = 256  # overdue but unswept reservations of a budget that one operation examines
 STEP_RECORDS = 256  # records that one purge step deletes
@@ -235,6 +249,7 @@ def reserve(
     *,
     charge_on_expiry: bool = False,
     model: str | UnsetType = UNSET,
+    charge_key: str | UnsetType = UNSET,
 ) -> Reservation:
     """Reserve an amount. `shortage` must have returned None."""
     budget = current(context, budget)
@@ -252,6 +267,7 @@ def reserve(
         settle_by_ms=settle_by_ms,
         charge_on_expiry=charge_on_expiry or UNSET,
         model=model,
+        charge_key=charge_key,
         **amounts.stored(amount=amount, left=amount),
     )
     context.rows(RESERVATIONS).put(created)
@@ -380,11 +396,17 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
     )
     rows.put(ended)
     budgets.wake_waiter(context, ended.budget_id)
-    if rows.count(ENDED, ended.space) > ENDED_MAX:
-        oldest = rows.first(ENDED, ended.space)
+    counted = (ENDED, ENDED_LATE) if context.feature_level < 3 else (ENDED_LATE if ended.is_late else ENDED,)
+    if sum(rows.count(index, ended.space) for index in counted) > ENDED_MAX:
+        oldest = _oldest(context, ended.space, *counted)
         assert oldest is not None
         _delete(context, oldest, EVICT_BATCH_MAX)
     return ended
+
+
+def _oldest(view: View, space: str, *indexes: Ordered[Reservation]) -> Reservation | None:
+    firsts = [view.rows(RESERVATIONS).first(index, space) for index in indexes]
+    return min((one for one in firsts if one is not None), key=ENDED.order, default=None)
 
 
 def _require_covered(view: View, budget: Budget) -> int:
@@ -405,7 +427,7 @@ def _emit(
     context.emit(
         type_,
         ("budget", budget.id),
-        reservation.scope_id,
+        reservation.scope_id or None,
         name=budget.name,
         reservationId=reservation.id,
         holder=reservation.holder,
@@ -502,7 +524,7 @@ def topics(budget_id: str) -> tuple[Topic, ...]:
 def _run_if_closed(reservation: Reservation) -> str | None:
     """Return the run of a reservation that its client has ended, if it is kept for longer than retries need."""
     kept_ms = (reservation.forget_at_ms or 0) - (reservation.ended_at_ms or 0)
-    return reservation.scope_id if kept_ms > RETRY_RETENTION_MS and reservation.provisional_minor is UNSET else None
+    return reservation.scope_id if kept_ms > RETRY_RETENTION_MS and not reservation.is_late else None
 
 
 CLOSED_IN_RUN: Ordered[Reservation] = Ordered(
@@ -522,7 +544,18 @@ RESERVATIONS = Table(
     space=lambda r: r.space,
     weight=lambda r: 512 + len(r.holder) + len(r.model or ""),
     topic=lambda r: r.budget_id,
-    indexes=(RESERVED, ACTIVE_COUNT, BY_SETTLE_BY, NEWEST, ENDED, IN_RUN, CLOSED_IN_RUN, AWAITING_FINAL_IN_RUN),
+    indexes=(
+        RESERVED,
+        ACTIVE_COUNT,
+        BY_SETTLE_BY,
+        NEWEST,
+        ENDED,
+        ENDED_LATE,
+        BY_CHARGE_KEY,
+        IN_RUN,
+        CLOSED_IN_RUN,
+        AWAITING_FINAL_IN_RUN,
+    ),
     due=(Due("reservations.turn", "wall", at=next_deadline_ms, run=_expire_or_purge),),
 )
 
@@ -538,7 +571,7 @@ def _expire_in_run(context: Context, scope_id: str, budget: int) -> int:
 def _remove_closed(context: Context, scope_id: str, budget: int) -> int:
     """Delete the settled and voided reservations of a run that is purged early, or schedule that for recent ones.
 
-    Expired reservations keep their retention period, because their clients may still report what they spent.
+    Late reservations keep their retention period, because their clients may still report what they spent.
     """
     if not runs.is_purged(context, context.rows(runs.RUNS)[scope_id]):
         return 0
@@ -567,7 +600,7 @@ def _pass_to_parent(context: Context, scope_id: str, budget: int) -> int:
 def _remove_in_space(context: Context, space: str, budget: int) -> int:
     """Delete a space's reservations. Its runs have already been purged, so none is active."""
     left = budget
-    while left > 0 and (oldest := context.rows(RESERVATIONS).first(ENDED, space)) is not None:
+    while left > 0 and (oldest := _oldest(context, space, ENDED, ENDED_LATE)) is not None:
         left -= _delete(context, oldest, left)
     return budget - left
 
