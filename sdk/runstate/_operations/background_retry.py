@@ -1,8 +1,8 @@
 """Finish requests in the background after an outage or a cancellation. For the private loop only.
 
 `create_or_undo` is for requests that take a resource away from other clients. If the caller never sees the response,
-the effect is undone. `send_with_retries` is for releases and charges, which are retried while the cluster is
-unavailable.
+the effect is undone. `send_with_retries` is for releases, which are retried while the cluster is unavailable.
+`send_charge` is for records of what was used, which are retried until the cluster accepts them.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from itertools import chain, repeat
 from typing import Any
 
 from runstate._runtime.loop import private_loop
@@ -18,7 +19,8 @@ from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, passes
 
 RETRY_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
-CHARGE_RETRY_SECONDS = (1.0, 5.0, *[30.0] * 2880)  # a charge outlasts an outage of a day
+CHARGE_RETRY_SECONDS = (1.0, 5.0, 30.0)  # the last one repeats
+LASTING_CODES = ("OPERATIONS_EXHAUSTED", "SPACE_SUSPENDED")  # these end too, but too late for a caller that waits
 
 logger = logging.getLogger("runstate")
 
@@ -82,21 +84,40 @@ async def send_with_retries(call: Call, failure: str, pauses: Sequence[float] = 
         logger.warning("%s: %s", failure, error)
 
 
-async def send_charge(call: Call, failure: str) -> None:
-    """Like `send_with_retries`, for a record of what was used. It retries for longer, and warns of a delay."""
-    warned = False
+async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failure: str) -> None:
+    """Record what was used. After an outage or a temporary rejection, retry in the background until the client closes.
 
-    async def attempt() -> None:
-        nonlocal warned
+    Args:
+        call: Sends the request. Its argument says whether an earlier attempt may have been applied.
+        failure: The start of the warning that is logged, instead of raising, if the call is delayed or fails.
+    """
+    in_doubt = False
+
+    async def attempt() -> RunstateError | None:
+        """Return the error if the call must be retried."""
+        nonlocal in_doubt
         try:
-            await call()
-        except UnavailableError as error:
-            if not warned:
-                logger.warning("%s, retrying while the client is open: %s", failure, error)
-            warned = True
+            await call(in_doubt)
+        except RunstateError as error:
+            in_doubt |= isinstance(error, UnavailableError) and error.outcome_unknown
+            if passes(error) or error.code in LASTING_CODES:
+                return error
+            logger.warning("%s: %s", failure, error)
+        return None
+
+    async def retry() -> None:
+        try:
+            for seconds in chain(CHARGE_RETRY_SECONDS, repeat(CHARGE_RETRY_SECONDS[-1])):
+                await private_loop().pause(seconds)
+                if await attempt() is None:
+                    return
+        except asyncio.CancelledError:
+            logger.warning("%s: the process is exiting", failure)
             raise
 
-    await send_with_retries(attempt, failure, CHARGE_RETRY_SECONDS)
+    if (error := await attempt()) is not None:
+        logger.warning("%s, retrying while the client is open: %s", failure, error)
+        private_loop().spawn(retry())
 
 
 async def _retry_later(call: Call, failure: str, pauses: Sequence[float]) -> None:

@@ -2,23 +2,29 @@
 
 A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes longer
 is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the budget's limit.
+
+A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so waits
+while the cluster rejects new work.
 """
 
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo, send_charge, send_with_retries
 from runstate._operations.endings import send_end
 from runstate._operations.lookup import forget, get_by_name
-from runstate._runtime import money
+from runstate._runtime import clock, money
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import ConflictError, NotFoundError, StoppedError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time
+KEPT_SECONDS = 86_400.0  # from feature level 3, an expired reservation is kept for this long
 MINOR_MAX = 2**63 - 1
 UPGRADE = "Upgrade all nodes, then run `runstate cluster feature-level 2`."
 
@@ -76,17 +82,40 @@ async def _void(space: Space, budget: Budget, reservation_id: str) -> bool:
     return True
 
 
+@dataclass
+class _Payment:
+    """An amount to charge, and what its attempts share so that it is charged once.
+
+    Attributes:
+        held: The reservations to try.
+        work_key: Set from the first attempt at a direct charge on.
+    """
+
+    amount: int
+    held: list[str]
+    work_key: str | None = None
+
+
 class Charge:
     """The charge of one call to one budget.
 
     scope_id: the call's run. reservation_ids: those that came with the call; at most one belongs to this budget.
+    reserved_at: when the money was reserved, by `clock.now`, if that was not just now.
     """
 
-    def __init__(self, space: Space, budget: Budget, scope_id: str, reservation_ids: Sequence[str]) -> None:
+    def __init__(
+        self,
+        space: Space,
+        budget: Budget,
+        scope_id: str,
+        reservation_ids: Sequence[str],
+        reserved_at: float | None = None,
+    ) -> None:
         self.budget = budget
         self._space = space
         self._scope_id = scope_id
         self._reservation_ids = list(reservation_ids)
+        self._reserved_at = clock.now() if reserved_at is None else reserved_at
         self._charged = 0
 
     @property
@@ -105,42 +134,82 @@ class Charge:
             return
         self._charged += amount
         failure = f"budget {self.budget['name']!r}: failed to charge {money.text(amount)} {self.budget['currency']}"
-        await send_charge(lambda: self._charge_any(held, amount), failure)
+        payment = _Payment(amount, held)
+        await send_charge(lambda in_doubt: self._pay(payment, in_doubt), failure)
 
-    async def settle_expired(self, reservation_id: str, total: int, charged_at_expiry: int) -> None:
-        """Settle the reservation of a hold that the cluster has purged. Raises UnavailableError; can be retried."""
+    async def settle_expired(self, reservation_id: str, total: int, charged_at_expiry: int, in_doubt: bool) -> None:
+        """Settle the reservation of a hold that the cluster has purged. A step of a call under `send_charge`."""
         try:
             await self._charge(reservation_id, total)
         except ConflictError as error:
             logger.debug("the hold was settled by a request whose response was lost: %s", error)
         except NotFoundError:
-            await self.settle(total - charged_at_expiry)
+            if not (in_doubt and await self._is_kept_until_settled()):
+                await self.settle(total - charged_at_expiry)
+            elif await self._follow_name():
+                await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt)
 
     def _chargeable(self, total: int) -> int:
         return min(total, MINOR_MAX * money.minor_unit(self.budget["scale"]))
 
-    async def _charge_any(self, held: list[str], amount: int) -> None:
-        """Charge one of the reservations, or else a new one. That is added to `held`, so a retry charges once."""
-        for reservation_id in held:
-            try:
-                await self._charge(reservation_id, amount)
+    async def _is_kept_until_settled(self) -> bool:
+        """Return whether the reservation is so recent that it can be gone only if it was settled."""
+        return clock.now() - self._reserved_at < KEPT_SECONDS and await self._space.feature_level() >= 3
+
+    async def _pay(self, payment: _Payment, in_doubt: bool) -> None:
+        """Make one attempt to charge one of the reservations, or else the budget itself."""
+        if payment.work_key is None:
+            if await self._pay_held(payment, in_doubt):
                 return
+            if await self._space.feature_level() < 3:
+                await self._pay_new_reservation(payment)
+                return
+            payment.work_key = secrets.token_hex(16)
+        body = {
+            "scopeId": self._scope_id,
+            "holder": self._space.session.holder,
+            "amount": money.text(payment.amount),
+            "workKey": payment.work_key,
+        }
+        try:
+            await self._space.request("POST", f"/budgets/{self.budget['id']}/charge", body)
+        except NotFoundError:
+            if not await self._follow_name():
+                raise
+            payment.work_key = None
+            await self._pay(payment, in_doubt=False)
+
+    async def _pay_held(self, payment: _Payment, in_doubt: bool) -> bool:
+        """Return whether one of the reservations has been charged, now or by an attempt whose response was lost."""
+        for reservation_id in payment.held:
+            try:
+                await self._charge(reservation_id, payment.amount)
             except NotFoundError:
                 continue
             except ConflictError as error:
                 if error.details.get("state") not in ("RELEASED", "VOIDED"):
                     raise
+                in_doubt = False
+            else:
+                return True
+        if not (payment.held and in_doubt and await self._is_kept_until_settled()):
+            return False
+        return not await self._follow_name() or await self._pay_held(payment, in_doubt)
+
+    async def _pay_new_reservation(self, payment: _Payment) -> None:
+        """Charge an empty reservation. That is added to the payment, so a retry charges once."""
+        held = payment.held
         try:
             held.append(await self._reserve_nothing(self._scope_id))
         except (StoppedError, NotFoundError):  # an ended run accepts no reservation
             if await self._follow_name():
-                await self._charge_any(held, amount)
+                await self._pay(payment, in_doubt=False)
                 return
             run = {"name": "late-charge", "deadline": await self._space.timestamp_after(SETTLE_SECONDS)}
             scope_id = (await self._space.request("POST", "/scopes", run)).body["id"]
             held.append(await self._reserve_nothing(scope_id))
             await self._space.request("POST", f"/scopes/{scope_id}/complete", {})
-        await self._charge(held[-1], amount)
+        await self._charge(held[-1], payment.amount)
 
     async def _follow_name(self) -> bool:
         """Look the budget up again, and return whether a new one has replaced it. Raises NotFoundError."""

@@ -15,11 +15,11 @@ from runstate._operations.background_retry import send_charge
 from runstate._operations.budgets import Budget, Charge
 from runstate._operations.endings import send_end
 from runstate._operations.lookup import get_by_name
-from runstate._runtime import money
+from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import LeaseLostError
+from runstate.errors import LeaseLostError, NotFoundError
 
 _SHORTAGES = {  # by the kind of resource: its list in the requirements, and the cause of a timeout
     "allowance": ("quotas", "limit {!r} has too few units left or is in a cooldown"),
@@ -40,14 +40,15 @@ class Hold:
         self.lease = acquisition.lease
         self._acquisition = acquisition
         self._request = request
+        self._acquired_at = clock.now()
         budgets = request["requirements"].get("budgets", ())
         self._reservations = list(zip(budgets, acquisition.response["reservations"], strict=True))
 
     async def settle(self, fields: Mapping[str, Any]) -> None:
         """Report what was used, as the fields of a settle request, and release the rest.
 
-        The request continues if the caller is cancelled, and is retried in the background during an outage. Failures
-        are logged, not raised.
+        The request continues if the caller is cancelled, and is retried in the background until it is accepted.
+        Failures are logged, not raised.
         """
         if (sending := self._end("settle", fields)) is not None:
             await asyncio.shield(sending)
@@ -66,28 +67,28 @@ class Hold:
             return None
         self._acquisition.space.leases.end(self.lease)
         failure = f"failed to {action} {self.lease.label}"
-        sending = asyncio.create_task(send_charge(lambda: self._send(action, fields), failure))
+        sending = asyncio.create_task(send_charge(lambda in_doubt: self._send(action, fields, in_doubt), failure))
         private_loop().track(sending)
         return sending
 
-    async def _send(self, action: str, fields: Mapping[str, Any]) -> None:
+    async def _send(self, action: str, fields: Mapping[str, Any], in_doubt: bool) -> None:
         space, body = self._acquisition.space, {**fields, "token": self._acquisition.response["token"]}
         path, hold_id = f"{self._acquisition.path}/{action}", self._acquisition.response["holdId"]
         try:
             await send_end(space, f"{action}Hold", path, body, holdId=hold_id)
-        except LeaseLostError:
+        except (LeaseLostError, NotFoundError):
             if not self._reservations:
                 raise
-            # The hold was purged an hour after it expired. Its reservations are kept for longer.
+            # The hold or one of its reservations has been purged. The money is charged without the hold.
             costs = {each["name"]: each["amount"] for each in fields.get("budgets", ())}
             while self._reservations:
                 needed, reservation_id = self._reservations[-1]
                 reserved = money.parse(needed["reserve"], "reserve")
                 cost = 0 if action == "release" else money.parse(costs.get(needed["name"], needed["reserve"]), "amount")
-                charge = Charge(
-                    space, await get_by_name(space, "budgets", needed["name"]), self._request["scopeId"], []
-                )
-                await charge.settle_expired(reservation_id, cost, reserved if "onExpiry" in self._request else 0)
+                budget = await get_by_name(space, "budgets", needed["name"])
+                charge = Charge(space, budget, self._request["scopeId"], [], self._acquired_at)
+                charged = reserved if "onExpiry" in self._request else 0
+                await charge.settle_expired(reservation_id, cost, charged, in_doubt)
                 self._reservations.pop()  # so that a retry does not charge it again
 
 

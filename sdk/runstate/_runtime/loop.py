@@ -59,6 +59,7 @@ class PrivateLoop:
     def __init__(self) -> None:
         self._background: set[asyncio.Task[Any]] = set()
         self._daemons: set[asyncio.Task[Any]] = set()
+        self._pauses: set[asyncio.Future[None]] = set()
         self._failure: Exception | None = None
         self._on_stopped: Callable[[], None] = lambda: None
         started = _native.Latch()  # blocks other greenlets too, so that none starts a second loop
@@ -107,8 +108,19 @@ class PrivateLoop:
         task.add_done_callback(self._daemons.discard)
         task.add_done_callback(_log_failure)
 
+    async def pause(self, seconds: float) -> None:
+        """Sleep before a retry. `drain` ends the sleep, so that the request gets another attempt before shutdown."""
+        ended: asyncio.Future[None] = self.loop.create_future()
+        self._pauses.add(ended)
+        try:
+            await asyncio.wait([ended], timeout=seconds)
+        finally:
+            self._pauses.discard(ended)
+
     async def drain(self, within_seconds: float) -> None:
         """Wait up to `within_seconds` for the current background tasks."""
+        while self._pauses:
+            self._pauses.pop().set_result(None)
         if self._background:
             await asyncio.wait(set(self._background), timeout=within_seconds)
 

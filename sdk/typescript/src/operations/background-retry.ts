@@ -1,6 +1,6 @@
 /** Finishes requests in the background after an outage or an abort. */
 
-import { isOutage, mayHaveApplied } from '../codes.js';
+import { hasCode, isOutage, isTransient, mayHaveApplied } from '../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
 import { sleep } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
@@ -8,20 +8,15 @@ import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route } from '../transport/routes.js';
 
 const RETRY_SECONDS = [1, 5, 30, 120, 600];
-const CHARGE_RETRY_SECONDS = [1, 5, ...Array<number>(2880).fill(30)]; // a charge outlasts an outage of a day
+const CHARGE_RETRY_MS = { first: 1000, second: 5000, later: 30_000 };
+const LASTING_CODES = ['OPERATIONS_EXHAUSTED', 'SPACE_SUSPENDED']; // these end too, but too late for a caller that waits
 
 /**
  * Makes an idempotent call once, and retries it in the background if the cluster is unavailable. Never throws.
  *
  * @param failure The start of the warning if the call finally fails.
- * @param pauses The delay before each retry, in seconds.
  */
-export async function sendWithRetries(
-  space: Space,
-  failure: string,
-  call: () => Promise<unknown>,
-  pauses: readonly number[] = RETRY_SECONDS,
-): Promise<void> {
+export async function sendWithRetries(space: Space, failure: string, call: () => Promise<unknown>): Promise<void> {
   const attempt = async (isLast: boolean): Promise<boolean> => {
     try {
       await call();
@@ -33,25 +28,44 @@ export async function sendWithRetries(
   };
   if (await attempt(false)) return;
   space.session.background.spawn(async () => {
-    for (const [index, seconds] of pauses.entries()) {
+    for (const [index, seconds] of RETRY_SECONDS.entries()) {
       await sleep(seconds * 1000);
-      if (await attempt(index === pauses.length - 1)) return;
+      if (await attempt(index === RETRY_SECONDS.length - 1)) return;
     }
   });
 }
 
-/** Like `sendWithRetries`, for a call that records spending. It warns at the start of an outage, and retries longer. */
-export function sendCharge(space: Space, failure: string, call: () => Promise<unknown>): Promise<void> {
-  let warned = false;
-  const attempt = (): Promise<unknown> =>
-    call().catch((error: unknown) => {
-      if (isOutage(error) && !warned) {
-        space.session.warn(`${failure}, retrying while the process runs: ${describeError(error)}`);
-        warned = true;
-      }
-      throw error;
-    });
-  return sendWithRetries(space, failure, attempt, CHARGE_RETRY_SECONDS);
+/**
+ * Records what was used. After an outage or a temporary rejection, this retries in the background until the client is
+ * closed or the process ends. Never throws.
+ *
+ * @param failure The start of the warning if the call is delayed or fails.
+ * @param call Sends the request. Its argument says whether an earlier attempt may have been applied.
+ */
+export async function sendCharge(
+  { session }: Space,
+  failure: string,
+  call: (inDoubt: boolean) => Promise<unknown>,
+): Promise<void> {
+  let inDoubt = false;
+  /** Returns the error if the call must be retried. */
+  const attempt = async (): Promise<unknown> => {
+    try {
+      await call(inDoubt);
+    } catch (error) {
+      inDoubt ||= mayHaveApplied(error, undefined);
+      if (isTransient(error) || hasCode(error, ...LASTING_CODES)) return error;
+      session.warn(`${failure}: ${describeError(error)}`);
+    }
+    return undefined;
+  };
+  const retry = async (nextMs: number): Promise<void> => {
+    if (await attempt()) session.background.spawnLater(nextMs, () => retry(CHARGE_RETRY_MS.later));
+  };
+  const error = await attempt();
+  if (!error) return;
+  session.warn(`${failure}, retrying while the process runs: ${describeError(error)}`);
+  session.background.spawn(() => sleep(CHARGE_RETRY_MS.first).then(() => retry(CHARGE_RETRY_MS.second)));
 }
 
 /**

@@ -3,11 +3,16 @@
  *
  * A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes
  * longer is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the limit.
+ *
+ * A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so
+ * waits while the cluster rejects new work.
  */
 
+import { randomUUID } from 'node:crypto';
 import { checkCount, show } from '../arguments.js';
 import { ConfigError, ConflictError, NotFoundError, StoppedError } from '../errors.js';
 import { type Amount, decimalToMinor, formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
+import { elapsedSince, type Instant, instant } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { type Space, UPGRADE } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -17,6 +22,7 @@ import { sendAlone, type SendEnd } from './endings.js';
 import { getByName, uncache } from './lookup.js';
 
 export const SETTLE_MS = 3_600_000;
+const KEPT_MS = 86_400_000; // from feature level 3, an expired reservation is kept for this long
 const MINOR_MAX = 2n ** 63n - 1n;
 
 export type Budget = Wire<'BudgetSettings'>;
@@ -135,11 +141,21 @@ export function chargeable({ scale }: Budget, amount: bigint): bigint {
   return amount < most ? amount : most;
 }
 
+/** An amount to charge, and what its attempts share so that it is charged once. */
+interface Payment {
+  readonly amount: bigint;
+  /** The reservations to try. */
+  readonly held: string[];
+  /** Set from the first attempt at a direct charge on. */
+  workKey?: string | undefined;
+}
+
 /** The charge of one call to one budget. */
 export class Charge implements Account {
   readonly kind = 'budget';
   readonly #scopeId: string;
   readonly #reservationIds: string[];
+  readonly #reservedAt: Instant;
   #charged = 0n;
 
   /** At most one of `reservationIds`, which came with the call, belongs to this budget. */
@@ -148,7 +164,9 @@ export class Charge implements Account {
     public budget: Budget,
     scopeId: string,
     reservationIds: readonly string[],
+    reservedAt = instant(),
   ) {
+    this.#reservedAt = reservedAt;
     this.#scopeId = scopeId;
     this.#reservationIds = [...reservationIds];
   }
@@ -169,16 +187,19 @@ export class Charge implements Account {
     }
     this.#charged += amount;
     const failure = `budget '${budget.name}': failed to charge ${formatAmount(amount)} ${budget.currency}`;
-    await sendCharge(space, failure, () => this.#chargeAny(held, amount, send));
+    const payment = { amount, held };
+    await sendCharge(space, failure, (inDoubt) => this.#pay(payment, inDoubt, send));
   }
 
-  /** Replaces what the expiry of a hold has `charged` to one of its reservations. */
-  async settleExpired(reservationId: string, total: bigint, charged: bigint): Promise<void> {
+  /** Replaces what the expiry of a hold has `charged` to one of its reservations. A step of a `sendCharge` call. */
+  async settleExpired(reservationId: string, total: bigint, charged: bigint, inDoubt: boolean): Promise<void> {
     try {
       await this.#charge(reservationId, total);
     } catch (error) {
-      if (error instanceof NotFoundError) await this.settle(total - charged);
-      else if (!(error instanceof ConflictError)) throw error; // it was already settled
+      if (error instanceof ConflictError) return; // it was already settled
+      if (!(error instanceof NotFoundError)) throw error;
+      if (!(inDoubt && (await this.#isKeptUntilSettled()))) await this.settle(total - charged);
+      else if (await this.#followName()) await this.settleExpired(reservationId, total, charged, inDoubt);
     }
   }
 
@@ -195,16 +216,49 @@ export class Charge implements Account {
     return this.budget.id !== id;
   }
 
-  /** Charges one of the reservations, or else a new one. That is added to `held`, so that a retry charges once. */
-  async #chargeAny(held: string[], amount: bigint, send = sendAlone): Promise<void> {
-    for (const reservationId of held) {
+  /** Returns whether the reservation is so recent that it can be gone only if it was settled. */
+  async #isKeptUntilSettled(): Promise<boolean> {
+    return elapsedSince(this.#reservedAt) < KEPT_MS && (await this.space.featureLevel()) >= 3;
+  }
+
+  /** Makes one attempt to charge one of the reservations, or else the budget itself. */
+  async #pay(payment: Payment, inDoubt: boolean, send = sendAlone): Promise<void> {
+    const { space } = this;
+    if (payment.workKey === undefined) {
+      if (await this.#payHeld(payment, inDoubt, send)) return;
+      if ((await space.featureLevel()) < 3) return this.#payNewReservation(payment);
+      payment.workKey = randomUUID();
+    }
+    const { amount, workKey } = payment;
+    const body = { scopeId: this.#scopeId, holder: space.identity.holder, amount: formatAmount(amount), workKey };
+    try {
+      await space.call('POST /budgets/{budgetId}/charge', { params: { budgetId: this.budget.id }, body });
+    } catch (error) {
+      if (!(error instanceof NotFoundError && (await this.#followName()))) throw error;
+      payment.workKey = undefined;
+      await this.#pay(payment, false);
+    }
+  }
+
+  /** Returns whether one of the reservations has been charged, now or by an attempt whose response was lost. */
+  async #payHeld(payment: Payment, inDoubt: boolean, send = sendAlone): Promise<boolean> {
+    for (const reservationId of payment.held) {
       try {
-        return await this.#charge(reservationId, amount, send);
+        await this.#charge(reservationId, payment.amount, send);
+        return true;
       } catch (error) {
         const ended = error instanceof ConflictError && ['RELEASED', 'VOIDED'].includes(error.details.state as string);
-        if (!ended && !(error instanceof NotFoundError)) throw error;
+        if (ended) inDoubt = false;
+        else if (!(error instanceof NotFoundError)) throw error;
       }
     }
+    if (!(payment.held.length > 0 && inDoubt && (await this.#isKeptUntilSettled()))) return false;
+    return !(await this.#followName()) || this.#payHeld(payment, inDoubt);
+  }
+
+  /** Charges an empty reservation. That is added to the payment, so that a retry charges once. */
+  async #payNewReservation(payment: Payment): Promise<void> {
+    const { held, amount } = payment;
     const { space, budget } = this;
     const reserveNothing = async (scopeId: string): Promise<void> => {
       held.push((await reserve(space, budget, { scopeId, amount: 0n })).reservationId);
@@ -213,7 +267,7 @@ export class Charge implements Account {
       await reserveNothing(this.#scopeId);
     } catch (error) {
       if (!(error instanceof StoppedError || error instanceof NotFoundError)) throw error;
-      if (error instanceof NotFoundError && (await this.#followName())) return this.#chargeAny(held, amount);
+      if (error instanceof NotFoundError && (await this.#followName())) return this.#pay(payment, false);
       // An ended run accepts no reservation.
       const body = { name: 'late-charge', deadline: await space.timestampAfter(SETTLE_MS) };
       const { id: scopeId } = await space.call('POST /scopes', { body });

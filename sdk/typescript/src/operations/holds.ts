@@ -4,9 +4,10 @@
  * A hold is settled even if its lease was lost. The cluster then corrects what it charged at the expiry.
  */
 
-import { LeaseLostError } from '../errors.js';
+import { LeaseLostError, NotFoundError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { parseAmount } from '../money.js';
+import { instant } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { acquire, type Acquisition, LEASE_SECONDS, type Resource, type Shortage } from './acquire.js';
@@ -53,6 +54,7 @@ export class ResourceHold {
   readonly #lease: Lease;
   readonly #space: Space;
   readonly #granted: Granted;
+  readonly #acquiredAt = instant();
   #ending: Promise<void> | undefined;
 
   constructor(
@@ -77,25 +79,26 @@ export class ResourceHold {
 
   #end(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
     this.#lease.end();
-    return (this.#ending ??= sendCharge(this.#space, `failed to ${action} ${this.request.label}`, () =>
-      this.#send(action, used, send),
+    return (this.#ending ??= sendCharge(this.#space, `failed to ${action} ${this.request.label}`, (inDoubt) =>
+      this.#send(action, used, inDoubt, send),
     ));
   }
 
-  async #send(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
+  async #send(action: 'settle' | 'release', used: Settlement, inDoubt: boolean, send: SendEnd): Promise<void> {
     const [space, { holdId, token, reservations }] = [this.#space, this.#granted];
     const { scopeId, requirements, chargeOnExpiry } = this.request;
     try {
       await send(space, `${action}Hold`, { params: { holdId }, body: { ...used, token } });
     } catch (error) {
-      if (!(error instanceof LeaseLostError) || reservations.length === 0) throw error;
-      // The hold was purged an hour after it expired. Its reservations are kept for longer.
+      if (!(error instanceof LeaseLostError || error instanceof NotFoundError) || reservations.length === 0)
+        throw error;
+      // The hold or one of its reservations has been purged. The money is charged without the hold.
       while (reservations.length > 0) {
         const { name, reserve = '0' } = requirements.budgets![reservations.length - 1]!;
         const cost = action === 'release' ? 0 : (used.budgets?.find((each) => each.name === name)?.amount ?? reserve);
         const charged = chargeOnExpiry ? parseAmount(reserve, 'reserve') : 0n;
-        const charge = new Charge(space, await getByName(space, 'budgets', name), scopeId, []);
-        await charge.settleExpired(reservations.at(-1)!, parseAmount(cost, 'cost'), charged);
+        const charge = new Charge(space, await getByName(space, 'budgets', name), scopeId, [], this.#acquiredAt);
+        await charge.settleExpired(reservations.at(-1)!, parseAmount(cost, 'cost'), charged, inDoubt);
         reservations.pop(); // so that a retry does not charge it again
       }
     }

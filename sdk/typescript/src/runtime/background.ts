@@ -1,10 +1,17 @@
 /** Runs the cleanup that no caller waits for, such as releasing a grant whose caller has gone. */
 
-import { waitAtMost } from './clock.js';
+import { startTimer, waitAtMost } from './clock.js';
 import { attach, detach } from './detached.js';
 import { debug } from './log.js';
 
 const GRACE_MS = 3000; // how long the end of the process, or closing the client, waits for a task
+
+const delayed = new Map<() => void, Background>(); // the functions that start delayed tasks, and their owners
+let watchesExit = false;
+
+function startDelayed(owner?: Background): void {
+  for (const [start, each] of [...delayed]) if (each === (owner ?? each)) start();
+}
 
 export class Background {
   readonly #graces = new Set<Promise<void>>();
@@ -16,8 +23,23 @@ export class Background {
     this.#graces.add(grace);
   }
 
+  /** Spawns a task after a delay, or earlier if the client is closed or the process has nothing else to do. */
+  spawnLater(ms: number, task: () => Promise<unknown>): void {
+    const start = (): void => {
+      cancel();
+      delayed.delete(start);
+      this.spawn(task);
+    };
+    const cancel = detach(() => startTimer(ms, start));
+    delayed.set(start, this);
+    // Only once, or a task that delays itself again would keep the process from ending.
+    if (!watchesExit) process.once('beforeExit', () => startDelayed());
+    watchesExit = true;
+  }
+
   /** Waits until each task has ended or used its grace period. */
   async drain(): Promise<void> {
+    startDelayed(this);
     await Promise.all(this.#graces);
   }
 }

@@ -1,0 +1,98 @@
+// A charge is recorded exactly once, however its attempts are rejected or their responses lost.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { startProgram } from '../support/program.js';
+import { json } from '../support/proxy.js';
+import { eventually } from '../support/server.js';
+import { gated, startClient } from '../support/verbs.js';
+
+const priced = { reserve: 1, limit: 9, cost: Number };
+const rejection = (status, code) => json(status, { error: { code, message: 'rejected' } });
+const on = (pattern, fault) => (request) => (pattern.test(request.path) ? fault : undefined);
+
+describe('a late charge', { concurrency: true }, () => {
+  /** Makes a call that costs 3, and returns while `fault` applies. `before` runs during the call. */
+  async function call(t, { featureLevel, options, fault, before }) {
+    const started = await startClient(t, { featureLevel });
+    const [{ proxy, client }, work] = [await started.proxied({ retries: 0 }), gated()];
+    const running = client.budget('llm', work, { ...priced, ...options })();
+    await work.started;
+    await before?.(started.server);
+    proxy.fault = fault;
+    work.resolve(3);
+    await running;
+    return { ...started, proxy, client };
+  }
+
+  async function outlastReservation(server) {
+    await server.advance(3700);
+    await server.advance(90_000);
+  }
+
+  it('needs no new work if its reservation is gone', async (t) => {
+    const fault = on(/\/(reserve|scopes)$/, rejection(507, 'RESOURCE_EXHAUSTED'));
+    const { balance, server } = await call(t, { fault, before: outlastReservation });
+    assert.deepEqual([await balance(), server.warnings], [{ spent: 3, reserved: 0 }, []]);
+  });
+
+  for (const [featureLevel, path, fault] of [
+    [2, /reserve$/, rejection(507, 'RESOURCE_EXHAUSTED')],
+    [2, /reserve$/, rejection(429, 'OPERATIONS_EXHAUSTED')],
+    [3, /settle$/, rejection(429, 'SERVICE_RATE_LIMITED')],
+    [3, /charge$/, rejection(403, 'SPACE_SUSPENDED')],
+    [3, /charge$/, 'lose-response'],
+  ]) {
+    it(`is retried at level ${featureLevel} after ${fault.body ?? fault}`, async (t) => {
+      const before = outlastReservation;
+      const { balance, server, proxy, client } = await call(t, { featureLevel, fault: on(path, fault), before });
+      assert.match(server.warnings.join(), /failed to charge 3 USD, retrying/);
+      proxy.fault = () => undefined;
+      await client.close();
+      assert.deepEqual(await balance(), { spent: 3, reserved: 0 });
+    });
+  }
+
+  for (const options of [{}, { onExpiry: 'charge' }]) {
+    for (const fault of ['reset', 'lose-response']) {
+      it(`counts once after a fault (${fault}) and a purge, with ${JSON.stringify(options)}`, async (t) => {
+        const { balance, server, proxy, client, rs } = await call(t, { options, fault: on(/settle$/, fault) });
+        const scopeId = await client.runId();
+        await rs.scope(scopeId).cancel();
+        await server.advance(7200);
+        const { id } = await server.http('POST', '/purges', { scopeId });
+        await eventually(async () => (await server.http('GET', `/purges/${id}`)).purged);
+        proxy.fault = () => undefined;
+        await client.close();
+        assert.deepEqual(await balance(), { spent: 3, reserved: 0 });
+      });
+    }
+  }
+
+  it('is made without the hold if the reservation of that is gone', async (t) => {
+    const fault = on(/settle$/, rejection(404, 'NOT_FOUND'));
+    const { balance } = await call(t, {
+      options: { onExpiry: 'charge' },
+      fault,
+      before: (server) => server.advance(60),
+    });
+    assert.deepEqual(await balance(), { spent: 3, reserved: 0 });
+  });
+
+  for (const ending of ['await rs.close()', '']) {
+    it(`gets a last attempt when ${ending ? 'the client is closed' : 'the process ends'}`, async (t) => {
+      const { balance, server, proxied } = await startClient(t);
+      const { proxy } = await proxied();
+      let attempts = 0;
+      proxy.fault = ({ path }) => (/settle$/.test(path) && ++attempts < 3 ? rejection(429, 'RATE_LIMITED') : undefined);
+      const source = `
+        import { Runstate } from 'runstate-cluster-sdk';
+        const rs = new Runstate();
+        await rs.budget('llm', () => 3, { reserve: 1, limit: 9, cost: Number })();
+        ${ending && 'await new Promise((resolve) => setTimeout(resolve, 1500));'}
+        ${ending}`;
+      const program = startProgram(t, source, { ...server.env, RUNSTATE_ENDPOINTS: proxy.url });
+      assert.deepEqual([await program.exited, await balance()], [0, { spent: 3, reserved: 0 }]);
+    });
+  }
+});

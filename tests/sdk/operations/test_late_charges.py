@@ -1,0 +1,139 @@
+"""A charge is recorded exactly once, however its attempts are rejected or their responses lost."""
+
+import re
+
+import pytest
+
+from chaos.harness.waiting import eventually
+from runstate import UnavailableError
+from runstate._operations import background_retry, charges
+from runstate._runtime.loop import private_loop, run_sync
+from runstate._session.session import Space
+from runstate.codes import map_error
+from runstate.testing import server
+
+HOLD = pytest.mark.parametrize("options", [{}, {"on_expiry": "charge"}], ids=["reservation", "hold"])
+
+
+@pytest.fixture
+def faults(monkeypatch):
+    """Maps a pattern of paths to an error code, "lost request" or "lost response". Only `retry` starts a retry."""
+    active, send = {}, Space.request
+
+    async def request(space, method, path, *arguments, **options):
+        fault = next((fault for pattern, fault in active.items() if re.search(pattern, path)), None)
+        if fault is None:
+            return await send(space, method, path, *arguments, **options)
+        if not fault.startswith("lost"):
+            raise map_error(fault, 0, "rejected")
+        if fault == "lost response":
+            await send(space, method, path, *arguments, **options)
+        error = UnavailableError(fault, status=503)
+        error.outcome_unknown = True
+        raise error
+
+    monkeypatch.setattr(Space, "request", request)
+    monkeypatch.setattr(background_retry, "CHARGE_RETRY_SECONDS", (3600.0,))
+    return active
+
+
+def retry(faults):
+    """End the faults, and make the attempt that closing the client would make."""
+    faults.clear()
+    run_sync(private_loop().drain(20))
+
+
+def spent(rs):
+    return rs.scopes.create().budget("x").status()["spent"]
+
+
+def block_paid_at_shutdown(rs, before_end, **options):
+    """Run a block that is charged its reservation of 1 while it runs, and then costs 5."""
+    unpaid = set()
+    token = charges.UNPAID.set(unpaid)
+    with rs.budget("x", reserve=1, limit=2, **options) as call:
+        charges.UNPAID.reset(token)
+        run_sync(charges.pay_unfinished(unpaid))
+        before_end()
+        call.report_cost(5)
+
+
+@HOLD
+def test_cost_without_a_reservation_needs_no_new_work(faults, options):
+    with server() as memory:
+        rs = memory.client()
+        block_paid_at_shutdown(rs, lambda: faults.update({"^(?!.*/charge$)": "RESOURCE_EXHAUSTED"}), **options)
+        faults.clear()
+        assert spent(rs) == "5.00"
+
+
+@pytest.mark.parametrize(
+    ("level", "path", "fault"),
+    [
+        (2, "/reserve", "RESOURCE_EXHAUSTED"),
+        (2, "/reserve", "OPERATIONS_EXHAUSTED"),
+        (2, "/reserve", "RATE_LIMITED"),
+        (2, "/settle", "lost response"),
+        (3, "/charge", "SPACE_SUSPENDED"),
+        (3, "/charge", "lost response"),
+    ],
+)
+def test_cost_without_a_reservation_is_retried(faults, caplog, level, path, fault):
+    with server(feature_level=level) as memory:
+        rs = memory.client()
+        block_paid_at_shutdown(rs, lambda: faults.update({path: fault}))
+        assert "failed to charge 4 USD, retrying" in caplog.text
+        retry(faults)
+        assert spent(rs) == "5.00"
+
+
+def test_settlements_of_stacked_decorators_outlast_an_overloaded_node(faults):
+    with server() as memory:
+        rs = memory.client()
+        ask = rs.budget("x", reserve=1, limit=9, cost=int)(rs.limit("x", lambda: 3, max=9, per="day", cost=int))
+        ask()
+        faults["/calls/end|/settle"] = "SERVICE_RATE_LIMITED"
+        ask()
+        assert spent(rs) == "3.00"
+        retry(faults)
+        assert (spent(rs), rs.scopes.create().quota("x").status()["consumed"]) == ("6.00", 6)
+
+
+@HOLD
+@pytest.mark.parametrize("fault", ["lost request", "lost response"])
+def test_retry_hours_after_a_purge_charges_once(faults, options, fault):
+    with server() as memory:
+        rs = memory.client()
+        run = rs.run_id()
+        with rs.budget("x", reserve=1, limit=9, **options) as call:
+            call.report_cost(3)
+            faults["/settle"] = fault
+        rs.stop()
+        memory.advance("2h")
+        purge = run_sync(rs._space.request("POST", "/purges", {"scopeId": run})).body["id"]
+        eventually(
+            lambda: run_sync(rs._space.request("GET", f"/purges/{purge}")).body["purged"],
+            within_seconds=20,
+            what="the run is purged",
+        )
+        retry(faults)
+        assert spent(rs) == "3.00"
+
+
+def test_hold_whose_reservation_is_gone_is_charged(faults):
+    with server() as memory:
+        rs = memory.client()
+        with rs.budget("x", reserve=1, limit=9, on_expiry="charge") as call:
+            call.report_cost(3)
+            memory.advance(60)
+            faults["/settle"] = "NOT_FOUND"
+        assert spent(rs) == "3.00"
+
+
+def test_permanent_rejection_is_logged_and_not_retried(faults, caplog):
+    with server() as memory:
+        rs = memory.client()
+        with rs.budget("x", reserve=1, limit=9):
+            faults["/settle"] = "UNAUTHENTICATED"
+        retry(faults)
+        assert (spent(rs), caplog.messages) == ("0.00", ["budget 'x': failed to charge 1 USD: rejected"])
