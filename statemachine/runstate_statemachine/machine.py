@@ -56,6 +56,7 @@ from runstate_statemachine.tenancy.metering import EntryMeter
 
 SWEPT_MAX = 256  # due items of one clock that one entry processes
 CHANGED_MAX = 16_384  # a sweep stops early after this many record changes; one item can make 1,000
+CHANGED_BYTES_MAX = 2 << 20  # from feature level 3, also after changing records of this `Table.size`
 # Every replica raises these for the same state. Node-local errors (memory, files, stack depth) stop the process.
 DETERMINISTIC_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 
@@ -317,10 +318,10 @@ class Machine:
             return
         failed: list[tuple[str, Any]] = []
         context = self._context("", SYSTEM, position, entropy)
-        begun = len(self.store.changes)
+        begun, size, by_size = len(self.store.changes), 0, self.feature_level >= 3
         for _ in range(SWEPT_MAX):
             item = items.first(now_ms)
-            if item is None or len(self.store.changes) - begun >= CHANGED_MAX:
+            if item is None or len(self.store.changes) - begun >= CHANGED_MAX or size >= CHANGED_BYTES_MAX:
                 break
             _, kind, key = item
             table, due = DUE_KINDS[kind]
@@ -332,6 +333,8 @@ class Machine:
                 assert items.first(now_ms) != item, f"{kind} did not clear or postpone the deadline of {key!r}"
                 self.store.require_writable(mark)
                 self._may_need_room.add(context.space)
+                if by_size:
+                    size += self.store.changed_bytes(mark)
             except (ApiError, *DETERMINISTIC_ERRORS) as error:
                 self.store.undo(mark, event_mark)
                 self.internal_errors += 1

@@ -66,6 +66,7 @@ AUDIT = Table(
     "audit",
     AuditRecord,
     key=lambda a: (a.number,),
+    size=lambda a: len(a.request) + len(a.answer),
     indexes=(NEWEST, NEWEST_OF_SPACE, OLDEST),
     due=(Due("audit.forget", "wall", at=lambda a: a.at_ms + RETENTION_MS, run=_purge),),
 )

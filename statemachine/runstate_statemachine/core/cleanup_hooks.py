@@ -9,7 +9,8 @@ A primitive registers its hooks next to its table:
 - `remove` runs when the run is purged. It deletes all of the run's records.
 - `in_use` says whether a client still holds something in an ended run, which must then not be purged early.
 
-Each call gets a budget of records to change. A hook is called repeatedly until it changes fewer than that.
+Each call gets a budget of records to change. A hook is called repeatedly until it changes fewer than that. A large
+record counts as several (see `take`).
 
 Hooks run in the order of their names, so a name must never change. A hook must be idempotent and must tolerate that
 other primitives' records are already gone. It finds its records through an index, never by a scan.
@@ -19,7 +20,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
 from typing import TypeAlias, TypeVar
 
 from runstate_statemachine.core.context import Context, View
@@ -29,6 +29,8 @@ from runstate_statemachine.store.tables import Ordered, Table
 R = TypeVar("R", bound=Record)
 Step: TypeAlias = Callable[[Context, str, int], int]  # (context, run or space ID, budget) -> records changed
 Check: TypeAlias = Callable[[View, str], bool]  # (view, run ID)
+
+BYTES_PER_RECORD = 4_096  # from feature level 3, each full multiple of this in `Table.size` counts as another record
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +56,24 @@ def register_space(name: str, remove: Step) -> None:
     SPACE_HOOKS[name] = remove
 
 
+def take(context: Context, table: Table[R], index: Ordered[R], group: str, budget: int) -> tuple[list[R], int]:
+    """Return the first records of an index group that the budget covers, and how much of the budget they use."""
+    found: list[R] = []
+    records, by_size, spent = context.rows(table).ordered(index, group), context.feature_level >= 3, 0
+    while spent < budget and (record := next(records, None)) is not None:
+        found.append(record)
+        spent += 1 + (table.size(record) // BYTES_PER_RECORD if by_size else 0)
+    return found, min(spent, budget)
+
+
 def delete_step(table: Table[R], index: Ordered[R]) -> Step:
     """Return a hook that deletes the records of an index group, in order."""
 
     def step(context: Context, group: str, budget: int) -> int:
-        rows = context.rows(table)
-        found = [table.key(record) for record in islice(rows.ordered(index, group), budget)]
-        for key in found:
-            rows.delete(key)
-        return len(found)
+        found, spent = take(context, table, index, group, budget)
+        for record in found:
+            context.rows(table).delete(table.key(record))
+        return spent
 
     return step
 

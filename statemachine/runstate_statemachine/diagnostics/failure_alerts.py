@@ -1,7 +1,8 @@
 """The alert rule for failed tasks that can be retried.
 
 Failures are counted per run from an index, newest run first. The failures of ended runs stay for a week, so a scan can
-reach its limit, and then reports what it has found.
+reach its limit, and then reports what it has found. It reads one task of each run that accepts retries, and none of the
+other runs.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ from functools import partial
 from runstate_statemachine.core.context import View
 from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, optional_time
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import RETRY_CANDIDATES, Message
+from runstate_statemachine.primitives.queues.records import RETRY_CANDIDATES, Message, id_of
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.views import failure_text
 from runstate_statemachine.schema.plurals import pluralize
+from runstate_statemachine.store.pagination import PAGE_BYTES_MAX
 
 RUNS_MAX = 2_000  # runs examined per query, beyond the newest of each queue
 ERROR_LENGTH_MAX = 200  # characters quoted in the message
@@ -28,6 +30,7 @@ class FailureScanner:
     def __init__(self, view: View) -> None:
         self._view = view
         self._remaining = RUNS_MAX
+        self._remaining_bytes = PAGE_BYTES_MAX
         self.partial = False
 
     def scan(self) -> Iterator[Finding]:
@@ -42,17 +45,23 @@ class FailureScanner:
     def _retryable_by_run(self, queue: Queue) -> Iterator[tuple[Message, int]]:
         """Yield one retryable failure and their number for each run that has any."""
         view, rows = self._view, self._view.rows(MESSAGES)
-        task = next(rows.backwards(RETRY_CANDIDATES, queue.id), None)
-        while task is not None:
-            before: tuple[object, ...] = (task.scope_id,)
-            if retries.obstacle(view, task) is None:
-                # The run's failures up to this one, without those whose deadline has passed.
-                in_time = rows.count(RETRY_CANDIDATES, queue.id, after=(task.scope_id, view.wall_now_ms + 1))
-                yield task, in_time - rows.count(RETRY_CANDIDATES, queue.id, after=RETRY_CANDIDATES.order(task))
-            elif retries.key_is_taken(view, task):  # unlike other obstacles, this one does not affect the whole run
-                before = RETRY_CANDIDATES.order(task)
-            task = next(rows.backwards(RETRY_CANDIDATES, queue.id, before=before), None)
-            if task is not None:
+        order = rows.order_before(RETRY_CANDIDATES, queue.id)
+        while order is not None:
+            scope_id, deadline_ms, number = order
+            before: tuple[object, ...] = (scope_id,)
+            if deadline_ms > view.wall_now_ms and retries.can_retry_in(view, scope_id):
+                if self._remaining_bytes <= 0:
+                    self.partial = True
+                    return
+                task = rows[id_of(number)]
+                self._remaining_bytes -= MESSAGES.size(task)
+                if retries.key_is_taken(view, task):  # unlike the other obstacles, this does not affect the whole run
+                    before = order
+                else:  # count the run's failures up to this one, without those whose deadline has passed
+                    in_time = rows.count(RETRY_CANDIDATES, queue.id, after=(scope_id, view.wall_now_ms + 1))
+                    yield task, in_time - rows.count(RETRY_CANDIDATES, queue.id, after=order)
+            order = rows.order_before(RETRY_CANDIDATES, queue.id, before)
+            if order is not None:
                 self._remaining -= 1
                 if self._remaining < 0:
                     self.partial = True

@@ -25,13 +25,13 @@ from runstate_statemachine.runs.state import find
 from runstate_statemachine.runs.tombstones import is_or_was_in_subtree
 from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
-from runstate_statemachine.store.pagination import EXAMINED_MAX
+from runstate_statemachine.store.pagination import EXAMINED_MAX, PAGE_BYTES_MAX
 from runstate_statemachine.store.tables import Store, Topic
 
 ReverseReader: TypeAlias = Callable[[Store, str, int | None], Iterator[Event]]  # a space's events before a position
 
 WAIT_SECONDS_DEFAULT = 5  # released clients time out after 10 seconds
-TASK_BYTES_MAX = 256 << 10  # a page ends once the results and errors of its tasks reach this size
+TASK_BYTES_MAX = 256 << 10  # a page ends once its tasks reach this `Table.size`
 
 _TASK_END_EVENTS = frozenset(TASK_EVENTS[state] for state in TASK_FINAL_STATES)
 _CURSOR = re.compile(r"evt_([0-9a-f]{20})\Z")
@@ -127,13 +127,15 @@ def read_back(view: View, reader: ReverseReader, request: Any, matches: Callable
     """
     before = None if request.cursor is None else _position_of(request.cursor)
     found: list[Event] = []
+    size = 0
     for examined, event in enumerate(reader(view.store, view.space, before)):
-        if len(found) == request.limit or examined == EXAMINED_MAX:
+        if len(found) == request.limit or examined == EXAMINED_MAX or size >= PAGE_BYTES_MAX:
             assert before is not None
             return ReversePage(found, cursor_of(before), True)
         before = event.position
         if matches(event):
             found.append(event)
+            size += len(event.payload)
     return ReversePage(found, cursor_of(before or 0), False)
 
 
@@ -179,20 +181,21 @@ def _retained(view: View, cursor: str) -> int:
 
 def _read(view: View, after: int, limit: int, wanted: Filter, *, include_tasks: bool = False) -> EventPage:
     found: list[EventView] = []
-    size = 0
+    size = task_size = 0
     after = max(after, wanted.start())
     for examined, event in enumerate(events_after(view.store, view.space, after)):
-        if len(found) == limit or examined == EXAMINED_MAX or size >= TASK_BYTES_MAX:
+        if len(found) == limit or examined == EXAMINED_MAX or size >= PAGE_BYTES_MAX or task_size >= TASK_BYTES_MAX:
             return EventPage(events=found, next_cursor=cursor_of(after), more=True)
         after = event.position
         if not wanted.matches(event):
             continue
+        size += len(event.payload)
         task = _ended_task(view, event) if include_tasks else None
         if task is None:
             found.append(event_view(event))
         else:
             found.append(event_view(event, task_view(view, task)))
-            size += len(task.outcome or b"") + len(task.error or "") + len(task.reason)
+            task_size += MESSAGES.size(task)
     return EventPage(events=found, next_cursor=cursor_of(max(after, last_number(view))))
 
 
@@ -257,7 +260,7 @@ def watch(view: View, request: WatchEvents) -> EventPage:
     matches all claim events. `aggregate` has the form `type:id`. `scopeId` matches a run and its descendants.
 
     With `includeTasks`, each `task.succeeded`, `task.failed`, `task.cancelled` and `task.expired` event has the `task`
-    as `GET /tasks` lists it, with its result, unless the task has been purged. Large results end a page early.
+    as `GET /tasks` lists it, with its result, unless the task has been purged. Large tasks end a page early.
     """
     wanted = Filter(view, request)
     after = last_number(view) if request.cursor is None else _retained(view, request.cursor)

@@ -282,6 +282,14 @@ class OrderedIndex(TableObserver):
         members = self.groups.get(group)
         return None if members is None else members.first()[1]
 
+    def order_before(self, group: Hashable, before: Any) -> Any:
+        """Return the group's last order value before the given one, or None. A `KeyedIndex` stores no order values."""
+        members = self.groups.get(group)
+        if members is None:
+            return None
+        last = next(members.descending(None if before is None else self._below(group, before)), None)
+        return None if last is None else last[0]
+
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         group = self.group(new)
         if group is not None:

@@ -137,6 +137,10 @@ class PackedRecords(dict[Any, Any]):
         if type(old := self.pop(key)) is int:
             self.displaced[key] = old
 
+    def is_settled(self, key: Any) -> bool:
+        """Return whether the record exists and is finished, without decoding it."""
+        return type(_get(self, key)) in (bytes, int)
+
     def relocate(self, key: Any, target: int | Record) -> None:
         """Keep an unchanged record as this locator, or in memory."""
         assert key in self, key

@@ -18,6 +18,7 @@ from runstate_statemachine.store.tables import Ordered, Rows
 
 R = TypeVar("R", bound=Record)
 EXAMINED_MAX = 10_000  # rows that one page examines, even if few of them match
+PAGE_BYTES_MAX = 4 << 20  # a page ends once the rows that it returned or decoded reach this `Table.size`
 # The type allows no nesting, because a deeply nested cursor could overflow the stack.
 _orders = msgspec.msgpack.Decoder(int | str | tuple[int | str, ...])
 
@@ -29,25 +30,38 @@ def page(
     limit: int,
     cursor: str | None,
     matches: Callable[[R], bool] = lambda _: True,
+    *,
+    may_match: Callable[[Any], bool] = lambda _: True,
+    by_size: bool = True,
 ) -> tuple[list[R], str | None]:
     """Return up to `limit` rows of a group and the cursor of the next page, which is None at the end.
 
-    Raises VALIDATION_FAILED for an invalid cursor.
+    A page can have fewer rows, or none, and still have a cursor. Raises VALIDATION_FAILED for an invalid cursor.
+
+    Args:
+        may_match: Takes a row's key. If it returns False, the row is skipped without being read.
+        by_size: Whether PAGE_BYTES_MAX applies. An operation passes False below feature level 3.
     """
     found: list[R] = []
-    last = rows.first(index, group)
+    first = rows.first(index, group)
     after = decode_cursor(cursor)
-    if after is not None and last is not None and not _comparable(after, index.order(last)):
+    if after is not None and first is not None and not _comparable(after, index.order(first)):
         raise ApiError(
             VALIDATION_FAILED, "cursor: does not belong to this list; pass the nextCursor of its previous page"
         )
-    for examined, row in enumerate(rows.ordered(index, group, after=after)):
-        if len(found) == limit or examined == EXAMINED_MAX:
-            assert last is not None
-            return found, encode_cursor(index.order(last))
-        last = row
+    last_key, size = None, 0
+    for examined, key in enumerate(rows.ordered_keys(index, group, after=after)):
+        if len(found) == limit or examined == EXAMINED_MAX or (by_size and size >= PAGE_BYTES_MAX):
+            return found, encode_cursor(index.order(rows[last_key]))
+        last_key = key
+        if not may_match(key):
+            continue
+        row = rows[key]
         if matches(row):
             found.append(row)
+        elif not rows.is_settled(key):
+            continue
+        size += rows.table.size(row)
     return found, None
 
 

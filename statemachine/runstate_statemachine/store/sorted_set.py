@@ -42,6 +42,10 @@ class SortedSet:
     def __iter__(self) -> Iterator[Any]:
         return chain.from_iterable(self._chunks)
 
+    def __contains__(self, value: Any) -> bool:
+        number, position = self._locate(value)
+        return number < len(self._chunks) and bool(self._chunks[number][position] == value)
+
     def first(self) -> Any:
         """Return the lowest value. Raises IndexError if the set is empty."""
         return self._chunks[0][0]

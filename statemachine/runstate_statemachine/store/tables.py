@@ -134,6 +134,19 @@ class Rows(Generic[R]):
         key = self._indexes[index].find(value)
         return None if key is None else self._records[key]
 
+    def find_key(self, index: Unique[R], value: Hashable) -> Any:
+        """Like `find`, but return the record's key without reading the record."""
+        return self._indexes[index].find(value)
+
+    def is_settled(self, key: Any) -> bool:
+        """Return whether the record exists and is finished, so that reading it means decoding it, maybe from disk."""
+        return isinstance(self._records, PackedRecords) and self._records.is_settled(key)
+
+    def is_in_group(self, index: Ordered[R], group: Hashable, key: Any) -> bool:
+        """Return whether a record is in the group, without reading it. The index must declare `key`."""
+        assert index.key is not None
+        return key in self._indexes[index].groups.get(group, ())
+
     def total(self, index: Sum[R] | Counts[R], group: Hashable) -> int:
         total: int = self._indexes[index].sums.get(group, 0)
         return total
@@ -146,6 +159,16 @@ class Rows(Generic[R]):
     def ordered(self, index: Ordered[R], group: Hashable, after: Any = None) -> Iterator[R]:
         """Iterate over the group's records after the order value. The table must not change meanwhile."""
         return map(self._records.__getitem__, self._indexes[index].ordered(group, after))
+
+    def ordered_keys(self, index: Ordered[R], group: Hashable, after: Any = None) -> Iterator[Any]:
+        """Like `ordered`, but yield the keys without reading the records."""
+        keys: Iterator[Any] = self._indexes[index].ordered(group, after)
+        return keys
+
+    def order_before(self, index: Ordered[R], group: Hashable, before: Any = None) -> Any:
+        """Return the order value of the record that `backwards` starts with, or None, without reading the record."""
+        assert index.key is None
+        return self._indexes[index].order_before(group, before)
 
     def backwards(self, index: Ordered[R], group: Hashable, before: Any = None) -> Iterator[R]:
         """Iterate over the group's records before the order value, in descending order."""
@@ -222,6 +245,8 @@ class Table(Generic[R]):
         key: Returns a record's key: a str or a tuple of str and int, with the same shape for all records.
         space: Returns the space that a record is charged to. None for tables that are not charged.
         weight: Estimates a record's size in bytes for the space's limit, from the record alone.
+        size: Returns the length of the record's large values, such as payloads and results. It bounds pages, cleanup
+            steps and sweeps, so it must depend on the record alone.
         topic: Returns the value that watchers of a record subscribe to. Defaults to the key.
         also: Returns further topic values, given the new record or the deleted one.
         watchable: Whether changes produce topics.
@@ -236,6 +261,7 @@ class Table(Generic[R]):
     key: Callable[[R], Any]
     space: Callable[[R], str] | None = None
     weight: Callable[[R], int] = lambda _: 256
+    size: Callable[[R], int] = lambda _: 0
     topic: Callable[[R], Any] | None = None
     also: Callable[[R], Iterable[Any]] | None = None
     watchable: bool = True
@@ -306,6 +332,14 @@ class Store:
         while len(changes) > mark:
             rows, key, old, new = changes.pop()
             rows._replace(key, new, old)
+
+    def changed_bytes(self, mark: int) -> int:
+        """Return the `Table.size` of the records changed since `mark`, counting the larger version of each."""
+        total = 0
+        for rows, _, old, new in self.changes[mark:]:
+            size = rows.table.size
+            total += max(0 if old is None else size(old), 0 if new is None else size(new))
+        return total
 
     def require_writable(self, mark: int) -> None:
         """Raise OverflowError or ValueError if a record written since `mark` cannot be encoded in a snapshot.

@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from runstate_statemachine import machine
-from runstate_statemachine.core import events
+from runstate_statemachine.core import cleanup_hooks, events
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.budgets import reservations
@@ -28,11 +28,13 @@ from tests.statemachine.invariants.test_properties import happen
 STEPS = [
     (quotas, "SERVE_BATCH_MAX", 2),
     (barriers, "STEP_RECORDS", 2),
+    (cleanup_hooks, "BYTES_PER_RECORD", 8),
     (events, "TRIM", 2),
     (groups, "STEP_RECORDS", 2),
     (holds, "CHANGES_MAX", 2),
     (keyed, "CHANGES_MAX", 1),
     (wait_queue, "PASSED_MAX", 1),
+    (machine, "CHANGED_BYTES_MAX", 64),
     (machine, "SWEPT_MAX", 16),
     (pools, "EXPIRED_SCAN_MAX", 1),
     (pools, "CHANGES_MAX", 3),

@@ -13,7 +13,6 @@ waiter. Meanwhile `leasing.waiter_probes` detects the other dead waiters, so tha
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Any
 
 from runstate_statemachine.core import cleanup_hooks
@@ -214,6 +213,7 @@ CLAIMS = Table(
     key=lambda c: (c.scope_id, c.key),
     space=lambda c: c.space,
     weight=lambda c: 768 + len(c.key) + (0 if c.observation is None else len(c.observation)),
+    size=lambda c: len(c.observation or b""),
     indexes=(IN_RUN, HELD_IN_RUN, HELD_BY),
     due=(
         Due(
@@ -227,14 +227,6 @@ CLAIMS = Table(
 )
 
 
-def _remove(context: Context, scope_id: str, budget: int) -> int:
-    rows = context.rows(CLAIMS)
-    found = [claim.key for claim in islice(rows.ordered(IN_RUN, scope_id), budget)]
-    for key in found:
-        rows.delete((scope_id, key))
-    return len(found)
-
-
 wait_queue.declare(
     WAIT_QUEUE_KIND,
     moved=_on_head_changed,
@@ -242,4 +234,6 @@ wait_queue.declare(
     leased=True,
     check=waiter_probes.check,
 )
-cleanup_hooks.register_run("claims", remove=_remove, in_use=cleanup_hooks.has_any(CLAIMS, HELD_IN_RUN))
+cleanup_hooks.register_run(
+    "claims", remove=cleanup_hooks.delete_step(CLAIMS, IN_RUN), in_use=cleanup_hooks.has_any(CLAIMS, HELD_IN_RUN)
+)

@@ -99,7 +99,8 @@ def _expand_task(view: View, node: Node) -> Needs:
 
 
 def _unfinished_task(view: View, node: Node) -> Message | None:
-    task = view.rows(MESSAGES).get(node.id) if node.kind == TASK else None
+    rows = view.rows(MESSAGES)
+    task = rows.get(node.id) if node.kind == TASK and not rows.is_settled(node.id) else None
     if task is None or task.space != view.space or not task.task:
         return None
     return task if records.effective_status(view, task).state in records.UNSETTLED else None

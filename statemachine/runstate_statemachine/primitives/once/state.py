@@ -18,7 +18,6 @@ a result is reserved while the key is held, so that completing it never fails be
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import Any
 
 import msgspec
@@ -297,6 +296,7 @@ ONCE = Table(
     key=lambda o: (o.scope_id, o.key),
     space=lambda o: o.space,
     weight=_weight,
+    size=lambda o: len(o.result or b"") + len(o.last_error or ""),
     settled=lambda o: o.state in (DONE, FAILED),
     indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY),
     due=(
@@ -306,12 +306,6 @@ ONCE = Table(
 )
 
 
-def _remove(context: Context, scope_id: str, budget: int) -> int:
-    rows = context.rows(ONCE)
-    found = [once.key for once in islice(rows.ordered(IN_RUN, scope_id), budget)]
-    for key in found:
-        rows.delete((scope_id, key))
-    return len(found)
-
-
-cleanup_hooks.register_run("once", remove=_remove, in_use=cleanup_hooks.has_any(ONCE, HELD_IN_RUN))
+cleanup_hooks.register_run(
+    "once", remove=cleanup_hooks.delete_step(ONCE, IN_RUN), in_use=cleanup_hooks.has_any(ONCE, HELD_IN_RUN)
+)

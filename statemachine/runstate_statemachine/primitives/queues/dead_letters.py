@@ -34,8 +34,6 @@ from runstate_statemachine.store.pagination import EXAMINED_MAX, encode_cursor, 
 # Long enough for the longest reason: "handler_error: " followed by a worker's error.
 Reason: TypeAlias = Annotated[str, Meta(max_length=4_200)]
 
-PAGE_BYTES_MAX = 4 * 1024 * 1024  # payload bytes per page; a page always has at least one message
-
 
 class DeadLetterRequest(Request, frozen=True):
     message_id: Id
@@ -93,12 +91,6 @@ def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
         request.cursor,
         matches=lambda message: request.reason in (None, message.reason),
     )
-    size = 0
-    for number, message in enumerate(found):
-        size += len(message.payload)
-        if size > PAGE_BYTES_MAX and number:
-            found, cursor = found[:number], encode_cursor(DEAD_IN_QUEUE.order(found[number - 1]))
-            break
     return DeadMessages([_dead_letter_view(message) for message in found], cursor)
 
 
@@ -296,6 +288,7 @@ def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[M
         request.limit,
         request.cursor,
         matches=lambda message: reason is None or message.reason == reason,
+        by_size=False,  # a batch is small, and dead letters are in memory
     )
     changed = skipped = 0
     for place, message in enumerate(found):

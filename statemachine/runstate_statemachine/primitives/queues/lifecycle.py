@@ -16,7 +16,6 @@ delivery ends in any other way, the message is cancelled.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Any
 
 import msgspec
@@ -57,6 +56,7 @@ from runstate_statemachine.primitives.queues.records import (
     emit,
     id_of,
     message_id_of,
+    size,
     subtree_partition,
     weight,
 )
@@ -311,6 +311,7 @@ MESSAGES = Table(
     key=lambda m: m.id,
     space=lambda m: m.space,
     weight=weight,
+    size=size,
     also=dispatch_topics,
     settled=lambda m: m.ended_at_ms is not None and m.state != DEAD,
     indexes=INDEXES,
@@ -327,21 +328,21 @@ MESSAGES = Table(
 
 
 def _cancel_pending(context: Context, scope_id: str, budget: int) -> int:
-    found = list(islice(context.rows(MESSAGES).ordered(PENDING_IN_RUN, scope_id), budget))
+    found, spent = cleanup_hooks.take(context, MESSAGES, PENDING_IN_RUN, scope_id, budget)
     for message in found:
         catch_up(context, message)
-    return len(found)
+    return spent
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:
     """Delete up to `budget` messages of a run that is being purged, cancelling unsettled ones first."""
     rows = context.rows(MESSAGES)
-    found = list(islice(rows.ordered(IN_RUN, scope_id), budget))
+    found, spent = cleanup_hooks.take(context, MESSAGES, IN_RUN, scope_id, budget)
     for message in found:
         if message.state in UNSETTLED:
             message = cancel(context, message, runs.ENDED_REASON)
         rows.delete(message.id)
-    return len(found)
+    return spent
 
 
 cleanup_hooks.register_run(

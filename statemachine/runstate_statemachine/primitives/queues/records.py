@@ -283,6 +283,13 @@ TASKS_IN_QUEUE: Ordered[Message] = Ordered(
 TASKS_IN_SPACE: Ordered[Message] = Ordered(
     group=lambda m: m.space if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
+# Tasks that ended without success, by space and state. A filter by state therefore need not read an ended task.
+UNSUCCESSFUL: Ordered[Message] = Ordered(
+    group=lambda m: (m.space, m.state) if m.task else None,
+    order=lambda m: m.number,
+    states=(FAILED, CANCELLED, EXPIRED),
+    key=_key,
+)
 HELD_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(LEASED,), fixed=True, key=_key
 )
@@ -326,6 +333,7 @@ INDEXES = (
     TASKS_IN_RUN,
     TASKS_IN_QUEUE,
     TASKS_IN_SPACE,
+    UNSUCCESSFUL,
     HELD_IN_RUN,
     LEASED_IN_QUEUE,
     HELD_BY,
@@ -348,6 +356,12 @@ def weight(message: Message) -> int:
         len(message.outcome or b"") + 24 * len(message.path) + len(message.label or "") + len(message.traceback or "")
     )
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
+
+
+def size(message: Message) -> int:
+    """Return the length of the values that can be large."""
+    texts = len(message.error or "") + len(message.traceback or "") + len(message.reason)
+    return len(message.payload) + len(message.outcome or b"") + texts
 
 
 def dispatch_topics(message: Message) -> list[tuple[str, str]]:

@@ -142,7 +142,7 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
     """List the failed tasks that have not been retried, in the order of their submission.
 
     Filter by run (`scopeId`, with its descendants) and by queue (`mailboxId`). `GET /tasks/{taskId}` returns the input
-    and the traceback of each.
+    and the traceback of each. A page has fewer than `limit` tasks if their inputs are large.
     """
     selected = _select(view, request)
     rows = view.rows(MESSAGES)
@@ -213,12 +213,13 @@ def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
     """Retry up to 100 failed tasks, and skip those that cannot be retried.
 
     To continue, repeat the request with `cursor` set to `nextCursor`. The cursor covers only tasks submitted before the
-    first request, so the series ends even if the new tasks fail too. The batch stops early if a queue or the space
-    becomes full. Fails with BACKLOG_FULL or RESOURCE_EXHAUSTED if no task fits.
+    first request, so the series ends even if the new tasks fail too. The batch stops early if the inputs are large,
+    or if a queue or the space becomes full. Fails with BACKLOG_FULL or RESOURCE_EXHAUSTED if no task fits.
     """
     selected, store, rows = _select(context, request), context.store, context.rows(MESSAGES)
     after, until = _bounds(context, request.cursor)
-    found, more = page(rows, selected.source, selected.group, request.limit, encode_cursor(after), selected.matches)
+    cursor, by_size = encode_cursor(after), context.feature_level >= 3
+    found, more = page(rows, selected.source, selected.group, request.limit, cursor, selected.matches, by_size=by_size)
     begun, changed, skipped = len(store.changes), 0, 0
     for listed in found:
         if listed.number > until:

@@ -6,7 +6,7 @@ through `queues.message_handlers`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated
 
@@ -20,11 +20,13 @@ from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     RUNNING,
+    SUCCEEDED,
     TASK_FINAL_STATES,
     TASKS_IN_QUEUE,
     TASKS_IN_RUN,
     TASKS_IN_SPACE,
     UNSETTLED,
+    UNSUCCESSFUL,
     Message,
     message_id_of,
 )
@@ -288,7 +290,8 @@ def get(view: View, request: GetTask) -> TaskView:
 def list_tasks(view: View, request: ListTasks) -> Tasks:
     """List tasks, oldest first.
 
-    Filter by run (`scopeId`, without its descendants), by queue (`mailboxId`) and by `state`.
+    Filter by run (`scopeId`, without its descendants), by queue (`mailboxId`) and by `state`. A page has fewer than
+    `limit` tasks if their inputs or results are large.
     """
     mailbox_id = request.mailbox_id
     if mailbox_id is not None:
@@ -298,23 +301,26 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         index, group = TASKS_IN_RUN, runs.find(view, request.scope_id).id
     elif mailbox_id is not None:
         index, group = TASKS_IN_QUEUE, mailbox_id
-    in_state = _state_filter(view, request.state)
+    rows, state = view.rows(MESSAGES), request.state
+
+    def may_match(key: str) -> bool:
+        if mailbox_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, mailbox_id, key):
+            return False
+        if state is None:
+            return True
+        return _final_state(view, key) == state if rows.is_settled(key) else state != SUCCEEDED
 
     def matches(task: Message) -> bool:
-        return mailbox_id in (None, task.mailbox_id) and in_state(task)
+        return state is None or state_of(view, task) == state
 
-    found, cursor = page(view.rows(MESSAGES), index, group, request.limit, request.cursor, matches)
+    found, cursor = page(rows, index, group, request.limit, request.cursor, matches, may_match=may_match)
     return Tasks([task_view(view, task) for task in found], cursor)
 
 
-def _state_filter(view: View, state: State | None) -> Callable[[Message], bool]:
-    """Return a predicate for tasks in this API state. It computes the effective status only where that can match."""
-    if state is None:
-        return lambda _: True
-
-    def stands_so(task: Message) -> bool:
-        if task.state not in UNSETTLED:
-            return task.state == state
-        return state != "SUCCEEDED" and state_of(view, task) == state
-
-    return stands_so
+def _final_state(view: View, message_id: str) -> str:
+    """Return the state of an ended task without reading it."""
+    rows = view.rows(MESSAGES)
+    for state in UNSUCCESSFUL.states:
+        if rows.is_in_group(UNSUCCESSFUL, (view.space, state), message_id):
+            return state
+    return SUCCEEDED

@@ -27,6 +27,7 @@ from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     FAILED,
     SUCCEEDED,
+    TASKS_IN_QUEUE,
     UNSETTLED,
     Message,
     event_subject,
@@ -142,6 +143,12 @@ def destination(view: View, scope_id: str) -> Run | None:
     return next((run for run in lineage if not run.belongs_to_group), None)
 
 
+def can_retry_in(view: View, scope_id: str) -> bool:
+    """Return whether the tasks of a run have an active run to be retried in."""
+    run = destination(view, scope_id)
+    return run is not None and runs.effective(view, run) == ACTIVE
+
+
 def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
     if task.state != FAILED:
@@ -164,9 +171,9 @@ def obstacle(view: View, task: Message) -> str | None:
 
 def key_is_taken(view: View, task: Message) -> bool:
     """Return whether the run in which the task would be retried uses its key in another queue."""
-    run = destination(view, task.scope_id)
-    holder = None if run is None else _key_holder(view, run, task)
-    return holder is not None and holder.mailbox_id != task.mailbox_id
+    rows, run = view.rows(MESSAGES), destination(view, task.scope_id)
+    holder_id = None if run is None or run.id == task.scope_id else rows.find_key(BY_KEY, (run.id, task.key))
+    return holder_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, task.mailbox_id, holder_id)
 
 
 def _key_holder(view: View, run: Run, task: Message) -> Message | None:

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from runstate_statemachine.primitives.queues import dead_letters
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.store import pagination
 from tests.statemachine.support.driver import Driver
 
 
@@ -96,12 +96,12 @@ def test_an_error_that_is_too_long_is_cut(driver: Driver) -> None:
 
 
 def test_a_page_of_large_dead_messages_is_short(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dead_letters, "PAGE_BYTES_MAX", 2_500)
+    monkeypatch.setattr(pagination, "PAGE_BYTES_MAX", 2_000)
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.create", name="jobs")["id"]
     sent = [
         driver.do("messages.send", mailbox_id=box, scope_id=run, payload="x" * n)["messageId"]
-        for n in (999, 999, 999, 5_000)
+        for n in (999, 999, 5_000, 999)
     ]
     for _ in sent:
         got = driver.do("messages.receive", mailbox_id=box, scope_id=run, holder="ann", holder_session="s1")
