@@ -38,6 +38,7 @@ from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import counts as queue_counts
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DEAD_IN_QUEUE,
@@ -52,6 +53,7 @@ from runstate_statemachine.primitives.queues.resources import ShortageCache
 from runstate_statemachine.primitives.queues.state import IN_SPACE, QUEUES, Queue
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import time_text
 
@@ -362,13 +364,25 @@ class QueueScanner:
             )
 
     def _check_dead_letters(self, queue: Queue) -> Iterator[Finding]:
-        rows = self._view.rows(MESSAGES)
-        count = rows.count(DEAD_IN_QUEUE, queue.id)
+        rows, count = self._view.rows(MESSAGES), queue_counts.dead(self._view, queue.id)
         if not count:
             return
-        oldest, newest = rows.first(DEAD_IN_QUEUE, queue.id), next(rows.backwards(DEAD_IN_QUEUE, queue.id))
-        assert oldest is not None
+        oldest = self._first_visible(rows.ordered(DEAD_IN_QUEUE, queue.id))
+        newest = self._first_visible(rows.backwards(DEAD_IN_QUEUE, queue.id))
+        if oldest is None or newest is None:
+            return
         yield Finding("DEAD", oldest.ended_at_ms, queue.id, partial(_dead_letter_alert, queue, count, oldest, newest))
+
+    def _first_visible(self, messages: Iterator[Message]) -> Message | None:
+        """Return the first message that is not being purged, or None if the scan reaches its limit before it."""
+        for message in messages:
+            if runs.is_visible(self._view, message):
+                return message
+            self._remaining -= 1
+            if self._remaining <= 0:
+                self.partial = True
+                break
+        return None
 
     def _check_stalled(self, queue: Queue) -> Iterator[Finding]:
         view, now_ms = self._view, self._view.read_now_ms

@@ -57,6 +57,7 @@ from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import Quota
 from runstate_statemachine.primitives.tasks.views import public_state
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Id, Request, Response, time_text
@@ -226,7 +227,7 @@ def explain(view: View, request: Explain) -> Explained:
     `id` is a `waiterId` or `holdId` from `GET /ops/waits`, a `taskId` or a `messageId`.
     """
     message = view.rows(MESSAGES).get(message_id_of(request.id) or request.id)
-    if message is not None and message.space == view.space:
+    if message is not None and runs.is_visible(view, message):
         return _explain_message(view, message)
     hold = holds.find(view, request.id)
     waiter = wait_queue.find(view, hold.waiter_ids[-1] if hold is not None and hold.waiter_ids else request.id)

@@ -26,7 +26,7 @@ from runstate_statemachine.primitives.pools.state import Grant
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues import records as queue_records
 from runstate_statemachine.primitives.queues.records import Message
-from runstate_statemachine.runs.state import RUNS, Run
+from runstate_statemachine.runs.state import RUNS, Run, is_hidden
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Response, time_text
 from runstate_statemachine.store.pagination import decode_cursor
@@ -180,7 +180,7 @@ class HolderCollector:
         """Add a record's lease, unless it has expired."""
         assert section.held is not None
         held = section.held(self._view, record)
-        if leases.live(self._view, held.lease):
+        if leases.live(self._view, held.lease) and not is_hidden(self._view, held.scope_id):
             self._held.setdefault(held.lease.holder, []).append(held)
 
     def to_views(self) -> list[Worker]:

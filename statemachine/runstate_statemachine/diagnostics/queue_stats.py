@@ -17,12 +17,11 @@ from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import dispatch, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, first_per_run
+from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, failed, first_per_run
 from runstate_statemachine.primitives.queues.dispatch import BucketKey
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
-    FAILED_IN_QUEUE,
     LEASED_IN_QUEUE,
     PLAIN,
     Message,
@@ -259,7 +258,7 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         delayed=counts.delayed,
         leased=counts.leased,
         dead=counts.dead,
-        failed=view.rows(MESSAGES).count(FAILED_IN_QUEUE, queue.id),
+        failed=failed(view, None, queue.id),
         paused=queue.paused,
         backlog_limit=queue.settings.backlog_limit,
         oldest_ready_at=_time(stats.since_ms),

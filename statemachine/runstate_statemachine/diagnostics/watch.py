@@ -21,7 +21,7 @@ from runstate_statemachine.core.events import EVENTS, Event, events_after, event
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import TASK_EVENTS, TASK_FINAL_STATES, Message, message_id_of
 from runstate_statemachine.primitives.tasks.views import TaskView, task_view
-from runstate_statemachine.runs.state import find
+from runstate_statemachine.runs.state import find, is_hidden
 from runstate_statemachine.runs.tombstones import is_or_was_in_subtree
 from runstate_statemachine.schema.errors import CURSOR_EXPIRED, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, Text, time_text
@@ -201,7 +201,9 @@ def _read(view: View, after: int, limit: int, wanted: Filter, *, include_tasks: 
 
 def _ended_task(view: View, event: Event) -> Message | None:
     """Return the task whose end the event reports, unless it has been purged."""
-    return view.rows(MESSAGES).get(message_id_of(event.aggregate_id)) if event.type in _TASK_END_EVENTS else None
+    if event.type not in _TASK_END_EVENTS or is_hidden(view, event.scope_id or ""):
+        return None
+    return view.rows(MESSAGES).get(message_id_of(event.aggregate_id))
 
 
 def event_view(event: Event, task: TaskView | UnsetType = UNSET) -> EventView:

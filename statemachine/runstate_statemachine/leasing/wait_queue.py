@@ -348,7 +348,7 @@ def ended(view: View, waiter_id: str) -> WaiterOutcome | None:
     waiter = view.rows(WAITERS).get(waiter_id)
     if waiter is None:
         return waiter_outcomes.find(view, waiter_id)
-    if waiter.space != view.space or not _records_outcome(waiter) or is_waiting(view, waiter):
+    if not runs.is_visible(view, waiter) or not _records_outcome(waiter) or is_waiting(view, waiter):
         return None
     return _ended(view, waiter, _end_of(view, waiter))
 

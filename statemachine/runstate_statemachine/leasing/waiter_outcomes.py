@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
@@ -56,7 +57,7 @@ def note(context: Context, ended: WaiterOutcome) -> WaiterOutcome:
 def find(view: View, waiter_id: str) -> WaiterOutcome | None:
     """Return the outcome of a waiter in the request's space, if it is still retained."""
     ended = view.rows(OUTCOMES).get(waiter_id)
-    return None if ended is None or ended.space != view.space else ended
+    return None if ended is None or not runs.is_visible(view, ended) else ended
 
 
 def _purge(context: Context, ended: WaiterOutcome) -> None:

@@ -6,6 +6,7 @@ a new run. The names of other runs are only labels.
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import Meta
@@ -27,6 +28,7 @@ from runstate_statemachine.runs.state import (
     effective,
     end,
     find,
+    is_hidden,
     own_state,
     require_active,
     require_child_allowed,
@@ -191,19 +193,16 @@ def get(view: View, request: OneRun) -> ScopeView:
 @query("scopes.list", "GET /scopes", errors=(NOT_FOUND,))
 def list_some(view: View, request: ListScopes) -> Scopes:
     """List runs, oldest first. `parentId` selects the direct children of a run. `state` filters by `storedState`."""
-    rows = view.rows(RUNS)
+    group: Hashable
     if request.parent_id is not None:
-        parent = find(view, request.parent_id)
-        found, cursor = page(
-            rows,
-            CHILDREN,
-            parent.id,
-            request.limit,
-            request.cursor,
-            matches=lambda run: request.state in (None, run.state),
-        )
+        index, group = CHILDREN, find(view, request.parent_id).id
     elif request.state is not None:
-        found, cursor = page(rows, IN_STATE, (view.space, request.state), request.limit, request.cursor)
+        index, group = IN_STATE, (view.space, request.state)
     else:
-        found, cursor = page(rows, IN_SPACE, view.space, request.limit, request.cursor)
+        index, group = IN_SPACE, view.space
+
+    def matches(run: Run) -> bool:
+        return request.state in (None, run.state) and not is_hidden(view, run.id)
+
+    found, cursor = page(view.rows(RUNS), index, group, request.limit, request.cursor, matches)
     return Scopes(scopes=[_view(view, run) for run in found], next_cursor=cursor)

@@ -7,11 +7,16 @@ Pending work in the subtree is then cancelled in bounded steps. A week after its
 contents, unless `purging` has done so earlier.
 
 A stored state leaves ACTIVE exactly once, in `end`. A run is purged only after its descendants, so every parent exists.
+
+A purge that takes several steps first marks its run. Lookups and counts then omit the records that remain in its
+subtree (`is_visible`, `hidden_paths`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
+from typing import Protocol
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -36,6 +41,7 @@ DEPTH_MAX = 64  # a root has depth 1
 NEVER_MS = 1 << 62  # sorts runs without a deadline last
 RETENTION_MS = 7 * 86_400_000  # wall time for which an ended run is retained
 STEP_RECORDS = 256  # records changed per cleanup step
+HIDDEN_MAX = 100  # runs being purged whose records a count subtracts
 ENDED_REASON = "scope_cancelled"  # the default reason for cancelling the pending work of an ended run
 
 ACTIVE = "ACTIVE"
@@ -56,7 +62,7 @@ class Run(Record, frozen=True):
         ended_at_ms: When the run ended. This is never later than its deadline.
         ends_as: The state that the run enters at its deadline.
         last_outcome_ms: The lease time at which the run ended or, if later, a worker recorded a result in it.
-        purged: The run and its descendants are being purged early, and are no longer found.
+        purged: The run and its descendants are being purged, and are no longer found.
     """
 
     id: str
@@ -86,6 +92,16 @@ class Run(Record, frozen=True):
     def holds_results_of_parent(self) -> bool:
         """Whether this is the run of its parent's task group. It is purged early only together with the parent."""
         return self.belongs_to_group and self.parent_id is not None
+
+
+class InRun(Protocol):
+    """A record that belongs to a run."""
+
+    @property
+    def space(self) -> str: ...
+
+    @property
+    def scope_id(self) -> str: ...
 
 
 class Teardown(Record, frozen=True):
@@ -187,7 +203,8 @@ def _purge(context: Context, run: Run) -> None:
     remove_subtree(context, run.id, STEP_RECORDS)
     left = context.rows(RUNS).get(run.id)
     if left is not None:
-        context.rows(RUNS).put(msgspec.structs.replace(left, forget_at_ms=context.wall_now_ms + 1))
+        purged = True if context.feature_level >= 3 else left.purged
+        context.rows(RUNS).put(msgspec.structs.replace(left, forget_at_ms=context.wall_now_ms + 1, purged=purged))
 
 
 def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
@@ -226,6 +243,7 @@ PURGEABLE: Ordered[Run] = Ordered(
     order=lambda s: (s.ended_at_ms or 0, s.id),
     states=tuple(END_EVENTS),
 )
+BEING_PURGED: Ordered[Run] = Ordered(group=lambda s: s.space if s.purged is True else None, order=lambda s: s.id)
 
 RUNS = Table(
     "scopes",
@@ -233,7 +251,7 @@ RUNS = Table(
     key=lambda s: s.id,
     space=lambda s: s.space,
     weight=lambda s: 512 + len(s.name or ""),
-    indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE),
+    indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE, BEING_PURGED),
     due=(
         Due("scopes.expire", "wall", at=lambda s: s.deadline_ms, run=_expire, states=(ACTIVE,)),
         Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_purge),
@@ -266,12 +284,42 @@ def find(view: View, scope_id: str) -> Run:
 
 
 def is_purged(view: View, run: Run) -> bool:
-    """Return whether the run or an ancestor is being purged early. Some of its records may be gone."""
+    """Return whether the run or an ancestor is being purged. Some of its records may be gone."""
     while run.purged is UNSET:
         if run.parent_id is None:
             return False
         run = view.rows(RUNS)[run.parent_id]
     return True
+
+
+def is_hidden(view: View, scope_id: str) -> bool:
+    """Return whether the records of a run in the request's space must be treated as deleted, because of a purge.
+
+    Below feature level 3, they are hidden only from queries.
+    """
+    rows = view.rows(RUNS)
+    if not rows.count(BEING_PURGED, view.space) or (isinstance(view, Context) and view.feature_level < 3):
+        return False
+    run = rows.get(scope_id)
+    return run is not None and is_purged(view, run)
+
+
+def is_visible(view: View, record: InRun) -> bool:
+    """Return whether a record is in the request's space and its run is not hidden."""
+    return record.space == view.space and not is_hidden(view, record.scope_id)
+
+
+def hidden_paths(view: View) -> list[list[str]]:
+    """Return the topmost runs that are being purged in the request's space, each as its ID and its ancestors' IDs.
+
+    A query subtracts their records from its counts. At most HIDDEN_MAX runs are examined.
+    """
+    paths = []
+    for run in islice(view.rows(RUNS).ordered(BEING_PURGED, view.space), HIDDEN_MAX):
+        _, *ancestors = lineage(view, run)
+        if not any(ancestor.purged is True for ancestor in ancestors):
+            paths.append([run.id, *(ancestor.id for ancestor in ancestors)])
+    return paths
 
 
 def require_active(view: View, scope_id: str) -> Run:

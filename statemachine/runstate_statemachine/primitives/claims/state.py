@@ -197,7 +197,7 @@ def is_owned(view: View, claim: Claim) -> bool:
 def find_by_token(view: View, key: str, token: str) -> Claim | None:
     """Return the claim on `key` in the run that the token names. Does not check that the token is current."""
     claim = view.rows(CLAIMS).get((leases.resource_of(token), key))
-    return None if claim is None or claim.space != view.space else claim
+    return None if claim is None or not runs.is_visible(view, claim) else claim
 
 
 # ---------------------------------------------------------------------- table

@@ -278,6 +278,8 @@ def submit_many(context: Context, request: SubmitManyToGroup) -> GroupSubmittedM
 def _submit(group_id: str, context: Context, new: NewTask) -> GroupSubmitted:
     group = groups.find(context, group_id)
     gate, queue = context.rows(RUNS).get(group.scope_id), context.rows(QUEUES)[group.mailbox_id]
+    if runs.is_hidden(context, group.scope_id):
+        gate = None
     task = None if gate is None else task_submission.find_existing(context, gate, queue, new.task_key)
     if task is not None:
         if group_members.find(context, group.id, task.task_id) is None:

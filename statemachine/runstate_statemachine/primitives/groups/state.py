@@ -71,6 +71,7 @@ class Group(Record, frozen=True):
         reason: Why the group was finalized.
         forget_at_ms: Wall time at which the group is purged. None if it is not finalized or is purged with its run.
         caller_id: ID of the task whose handler waits for all members, if it said so.
+        purged: The group's retention period is over, and some of its members have been deleted.
     """
 
     id: str
@@ -88,6 +89,7 @@ class Group(Record, frozen=True):
     reason: str = ""
     forget_at_ms: int | None = None
     caller_id: str | UnsetType = UNSET
+    purged: bool | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
@@ -292,7 +294,12 @@ def record_task_end(context: Context, member: Member, state: str) -> Group:
 def find(view: View, group_id: str) -> Group:
     """Return the group with this ID in the request's space. Raises NOT_FOUND."""
     group = view.rows(GROUPS).get(group_id)
-    if group is None or group.space != view.space or runs.is_purged(view, view.rows(RUNS)[group.owning_run_id]):
+    if (
+        group is None
+        or group.space != view.space
+        or group.purged is True
+        or runs.is_purged(view, view.rows(RUNS)[group.owning_run_id])
+    ):
         raise ApiError(
             NOT_FOUND, f"task group {group_id!r} not found in this space; it may be past its retention period"
         )
@@ -321,7 +328,8 @@ def _on_wall_deadline(context: Context, group: Group) -> None:
         return
     _remove_one(context, group, STEP_RECORDS)
     if group.id in context.rows(GROUPS):
-        context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=context.wall_now_ms + 1))
+        purged = True if context.feature_level >= 3 else UNSET
+        context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=context.wall_now_ms + 1, purged=purged))
 
 
 BY_GATE: Unique[Group] = Unique(by=lambda g: g.scope_id)

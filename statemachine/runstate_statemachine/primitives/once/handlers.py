@@ -341,7 +341,7 @@ def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
 
 def _find(view: View, request: RenewOnce | CompleteOnce | FailOnce | ReleaseOnce) -> Once:
     once = view.rows(ONCE).get((request.scope_id, request.key))
-    if once is None or once.space != view.space:
+    if once is None or not runs.is_visible(view, once):
         raise leases.stale()
     return once
 

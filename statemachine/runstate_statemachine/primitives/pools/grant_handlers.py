@@ -347,6 +347,6 @@ def release(context: Context, request: ReleaseGrant) -> GrantReleased:
 def _find_by_token(view: View, grant_id: str, token: str) -> Grant:
     """Return the grant if the token belongs to it, even if the grant has ended. Raises STALE_CLAIM."""
     grant = view.rows(GRANTS).get(grant_id)
-    if grant is None or grant.space != view.space or grant.lease.token != token:
+    if grant is None or not runs.is_visible(view, grant) or grant.lease.token != token:
         raise leases.stale()
     return grant

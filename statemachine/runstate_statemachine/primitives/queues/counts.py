@@ -12,8 +12,12 @@ from dataclasses import dataclass
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
+    DEAD_COUNTS,
     DEAD_IN_QUEUE,
     DELAYED,
+    FAILED_IN_QUEUE,
+    FAILED_IN_SPACE,
+    FAILURE_COUNTS,
     LEASED,
     READY,
     RUN_COUNTS,
@@ -64,5 +68,30 @@ def counts(view: View, queue: Queue, firsts: list[Message] | None = None) -> Cou
         rows.total(STATE_COUNTS, (queue.id, READY)) - ended[READY],
         rows.total(STATE_COUNTS, (queue.id, DELAYED)) - ended[DELAYED],
         rows.total(STATE_COUNTS, (queue.id, LEASED)),
-        rows.count(DEAD_IN_QUEUE, queue.id),
+        dead(view, queue.id),
     )
+
+
+def dead(view: View, mailbox_id: str) -> int:
+    """Return the number of dead letters in a queue, without those that are being purged."""
+    rows = view.rows(MESSAGES)
+    stored = rows.count(DEAD_IN_QUEUE, mailbox_id)
+    return stored and stored - sum(rows.total(DEAD_COUNTS, (path[0], mailbox_id)) for path in runs.hidden_paths(view))
+
+
+def failed(view: View, scope_id: str | None, mailbox_id: str | None) -> int:
+    """Return the number of failed tasks that have not been retried, without those that are being purged.
+
+    `scope_id` selects a run with its descendants, and `mailbox_id` a queue. None selects all.
+    """
+    rows = view.rows(MESSAGES)
+    if scope_id is not None:
+        stored = rows.total(FAILURE_COUNTS, (scope_id, mailbox_id))
+    elif mailbox_id is not None:
+        stored = rows.count(FAILED_IN_QUEUE, mailbox_id)
+    else:
+        stored = rows.count(FAILED_IN_SPACE, view.space)
+    if not stored:
+        return 0
+    hidden = [path[0] for path in runs.hidden_paths(view) if scope_id is None or scope_id in path]
+    return stored - sum(rows.total(FAILURE_COUNTS, (run_id, mailbox_id)) for run_id in hidden)

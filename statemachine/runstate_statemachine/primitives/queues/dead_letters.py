@@ -27,6 +27,7 @@ from runstate_statemachine.primitives.queues.records import (
     MessageStatus,
     cancellation_reason,
 )
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import BACKLOG_FULL, CONFLICT, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import EXAMINED_MAX, encode_cursor, page
@@ -89,7 +90,7 @@ def list_dead(view: View, request: ListDeadLetters) -> DeadMessages:
         queue.id,
         request.limit,
         request.cursor,
-        matches=lambda message: request.reason in (None, message.reason),
+        matches=lambda message: request.reason in (None, message.reason) and runs.is_visible(view, message),
     )
     return DeadMessages([_dead_letter_view(message) for message in found], cursor)
 
@@ -221,7 +222,8 @@ def causes(view: View, request: ListCauses) -> Causes:
     found: dict[str, list[Message]] = {}
     dead = view.rows(MESSAGES).ordered(DEAD_IN_QUEUE, queue.id)
     for message in islice(dead, EXAMINED_MAX):
-        found.setdefault(message.reason, []).append(message)
+        if runs.is_visible(view, message):
+            found.setdefault(message.reason, []).append(message)
     ranked = sorted((_cause(reason, dead) for reason, dead in found.items()), key=lambda one: (-one.count, one.reason))
     partial = len(ranked) > CAUSES_MAX or view.rows(MESSAGES).count(DEAD_IN_QUEUE, queue.id) > EXAMINED_MAX
     return Causes(ranked[:CAUSES_MAX], partial)
@@ -287,7 +289,7 @@ def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[M
         request.mailbox_id,
         request.limit,
         request.cursor,
-        matches=lambda message: reason is None or message.reason == reason,
+        matches=lambda message: reason in (None, message.reason) and runs.is_visible(context, message),
         by_size=False,  # a batch is small, and dead letters are in memory
     )
     changed = skipped = 0

@@ -271,7 +271,7 @@ def _on_wall_deadline(context: Context, message: Message) -> None:
 def find(view: View, message_id: str) -> Message:
     """Return the message or task with this message ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id)
-    if message is None or message.space != view.space:
+    if message is None or not runs.is_visible(view, message):
         raise ApiError(
             NOT_FOUND, f"message {message_id!r} not found in this space; it may be past its retention period"
         )
@@ -281,7 +281,7 @@ def find(view: View, message_id: str) -> Message:
 def find_task(view: View, task_id: str) -> Message:
     """Return the task with this ID in the request's space. Raises NOT_FOUND."""
     message = view.rows(MESSAGES).get(message_id_of(task_id))
-    if message is None or message.space != view.space or not message.task:
+    if message is None or not message.task or not runs.is_visible(view, message):
         raise ApiError(NOT_FOUND, f"task {task_id!r} not found in this space; it may be past its retention period")
     return message
 

@@ -392,7 +392,9 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
 def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMessage) -> Message:
     """Return the message if the token is that of its last delivery, which may have ended. Raises STALE_CLAIM."""
     message = view.rows(MESSAGES).get(request.message_id)
-    if message is None or message.space != view.space or message.lease is None or message.lease.token != request.token:
+    if message is None or message.lease is None or message.lease.token != request.token:
+        raise leases.stale()
+    if not runs.is_visible(view, message):
         raise leases.stale()
     return message
 

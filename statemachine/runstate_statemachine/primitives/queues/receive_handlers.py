@@ -42,6 +42,7 @@ from runstate_statemachine.primitives.queues.records import (
     emit,
 )
 from runstate_statemachine.primitives.queues.resources import NOTHING_ACQUIRED
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
@@ -163,7 +164,7 @@ def _parse_deliveries(body: bytes) -> list[tuple[str, str]]:
 def _roll_back_delivery(context: Context, message_id: str, token: str) -> bool:
     """Roll back the delivery with this token. Return whether it was still leased."""
     message = context.rows(MESSAGES).get(message_id)
-    if message is None or message.space != context.space or message.lease is None:
+    if message is None or not runs.is_visible(context, message) or message.lease is None:
         return False
     if message.lease.token != token or effective_status(context, message).state != LEASED:
         return False

@@ -274,6 +274,8 @@ UNSETTLED_IN_QUEUE: Ordered[Message] = Ordered(
 DEAD_IN_QUEUE: Ordered[Message] = Ordered(
     group=lambda m: m.mailbox_id, order=lambda m: m.number, states=(DEAD,), fixed=True, key=_key
 )
+# Dead letters by each run on their path and their queue.
+DEAD_COUNTS: Counts[Message] = Counts(groups=lambda m: tuple([(run, m.mailbox_id) for run in m.path]), states=(DEAD,))
 TASKS_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1] if m.task else None, order=lambda m: m.number, fixed=True, key=_key
 )
@@ -330,6 +332,7 @@ INDEXES = (
     PENDING_IN_RUN,
     UNSETTLED_IN_QUEUE,
     DEAD_IN_QUEUE,
+    DEAD_COUNTS,
     TASKS_IN_RUN,
     TASKS_IN_QUEUE,
     TASKS_IN_SPACE,

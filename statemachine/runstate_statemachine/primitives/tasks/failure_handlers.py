@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
-from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues import backlog, counts, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.dead_letters import BATCH_MAX, ManyChanged
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -21,7 +21,6 @@ from runstate_statemachine.primitives.queues.records import (
     FAILED_IN_QUEUE,
     FAILED_IN_SPACE,
     FAILED_IN_TREE,
-    FAILURE_COUNTS,
     Message,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES
@@ -112,12 +111,11 @@ class FailedTasks(Response, frozen=True):
 
 
 class Selection(NamedTuple):
-    """The current failures that match a request: the index group to read, a filter for it, and their number."""
+    """The current failures that match a request: the index group to read, and a filter for it."""
 
     source: Ordered[Message]
     group: str
     matches: Callable[[Message], bool]
-    total: int
 
 
 def _select(view: View, request: ListFailedTasks | RetryFailedTasks) -> Selection:
@@ -129,12 +127,12 @@ def _select(view: View, request: ListFailedTasks | RetryFailedTasks) -> Selectio
         *_, root = runs.lineage(view, runs.find(view, scope_id))
         sources.append((FAILED_IN_TREE, root.id))
     index, group = min(sources, key=lambda source: rows.count(*source))
-    total = rows.count(index, group) if scope_id is None else rows.total(FAILURE_COUNTS, (scope_id, mailbox_id))
 
     def matches(task: Message) -> bool:
-        return mailbox_id in (None, task.mailbox_id) and (scope_id is None or scope_id in task.path)
+        selected = mailbox_id in (None, task.mailbox_id) and (scope_id is None or scope_id in task.path)
+        return selected and runs.is_visible(view, task)
 
-    return Selection(index, group, matches, total)
+    return Selection(index, group, matches)
 
 
 @query("tasks.list-failed", "GET /failed-tasks", errors=(NOT_FOUND,))
@@ -147,7 +145,8 @@ def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
     selected = _select(view, request)
     rows = view.rows(MESSAGES)
     found, cursor = page(rows, selected.source, selected.group, request.limit, request.cursor, selected.matches)
-    return FailedTasks([_failed_task_view(view, task) for task in found], selected.total, cursor)
+    total = counts.failed(view, request.scope_id, request.mailbox_id)
+    return FailedTasks([_failed_task_view(view, task) for task in found], total, cursor)
 
 
 def _failed_task_view(view: View, task: Message) -> FailedTask:

@@ -311,7 +311,7 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         return _final_state(view, key) == state if rows.is_settled(key) else state != SUCCEEDED
 
     def matches(task: Message) -> bool:
-        return state is None or state_of(view, task) == state
+        return runs.is_visible(view, task) and (state is None or state_of(view, task) == state)
 
     found, cursor = page(rows, index, group, request.limit, request.cursor, matches, may_match=may_match)
     return Tasks([task_view(view, task) for task in found], cursor)

@@ -146,7 +146,7 @@ def destination(view: View, scope_id: str) -> Run | None:
 def can_retry_in(view: View, scope_id: str) -> bool:
     """Return whether the tasks of a run have an active run to be retried in."""
     run = destination(view, scope_id)
-    return run is not None and runs.effective(view, run) == ACTIVE
+    return run is not None and runs.effective(view, run) == ACTIVE and not runs.is_hidden(view, scope_id)
 
 
 def obstacle(view: View, task: Message) -> str | None:
