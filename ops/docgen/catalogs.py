@@ -28,6 +28,7 @@ from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import ERRORS, Retry
+from runstate_statemachine.store import pagination
 from runstate_statemachine.tenancy import api_keys, spaces
 
 assert registry  # importing it declares all event types
@@ -107,6 +108,8 @@ def limits() -> str:
             "Operations in a batch": f"{http.BATCH_OPERATIONS}",
             "Items in `submit-many` or `complete-many`": f"{steps.ITEMS_MAX}; a response may cover fewer",
             "Tasks from `admit-many`": f"{admission.TASKS_MAX}, or {admission.INPUT_BYTES_MAX >> 10} KiB of inputs",
+            "One [page](#pages) of a list": f"{pagination.EXAMINED_MAX:,} rows examined, or about "
+            f"{pagination.PAGE_BYTES_MAX >> 20} MiB of values",
             "Steps in `POST /calls/begin` or `POST /calls/end`": f"{call_steps.STEPS_MAX}",
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
