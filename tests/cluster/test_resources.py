@@ -40,7 +40,7 @@ def configs(tmp_path: Path, count: int) -> list[NodeConfig]:
 
 async def begin(replicas: list[Replica]) -> None:
     starting = [asyncio.ensure_future(replica.start()) for replica in replicas]
-    await bootstrap(replicas[0].config.peers)
+    await bootstrap(replicas[0].config.peers, quiet_seconds=0)
     await asyncio.gather(*starting)
     await until(lambda: all(replica.ready for replica in replicas))
 

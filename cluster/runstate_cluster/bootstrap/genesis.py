@@ -16,12 +16,14 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 
+from runstate_cluster.bootstrap.callers import QUIET_SECONDS, CallerWatch, describe_noise
 from runstate_cluster.bootstrap.protocol import (
     WRITTEN,
     BootstrapResponder,
     BootstrapStatus,
     deliver_genesis,
     query_status,
+    second_cluster_message,
 )
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.runtime.interfaces import MemberList
@@ -29,12 +31,12 @@ from runstate_cluster.runtime.log_throttle import ConnectionWarnings
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.address_policy import TransportError, peer_address
-from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
+from runstate_cluster.transport.connection import Connection
 from runstate_cluster.transport.framing import encode_frame
-from runstate_cluster.transport.handshake import HELLO, HandshakeError, refusal_frame
-from runstate_cluster.transport.listener import listen_for_peers, renew_certificates
-from runstate_cluster.transport.member_exchange import is_members_frame, read_members
-from runstate_cluster.transport.requests import FRAME_MAX_BYTES, ConnectionRejected, RequestError, RequestRefused
+from runstate_cluster.transport.handshake import HandshakeError
+from runstate_cluster.transport.listener import renew_certificates
+from runstate_cluster.transport.member_exchange import read_members
+from runstate_cluster.transport.requests import ConnectionRejected, RequestError, RequestRefused
 from runstate_statemachine.schema.log_entry import genesis_entry
 
 log = logging.getLogger("cluster.bootstrap")
@@ -43,8 +45,6 @@ BOOTSTRAP_SECONDS = 30.0
 _REQUEST_SECONDS = 2.0
 _RETRY_SECONDS = 0.1
 _DISCOVERY_SECONDS = 1.0
-_CONNECTIONS_MAX = 64
-_CONNECTION_SECONDS = 10.0
 
 
 class BootstrapError(Exception):
@@ -52,7 +52,11 @@ class BootstrapError(Exception):
 
 
 async def bootstrap(
-    peers: Mapping[str, str], *, context: ssl.SSLContext | None = None, timeout_seconds: float = BOOTSTRAP_SECONDS
+    peers: Mapping[str, str],
+    *,
+    context: ssl.SSLContext | None = None,
+    timeout_seconds: float = BOOTSTRAP_SECONDS,
+    quiet_seconds: float = QUIET_SECONDS,
 ) -> str:
     """Create a cluster from running nodes and return its ID. If they already form a cluster, return that ID.
 
@@ -60,18 +64,42 @@ async def bootstrap(
         peers: The "host:port" of every member, by node ID.
         context: The client TLS context, or None without TLS.
         timeout_seconds: Total time allowed for reaching the nodes.
+        quiet_seconds: How long every node must have listened for a running cluster before a new one is created.
 
     Raises:
-        BootstrapError: A node is unreachable, belongs to another cluster or has lost its disk.
+        BootstrapError: A node is unreachable, belongs to another cluster, was called by one, or has lost its disk.
     """
     deadline = asyncio.get_running_loop().time() + timeout_seconds
-    responses = await asyncio.gather(*(_query(name, peers[name], context, deadline) for name in sorted(peers)))
-    statuses = {status.node_id: status for status in responses}
+    statuses = await _query_all(peers, context, deadline)
+    began = asyncio.get_running_loop().time()
+    deadline = max(deadline, began + _REQUEST_SECONDS) + quiet_seconds
+    while name := _still_listening(statuses, quiet_seconds, asyncio.get_running_loop().time() - began):
+        if asyncio.get_running_loop().time() >= deadline:
+            raise BootstrapError(f"failed to rule out a running cluster: {describe_noise(name)}")
+        await asyncio.sleep(_RETRY_SECONDS)
+        statuses = await _query_all(peers, context, deadline)
     cluster_id, genesis = _genesis_of(statuses)
     for name, status in statuses.items():
         if status.genesis is None and read_genesis(genesis).members.get(name) == status.incarnation:
             await _deliver(name, peers[name], context, genesis, deadline)
     return cluster_id
+
+
+def _still_listening(statuses: Mapping[str, BootstrapStatus], quiet_seconds: float, waited_seconds: float) -> str:
+    """Return a node whose quiet period a new cluster must wait for, or "". Raises BootstrapError if one was called.
+
+    All nodes are checked before any gets the genesis entry, because those that were not called could form a quorum.
+    """
+    if any(status.genesis is not None for status in statuses.values()):
+        return ""
+    awaited = ""
+    for name, status in statuses.items():
+        if status.calls is not None and status.calls.caller is not None:
+            raise BootstrapError(second_cluster_message(name, status.calls.caller))
+        # A node of an older release reports no calls, but rejects the genesis entry after one.
+        if (waited_seconds if status.calls is None else status.calls.quiet_ms / 1000) < quiet_seconds:
+            awaited = name
+    return awaited
 
 
 def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
@@ -120,6 +148,13 @@ def _genesis_of(statuses: Mapping[str, BootstrapStatus]) -> tuple[str, bytes]:
     return cluster_id, genesis
 
 
+async def _query_all(
+    peers: Mapping[str, str], context: ssl.SSLContext | None, deadline: float
+) -> dict[str, BootstrapStatus]:
+    responses = await asyncio.gather(*(_query(name, peers[name], context, deadline) for name in sorted(peers)))
+    return {status.node_id: status for status in responses}
+
+
 async def _query(name: str, address: str, context: ssl.SSLContext | None, deadline: float) -> BootstrapStatus:
     while True:
         try:
@@ -164,9 +199,7 @@ async def await_genesis(
     it cannot listen, or WalError if the WAL cannot be written.
     """
     server = _BootstrapServer(config, directory)
-    listener = await listen_for_peers(
-        server.accept, config.peer_listen or config.peers[config.id], certificates, config.allow_plaintext_peers
-    )
+    listener = await server.listen(certificates)
     log.info(
         "%s has no WAL yet (incarnation %d); waiting to join a cluster, or for `runstate bootstrap`",
         config.id,
@@ -191,77 +224,41 @@ async def await_genesis(
     log.info("%s is a member of cluster %s", config.id, directory.cluster_id)
 
 
-class _BootstrapServer:
-    """Serves the peer port of a node that has no WAL. Implements `transport.connection.Owner`."""
+class _BootstrapServer(CallerWatch):
+    """Serves the peer port of a node that has no WAL."""
 
     def __init__(self, config: NodeConfig, directory: DataDirectory) -> None:
-        self._config = config
+        super().__init__(config)
         self._members = config.peers.keys()
-        self._directory = directory
-        self._responder = BootstrapResponder(directory, self._members)
-        self._connections: set[Connection] = set()
-        self._warnings = ConnectionWarnings(log)
+        self._responder = BootstrapResponder(directory, self._members, calls=self.calls)
         self.written = asyncio.Event()
         self.added: dict[str, str] = {}  # the addresses of members that have called, but are not in `peers`
 
-    def accept(self) -> Connection:
-        return Connection(self, None, FRAME_MAX_BYTES)
+    def on_request(self, connection: Connection, frame: object) -> None:
+        if self.written.is_set():
+            return
+        if connection.certificate is not None and not connection.certificate.names & self._members:
+            connection.close("its certificate does not name a member")
+        elif (response := self._responder(frame)) is None:
+            connection.close("received a frame that is not a bootstrap request")
+        else:
+            connection.send(encode_frame(response))
+            if response == WRITTEN:
+                self.written.set()
 
-    def on_open(self, connection: Connection) -> None:
-        self._connections.add(connection)
-        if len(self._connections) > _CONNECTIONS_MAX:
-            connection.close("too many connections")
-
-    def on_frames(self, connection: Connection, frames: list[object]) -> None:
-        for frame in frames:
-            if connection.closed.is_set() or self.written.is_set():
-                return
-            if is_members_frame(frame):
-                self._note_caller(connection, frame)
-            if is_members_frame(frame) or (isinstance(frame, list) and frame[:1] == [HELLO]):
-                reason = f"{self._directory.node_id} has no WAL yet and is waiting for bootstrap"
-                connection.close("received a peer handshake before bootstrap", encode_frame(refusal_frame(reason)))
-            elif connection.certificate is not None and not connection.certificate.names & self._members:
-                connection.close("its certificate does not name a member")
-            elif (response := self._responder(frame)) is None:
-                connection.close("received a frame that is not a bootstrap request")
-            else:
-                connection.send(encode_frame(response))
-                if response == WRITTEN:
-                    self.written.set()
-
-    def _note_caller(self, connection: Connection, frame: object) -> None:
-        """Note a cluster that has this node as a member, but that neither `peers` nor a bootstrap would find."""
+    def on_call(self, connection: Connection, frame: list[object]) -> None:
+        """Also note the address of a member that `peers` lacks, so that this node can join its cluster."""
+        super().on_call(connection, frame)
         config, certificate = self._config, connection.certificate
         with suppress(HandshakeError, TransportError):
             sender, members = read_members(frame, None, None if certificate is None else certificate.names)
             if sender in config.peers or config.id not in members.addresses:
                 return
-            self._responder.objection = (
-                f"{config.id} is a member of a running cluster with {', '.join(members.addresses)}, which needs no "
-                "bootstrap: list these in `peers` and restart the node, or stop them to create a new cluster"
-            )
             address = members.addresses.get(sender, "")
             peer_address(
                 address, sender, encrypted=certificate is not None, allow_plaintext=config.allow_plaintext_peers
             )
             self.added = {name: at for name, at in self.added.items() if name in members.addresses} | {sender: address}
-
-    def on_lost(self, connection: Connection, reason: str) -> None:
-        if connection in self._connections and reason != OTHER_SIDE_CLOSED:
-            self._warnings.warn(connection.host, reason)
-        self._connections.discard(connection)
-
-    def close_old(self, now: float) -> None:
-        for connection in list(self._connections):
-            if now - connection.opened_at > _CONNECTION_SECONDS:
-                connection.close("the bootstrap connection timed out")
-
-    def close(self) -> None:
-        """Close all connections after flushing their responses."""
-        for connection in list(self._connections):
-            self._connections.discard(connection)
-            connection.close("bootstrap finished", b"")
 
 
 async def _discover_cluster(

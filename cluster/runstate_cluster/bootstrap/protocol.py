@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 
 import msgspec
 
+from runstate_cluster.bootstrap.callers import Caller, Calls
 from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.storage.data_directory import DataDirectory, DataDirectoryError, read_genesis
 from runstate_cluster.transport.handshake import PROTOCOL, refusal_frame
@@ -24,7 +25,7 @@ _GENESIS = "genesis"
 class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     """A node's identity. `cluster_id`, `genesis` (the encoded entry 1) and `members` are None until it has a WAL.
 
-    Older releases send no `members`.
+    `calls` is None once it has one. Older releases send no `members` or `calls`.
     """
 
     protocol: int
@@ -33,6 +34,7 @@ class BootstrapStatus(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str | None
     genesis: bytes | None
     members: MemberList | None = None
+    calls: Calls | None = None
 
 
 class BootstrapResponder:
@@ -42,6 +44,7 @@ class BootstrapResponder:
         members: The IDs in `peers`.
         genesis: The node's entry 1, if it has one.
         member_list: Returns the current members, if the node knows them.
+        calls: Returns what a node without a WAL has heard on its peer port.
     """
 
     def __init__(
@@ -50,12 +53,13 @@ class BootstrapResponder:
         members: Collection[str],
         genesis: bytes | None = None,
         member_list: Callable[[], MemberList | None] = lambda: None,
+        calls: Callable[[], Calls | None] = lambda: None,
     ) -> None:
+        self._calls = calls
         self._member_list = member_list
         self._directory = directory
         self._members = frozenset(members)
         self._genesis = genesis
-        self.objection: str | None = None  # why this node must not be part of a new cluster
 
     def __call__(self, frame: object) -> list[object] | None:
         """Return the response to a frame, or None if it is not a bootstrap request."""
@@ -67,6 +71,7 @@ class BootstrapResponder:
                 self._directory.cluster_id,
                 self._genesis,
                 self._member_list(),
+                self._calls(),
             )
             return [_STATUS, *msgspec.structs.astuple(status)]
         if isinstance(frame, list) and len(frame) == 2 and frame[0] == _GENESIS and isinstance(frame[1], bytes):
@@ -78,10 +83,12 @@ class BootstrapResponder:
         """Durably create the WAL with this genesis entry. Returns the reason for a rejection, or None."""
         if entry == self._genesis:
             return None
-        if self.objection is not None:
-            return self.objection
         try:
-            members = read_genesis(entry).members.keys()
+            genesis, calls = read_genesis(entry), self._calls()
+            # During a bootstrap, the members that already have this entry call too.
+            if calls is not None and calls.caller is not None and calls.caller.cluster_id != genesis.cluster_id:
+                return second_cluster_message(self._directory.node_id, calls.caller)
+            members = genesis.members.keys()
             if members != self._members:
                 return (
                     f"the genesis entry lists {', '.join(sorted(members))}, but {self._directory.node_id} was "
@@ -92,6 +99,14 @@ class BootstrapResponder:
             return str(error)
         self._genesis = entry
         return None
+
+
+def second_cluster_message(node_id: str, caller: Caller) -> str:
+    """Return why a node that a running cluster has called cannot be bootstrapped."""
+    return (
+        f"{caller.describe(node_id)}, so a bootstrap would create a second cluster. A member that has lost its disk "
+        f"rejoins without one. To create a new cluster, stop the old one and restart {node_id}"
+    )
 
 
 async def query_status(

@@ -53,7 +53,7 @@ async def node(config: NodeConfig) -> AsyncIterator[Api]:
             if not replica.ready:
                 assert reply.status == 503
             assert (await api.request("GET", "/healthz")).status == 200
-            await bootstrap(config.peers)
+            await bootstrap(config.peers, quiet_seconds=0)
             await starting
             await eventually(lambda: replica.ready)
             yield api

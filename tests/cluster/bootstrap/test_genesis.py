@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap import genesis as bootstrap_module
 from runstate_cluster.bootstrap.force_new_cluster import recover_cluster
-from runstate_cluster.bootstrap.genesis import BootstrapError, await_genesis, bootstrap
+from runstate_cluster.bootstrap.genesis import BootstrapError, await_genesis
 from runstate_cluster.bootstrap.protocol import (
     BootstrapResponder,
     deliver_genesis,
@@ -33,6 +34,7 @@ from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, un
 from tests.cluster.transport.test_peers import Raw
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
+bootstrap = partial(bootstrap_module.bootstrap, quiet_seconds=0)
 
 
 class Nodes:
@@ -323,7 +325,7 @@ def test_a_node_whose_peers_predate_the_other_members_rejoins_and_starts_no_seco
         await bootstrap_module._query("n1", alone["n1"], None, asyncio.get_running_loop().time() + 30)
         with pytest.raises(RequestRefused, match="has no WAL yet"):
             await request("n1", alone["n1"], None, members_frame("cluster-a", "n2", members), 30)
-        with pytest.raises(BootstrapError, match="n1 is a member of a running cluster with n1, n2"):
+        with pytest.raises(BootstrapError, match="n1 was called by n2, a member of the running cluster cluster-a"):
             await bootstrap(alone)
         async with two.running("n2"):
             await two.begun("n1")
@@ -532,6 +534,7 @@ def test_a_waiting_node_answers_only_bootstrap_frames(
         frames = await raw[0].frames_until_closed()
         if reason.startswith("received a peer handshake"):
             assert frames == [["refused", "n1 has no WAL yet and is waiting for bootstrap"]]
+            return
         assert await bootstrap(one.peers)
         await one.begun()
 

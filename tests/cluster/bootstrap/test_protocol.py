@@ -25,7 +25,7 @@ def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:
     answers = BootstrapResponder(directory, {"n1"})
     for frame in (None, 7, [], ["bootstrap"], ["bootstrap?", 1], ["genesis", b"", 1], {"genesis": b""}):
         assert answers(frame) is None
-    assert answers(["bootstrap?"]) == ["bootstrap", PROTOCOL, "n1", directory.incarnation, None, None, None]
+    assert answers(["bootstrap?"]) == ["bootstrap", PROTOCOL, "n1", directory.incarnation, None, None, None, None]
     refused = answers(["genesis", b"garbage"])
     assert refused is not None
     assert refused[0] == "refused"

@@ -52,7 +52,8 @@ async def _bootstrap(local: LocalCluster) -> str:
     from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
 
     try:
-        return await bootstrap({member.id: member.peer_address for member in local.members})
+        # A new directory has a new operator key and no API keys, so no client of another cluster can use this one.
+        return await bootstrap({member.id: member.peer_address for member in local.members}, quiet_seconds=0)
     except BootstrapError as error:
         raise CommandError(str(error)) from None
 

@@ -37,6 +37,9 @@ STOP_SECONDS = 12.0
 # How long to wait for busy ports. The nodes of a killed `up` take a moment to exit.
 PORTS_SECONDS = 2.0
 
+# How long a restore listens for members that were added by hand. On loopback, they call once a second without fail.
+RESTORE_QUIET_SECONDS = 2.0
+
 
 def register(commands: "Commands") -> None:
     up = commands.add_parser(
@@ -206,7 +209,7 @@ def _restore(local: LocalCluster, file: str) -> None:
     first = local.members[0]
     cluster_id = local.cluster_ids().get(first.id)  # set if an earlier `up` was interrupted after the restore
     if cluster_id is None:
-        cluster_id = restore(file, load(first.config_path, {}, {})).cluster_id
+        cluster_id = restore(file, load(first.config_path, {}, {}), RESTORE_QUIET_SECONDS).cluster_id
     _report(f"restored as cluster {cluster_id}")
     local.state.cluster_id = cluster_id
     local.save()

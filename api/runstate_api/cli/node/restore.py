@@ -12,6 +12,7 @@ from runstate_api.cli.core.durations import whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.node.log_setup import log_to_stderr
 from runstate_api.cli.node.options import add_node_options, node_config
+from runstate_api.cli.node.quiet_period import UNDETECTED, add_quiet_period
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -30,14 +31,17 @@ def register(commands: "Commands") -> None:
         "machine, with that node's configuration and an empty data directory, before you start the node. The "
         "configuration determines the members. The other nodes start with empty data directories and join "
         "automatically. The new cluster has all data in the backup, including API keys. Leases are void, and writes "
-        "made after the backup are lost. IDs and generations are never reused.",
+        "made after the backup are lost. IDs and generations are never reused. The command restores nothing if a "
+        "node in `peers` belongs to a cluster, or if a member of one calls this node or another empty one. "
+        f"{UNDETECTED} Without --if-empty, it also ignores nodes in `peers` that it cannot reach.",
     )
     parser.add_argument("file", metavar="FILE", help="backup file, or - for standard input")
     parser.add_argument(
         "--if-empty",
         action="store_true",
         help="restore only on the node with the lowest ID, and only if it is empty and all other nodes are running and "
-        "empty; exit with 0 and change nothing if a cluster exists. Safe to run before every start of every node",
+        "empty; exit with 0 and change nothing if a cluster is detected. You can run it before every start of every "
+        "node, provided that `peers` lists every member",
     )
     parser.add_argument(
         "--wait",
@@ -45,6 +49,7 @@ def register(commands: "Commands") -> None:
         metavar="DURATION",
         help=f"with --if-empty, how long to wait for FILE and the other nodes (default: {WAIT_SECONDS} seconds)",
     )
+    add_quiet_period(parser)
     add_node_options(parser)
     parser.set_defaults(run=_run)
 
@@ -59,10 +64,11 @@ def _run(arguments: argparse.Namespace) -> int:
     if arguments.if_empty:
         from runstate_api.cli.node.restore_guard import reason_to_skip
 
-        if reason := reason_to_skip(arguments.file, config, WAIT_SECONDS if arguments.wait is None else arguments.wait):
+        wait_seconds = WAIT_SECONDS if arguments.wait is None else arguments.wait
+        if reason := reason_to_skip(arguments.file, config, wait_seconds, arguments.quiet_period):
             print(f"Nothing to restore: {reason}.")
             return 0
-    restored = restore(arguments.file, config)
+    restored = restore(arguments.file, config, 0 if arguments.if_empty else arguments.quiet_period)
     print(
         f"Restored {restored.node_id} in {config.data} as the new cluster {restored.cluster_id}, entry "
         f"{restored.last_index}."
@@ -77,13 +83,19 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def restore(file: str, config: "NodeConfig") -> "ReplicaSummary":
-    """Restore the backup into this node's data directory. Raises CommandError."""
+def restore(file: str, config: "NodeConfig", quiet_seconds: float) -> "ReplicaSummary":
+    """Restore the backup into this node's data directory. Raises CommandError.
+
+    Unless `quiet_seconds` is 0, first look for a running cluster for that long.
+    """
+    from runstate_api.cli.node.restore_guard import require_no_cluster
     from runstate_cluster.bootstrap.restore import BackupError, restore_cluster
     from runstate_cluster.runtime.failpoints import Failpoints
 
     points, archive = Failpoints(config.failpoints), config.journal_archive
     with open_backup(file) as source:
+        if quiet_seconds:
+            require_no_cluster(config, quiet_seconds)
         task = restore_cluster(source, config.data, config.id, list(config.peers), archive=archive, points=points)
         try:
             return asyncio.run(task)
