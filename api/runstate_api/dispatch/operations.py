@@ -18,7 +18,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from typing import Any
 
 import msgspec
 
@@ -130,7 +129,7 @@ class OperationEndpoint:
         self._writes = writes
         self._payload_bytes_max = payload_bytes_max
         self._server_fields = ServerFields(declared, writes.replica) if declared.server_fields else None
-        self._decode: Callable[[bytes], Any] = msgspec.json.Decoder(declared.request).decode
+        self._decode = self.decoder.request
 
     async def handle(self, call: Call) -> Outcome:
         writes, declared = self._writes, self.declared

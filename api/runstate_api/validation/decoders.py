@@ -58,6 +58,7 @@ class OperationDecoder:
         self.body_type = partial_struct(declared.request, self.body_names, title)
         self._path_type = partial_struct(declared.request, fields, title + "Path") if fields else None
         self._decode = msgspec.json.Decoder(self.body_type).decode
+        self._decode_request = msgspec.json.Decoder(declared.request).decode
         self._payloads = payload_paths(self.body_type)
         self.has_payload = bool(self._payloads)
         self._waits = [(name, most) for name, most in WAITS.items() if name in self.body_type.__struct_fields__]
@@ -87,6 +88,13 @@ class OperationDecoder:
             arguments = in_path if arguments == b"{}" else in_path[:-1] + b"," + arguments[1:]
         return arguments, wait_ms
 
+    def request(self, arguments: bytes) -> Any:
+        """Return the request object for the result of `read`.
+
+        Raises VALIDATION_FAILED, because only the declared types check rules that span fields, in `__post_init__`.
+        """
+        return decode_body(self._decode_request, arguments, self._bounds)
+
     def _compact(self, decoded: Any, bytes_max: int) -> None:
         for path in self._payloads:
             if len(path) == 1 and path[0] in self._needs_payload and getattr(decoded, path[0]) is UNSET:
@@ -114,7 +122,6 @@ class QueryDecoder:
     def __init__(self, declared: Query, fields: Sequence[str]) -> None:
         self.request = declared.request
         self.body = OperationDecoder(declared, fields) if declared.method == "POST" else None
-        self._decode = msgspec.json.Decoder(declared.request).decode
         self._fields = list(fields)
         self._bounds = bounds(declared.request)
         self._coercions: dict[str, Callable[[str], Any]] = {}
@@ -128,7 +135,7 @@ class QueryDecoder:
     def read(self, values: Sequence[str], query: str, body: bytes = b"") -> Any:
         """Return the request object. `values` holds the decoded path fields. Raises VALIDATION_FAILED."""
         if self.body is not None:
-            return self._decode(self.body.read(values, query, body)[0])
+            return self.body.request(self.body.read(values, query, body)[0])
         given: dict[str, Any] = dict(zip(self._fields, values, strict=True))
         if query:
             for name, text in parameters(query).items():
@@ -147,13 +154,14 @@ def _compact_at(holder: Any, path: Path, prefix: str, bytes_max: int) -> None:
     value = getattr(holder, name)
     if value is None or value is UNSET:
         return
+    shown = prefix + holder.__struct_encode_fields__[holder.__struct_fields__.index(name)]
     if len(path) == 1:
-        setattr(holder, name, Raw(compact_payload(prefix + name, bytes(value), bytes_max)))
+        setattr(holder, name, Raw(compact_payload(shown, bytes(value), bytes_max)))
     elif isinstance(value, list | tuple):
         for position, item in enumerate(value):
-            _compact_at(item, path[1:], f"{prefix}{name}[{position}].", bytes_max)
+            _compact_at(item, path[1:], f"{shown}[{position}].", bytes_max)
     else:
-        _compact_at(value, path[1:], f"{prefix}{name}.", bytes_max)
+        _compact_at(value, path[1:], f"{shown}.", bytes_max)
 
 
 def _convert(values: Mapping[str, Any], into: type[Any], bounds: Mapping[str, str], whole: str) -> Any:

@@ -331,3 +331,18 @@ async def test_nobody_waits_in_a_batch(api: Api) -> None:
     (result,) = (await api.call("POST", "/batch", {"operations": [item]}))["results"]
     assert result["status"] == 400
     assert "waitMs" in result["body"]["error"]["message"]
+
+
+@served
+async def test_errors_of_nested_fields_are_400_and_use_json_names(api: Api) -> None:
+    holder = {"scopeId": await api.run(), "holder": "h", "holderSession": "s"}
+    needs = {"requirements": {"budgets": [{"name": "b"}]}}
+    too_large = {"completeOnce": {"scopeId": holder["scopeId"], "key": "k", "token": "t", "result": "x" * 70_000}}
+    for method, path, body, message in (
+        ("PUT", "/mailboxes/by-name/q", needs, "requirements.budgets[0].reserveMinor: required"),
+        ("POST", "/calls/begin", {**holder, "steps": [{"hold": needs}]}, "steps[0].hold.requirements.budgets[0]."),
+        ("POST", "/calls/end", {"steps": [too_large]}, "steps[0].completeOnce.result: "),
+    ):
+        reply = await api.call(method, path, body)
+        assert reply.status == 400
+        assert reply.body["error"]["message"].startswith(message)
