@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from runstate_api.core.replica import Replica
+from runstate_api.core.unsafe_text import escape_label
 from runstate_statemachine.core.declarations import EVENT_TYPES
 from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.schema.errors import ERRORS
@@ -98,7 +99,7 @@ class MachineMetrics:
         space = store.rows(SPACES).get(space_id)
         if not self._names or space is None or len(self._spaces) == SPACES_MAX:
             return ""
-        self._spaces[space_id] = space.name
+        self._spaces[space_id] = escape_label(space.name)
         self._events |= self._zero_counts(space_id)
         return space_id
 

@@ -20,6 +20,7 @@ from itertools import islice
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from runstate_api.core.replica import Replica
+from runstate_api.core.unsafe_text import escape_label
 from runstate_api.metrics.state_machine import SPACE_LABELS
 from runstate_statemachine.diagnostics import utilization
 from runstate_statemachine.diagnostics.utilization import Utilization
@@ -187,7 +188,7 @@ class UtilizationMetrics:
             if family.kind == utilization.ORGANIZATION:
                 values = (level.space, level.name, "", "")
             scale = 10**level.digits if money else family.scale
-            gauge.add_metric(values[: len(labels)], level.amounts[family.amount] / scale)
+            gauge.add_metric([*map(escape_label, values[: len(labels)])], level.amounts[family.amount] / scale)
         others = found.highest if family.others == "highest" else found.sums
         if not money and family.amount in others:
             gauge.add_metric([""] * len(labels), others[family.amount] / family.scale)

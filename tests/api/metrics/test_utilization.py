@@ -16,7 +16,7 @@ from tests.api.metrics.test_endpoint import values
 from tests.api.support.server import OPERATOR_KEY, Api, served
 
 KEY = "the-key-of-prometheus"
-NASTY = 'a "name" \\ of\nthree\u2028lines\t😀'
+NASTY = 'a "name" \\ of\nthree\u2028lines\r\x1b\ufffd😀'
 
 
 @asynccontextmanager
@@ -71,7 +71,8 @@ async def test_with_its_key_it_names_things_whatever_they_are_called(api: Api) -
             assert (await api.request("GET", "/metrics", key=key)).code == "UNAUTHENTICATED"
         await api.call("POST", "/permits", {"name": "later", "units": 4})
         found = await told(api, KEY)
-    assert found["runstate_pool_units"] == {(NASTY, "default"): 3, ("later", "default"): 4}
+    escaped = 'a "name" \\ of\nthree\ufffd2028lines\ufffd000d\ufffd001b\ufffdfffd😀'
+    assert found["runstate_pool_units"] == {(escaped, "default"): 3, ("later", "default"): 4}
     assert found["runstate_budget_left"] == {("tokens", "EUR", "default"): 12.34}
     assert found["runstate_events_total"]["default", "permit.created"] == 1  # counted since that server started
 

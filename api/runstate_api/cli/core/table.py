@@ -4,16 +4,14 @@ Names, keys and error texts come from agents. Their control characters are repla
 or overwrite earlier output.
 """
 
-import re
 import shutil
 import sys
 import unicodedata
 from collections.abc import Collection, Sequence
 
-MIN_COLUMN_WIDTH = 6  # columns are never truncated below this width
+from runstate_api.core.unsafe_text import UNSAFE_CHARACTERS
 
-# Control characters, line separators, bidirectional formatting characters and surrogates.
-_UNSAFE_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\u2028\u2029\u200e\u200f\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
+MIN_COLUMN_WIDTH = 6  # columns are never truncated below this width
 
 
 def table(
@@ -37,7 +35,7 @@ def table(
 
 def sanitize(text: str) -> str:
     """Replace each character that is unsafe to print with U+FFFD."""
-    return _UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
+    return UNSAFE_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
 def sanitize_lines(text: str) -> str:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.core.unsafe_text import escape_json
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -51,7 +52,7 @@ def _run(arguments: argparse.Namespace) -> int:
     try:
         try:
             for line in arguments.lines(arguments):
-                sys.stdout.buffer.write(encode(line) + b"\n")
+                sys.stdout.buffer.write(escape_json(encode(line).decode()).encode() + b"\n")
         finally:
             sys.stdout.flush()
     except BrokenPipeError:

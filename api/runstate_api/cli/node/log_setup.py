@@ -10,6 +10,8 @@ import json
 import logging
 import time
 
+from runstate_api.core.unsafe_text import escape_json
+
 REQUEST_ID = "request_id"  # the `extra` field that holds a record's request ID
 
 
@@ -50,4 +52,4 @@ class _JsonLines(_Console):
             fields["requestId"] = request_id
         if record.exc_info:
             fields["error"] = self.formatException(record.exc_info)
-        return json.dumps(fields, ensure_ascii=False)
+        return escape_json(json.dumps(fields, ensure_ascii=False))

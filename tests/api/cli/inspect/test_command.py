@@ -177,3 +177,12 @@ def test_a_closed_pipe_is_quiet(wal, tmp_path):
         command = [sys.executable, "-m", "runstate_api.cli", "inspect", "wal", str(tmp_path)]
         ran = subprocess.run(command, env=tree_environ(), stdout=pipe, stderr=subprocess.PIPE, check=False)
     assert (ran.returncode, ran.stderr) == (141, b"")
+
+
+def test_terminal_controls_are_escaped_without_changing_the_value(image, tmp_path, capsys):
+    name = "ä\x1b\x7f\x9b\u202e\u2028"
+    put(image, "claims", name)
+    assert main(["inspect", "snapshot", str(tmp_path), "--table", "claims"]) == 0
+    line = capsys.readouterr().out.removesuffix("\n")
+    assert line.isprintable()
+    assert json.loads(line)["record"]["id"] == name
