@@ -48,6 +48,7 @@ class Alarm:
     rang_ms: int | None = None
     ended_ms: int | None = None
     token: str = ""
+    replaced: bool = False
 
 
 class TimersModel(RuleBasedStateMachine):
@@ -98,7 +99,7 @@ class TimersModel(RuleBasedStateMachine):
         gone |= {run_id for run_id, run in self.runs.items() if run.above in gone}
         for timer, alarm in list(self.alarms.items()):
             old = alarm.ended_ms is not None and alarm.ended_ms + WEEK_MS <= self.wall_ms
-            if alarm.run in gone or (alarm.name is None and old):
+            if alarm.run in gone or ((alarm.name is None or alarm.replaced) and old):
                 del self.alarms[timer]
         for run_id in gone:
             del self.runs[run_id]
@@ -152,9 +153,12 @@ class TimersModel(RuleBasedStateMachine):
         else:
             result = self.driver.do("timers.declare", scope_id=run_id, name=name, **when)
             for timer, alarm in self.alarms.items():
-                if (alarm.run, alarm.name) == (run_id, name):
+                if (alarm.run, alarm.name, alarm.replaced) != (run_id, name, False):
+                    continue
+                if alarm.state != "CANCELLED" or self.run_ended(run_id):
                     self.check(result, timer)
                     return
+                alarm.replaced, alarm.ended_ms = True, self.wall_ms
         if self.run_ended(run_id):
             assert result.code == self.run_ended(run_id)
             return

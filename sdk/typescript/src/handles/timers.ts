@@ -26,7 +26,10 @@ export interface TimerOptions extends Abortable {
   afterSeconds?: number | undefined;
   /** Fire at this time. */
   at?: Moment | undefined;
-  /** A name that is unique in the run. An existing timer keeps its original firing time. */
+  /**
+   * A name that is unique in the run. An existing timer keeps its original firing time. From feature level 3, a
+   * cancelled timer is replaced by a new one.
+   */
   name?: string | undefined;
   /** Repeat at this interval. Without `afterSeconds` or `at`, the first firing is after one interval. */
   everySeconds?: number | undefined;

@@ -1,7 +1,8 @@
 """Operations and queries on timers: create, declare by name, ack, cancel, get and poll.
 
-A name is unique within its run. The first declaration arms the timer, and later ones return it with its original time.
-The node that receives the request computes the first time of a cron expression; see `recurrence`.
+A name is unique within its run. The first declaration arms the timer, and later ones return it with its original time,
+until it is cancelled. The node that receives the request computes the first time of a cron expression; see
+`recurrence`.
 
 Queries return the token of a firing. Timers are the only primitive whose tokens can be read.
 """
@@ -27,7 +28,16 @@ from runstate_statemachine.primitives.timers.recurrence import (
     WallMs,
     facts,
 )
-from runstate_statemachine.primitives.timers.state import ARMED, FIRED, FIRINGS, TIMERS, Firing, Timer, next_fire_ms
+from runstate_statemachine.primitives.timers.state import (
+    ARMED,
+    CANCELLED,
+    FIRED,
+    FIRINGS,
+    TIMERS,
+    Firing,
+    Timer,
+    next_fire_ms,
+)
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
     CONFLICT,
@@ -185,17 +195,24 @@ def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
             raise ApiError(NOT_FOUND, f"there is no timer named {request.name!r} in run {run.id}")
         return None
     if names_a_time:
-        _require_same(timer, _recurrence(request))
+        if timers.is_replaceable(view, timer):
+            return None
+        _require_same(view, timer, _recurrence(request))
     return timer_view(view, timer)
 
 
-def _require_same(timer: Timer, asked: Recurrence | None) -> None:
+def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
     """Raise CONFLICT if the timer has a different recurrence. The first firing time is not compared."""
     fields, requested = recurrence.facts(timer.recurrence), recurrence.facts(asked)
     differs = sorted(field for field in {**fields, **requested} if fields.get(field) != requested.get(field))
     if differs:
         what = ", ".join(f"{field} is {repr(fields[field]) if field in fields else 'not set'}" for field in differs)
         message = f"timer {timer.name!r} already exists with different settings: {what}; use those or another name"
+        if view.feature_level < 3 and timer.state == CANCELLED:
+            message = (
+                f"timer {timer.name!r} was cancelled, and keeps its name below feature level 3; use another name, or "
+                "upgrade all nodes and raise the level with `runstate cluster feature-level`"
+            )
         raise ApiError(CONFLICT, message, differs=differs)
 
 
@@ -212,7 +229,8 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
 
     An existing timer keeps its original time, whatever time the request gives. Fails with NOT_FOUND if the timer does
-    not exist and no time is given, and with CONFLICT if it exists with a different recurrence.
+    not exist and no time is given, and with CONFLICT if it exists with a different recurrence. From feature level 3, a
+    request with a time replaces a cancelled timer with a new one, which has a new ID.
     """
     return _arm(context, request, request.name)
 

@@ -5,8 +5,9 @@ request. Each firing gets a token, which every reader of the run sees until a cl
 every client that saw it may act on it, and a repeated ack with the same token succeeds for any client.
 
 When a run ends, its armed timers are cancelled. Readers see this immediately (`effective_state`), and the records are
-updated in bounded steps. A firing can be acked for ACK_TIMEOUT_MS, even after the run has ended. A named timer lives as
-long as its run, so that the name cannot be armed twice. An unnamed timer is purged RETENTION_MS after it ends.
+updated in bounded steps. A firing can be acked for ACK_TIMEOUT_MS, even after the run has ended. An unnamed timer is
+purged RETENTION_MS after it ends. A named timer lives as long as its run, so that the name cannot be armed twice. From
+feature level 3, a new timer can take the name of a cancelled one, which is then purged RETENTION_MS later.
 
 A recurring timer stays ARMED until it is cancelled or its run ends. Its next time (see `recurrence`) is either known,
 or awaiting computation by the leader (`after_ms`), or paused until a firing is acked.
@@ -45,7 +46,7 @@ class Timer(Record, frozen=True):
         fire_at_ms: The next scheduled time, or the last one if it has fired.
         fired_at_ms: When the timer last fired.
         acked_tokens: The tokens of the latest acked firings.
-        forget_at_ms: When the timer is purged, or None to keep it.
+        forget_at_ms: When the timer is purged, or None to keep it. Once this is set, `name` is only for display.
         firings: How many times the timer has fired.
         spent: A recurring timer has fired for `fire_at_ms`, and its next time is not known yet.
         after_ms: The leader must supply the first cron time after this one. A spent timer without it is paused.
@@ -92,7 +93,9 @@ def weight(timer: Timer) -> int:
 
 # ---------------------------------------------------------------------- indexes
 
-BY_NAME: Unique[Timer] = Unique(by=lambda t: None if t.name is None else (t.scope_id, t.name))
+BY_NAME: Unique[Timer] = Unique(
+    by=lambda t: None if t.name is None or t.forget_at_ms is not None else (t.scope_id, t.name)
+)
 IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id, order=lambda t: t.id)
 ARMED_IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id if t.state == ARMED else None, order=lambda t: t.id)
 AWAITING_SCHEDULE: Ordered[Timer] = Ordered(
@@ -106,7 +109,7 @@ OF_TIMER: Ordered[Firing] = Ordered(group=lambda f: f.timer_id, order=lambda f: 
 
 END_EVENTS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "timer.expired"}  # event type by final state
 ACK_TIMEOUT_MS = 7 * 86_400_000  # how long a firing can be acked
-RETENTION_MS = 7 * 86_400_000  # how long an unnamed timer is kept after it ends
+RETENTION_MS = 7 * 86_400_000  # how long a timer is kept once it has ended and holds no name
 ACKS_KEPT = 16  # latest acked tokens kept per timer, to recognize retries
 
 event_types(
@@ -122,7 +125,13 @@ event_types(
 
 
 def arm(context: Context, run: Run, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None) -> Timer:
-    """Create a timer in an active run. It fires immediately if its time has passed."""
+    """Create a timer in an active run. It fires immediately if its time has passed.
+
+    If another timer has the name, it must be replaceable.
+    """
+    if name is not None and (replaced := find_by_name(context, run.id, name)) is not None:
+        assert is_replaceable(context, replaced), replaced
+        context.rows(TIMERS).put(msgspec.structs.replace(replaced, forget_at_ms=_retention_end_ms(context)))
     timer = Timer(
         id=context.new_id("tmr"),
         space=context.space,
@@ -218,13 +227,15 @@ def _stop(context: Context, timer: Timer) -> Timer:
 def _end(context: Context, timer: Timer, state: str) -> Timer:
     """Move a timer to a final state. Every timer ends here."""
     assert timer.state in (ARMED, FIRED), timer
-    forget_at_ms = (
-        context.wall_now_ms + spaces.effective_retention_ms(context, RETENTION_MS) if timer.name is None else None
-    )
+    forget_at_ms = _retention_end_ms(context) if timer.name is None else None
     ended = msgspec.structs.replace(timer, state=state, forget_at_ms=forget_at_ms, after_ms=None)
     context.rows(TIMERS).put(ended)
     _emit(context, END_EVENTS[state], ended, ended.fire_at_ms)
     return ended
+
+
+def _retention_end_ms(context: Context) -> int:
+    return context.wall_now_ms + spaces.effective_retention_ms(context, RETENTION_MS)
 
 
 def _fire_or_stop(context: Context, timer: Timer) -> Timer:
@@ -274,6 +285,11 @@ def find(view: View, timer_id: str) -> Timer:
 def find_by_name(view: View, scope_id: str, name: str) -> Timer | None:
     """Return the timer with this name in the run, or None."""
     return view.rows(TIMERS).find(BY_NAME, (scope_id, name))
+
+
+def is_replaceable(view: View, timer: Timer) -> bool:
+    """Return whether a new timer may take this one's name: it is cancelled, and its run can still have new timers."""
+    return view.feature_level >= 3 and effective_state(view, timer) == CANCELLED and not run_has_ended(view, timer)
 
 
 def run_has_ended(view: View, timer: Timer) -> bool:

@@ -146,3 +146,33 @@ def test_nobody_sees_the_timers_of_another_space(driver: Driver, run: str) -> No
     assert driver.do("timers.ack", timer_id=made["id"], token=made["token"]).code == "NOT_FOUND"
     assert driver.do("timers.cancel", timer_id=made["id"]).code == "NOT_FOUND"
     assert declare(driver, run, after_seconds=0).code == "NOT_FOUND"
+
+
+def test_a_new_timer_takes_the_name_of_a_cancelled_one(driver: Driver, run: str) -> None:
+    old = declare(driver, run, every_seconds=60)["id"]
+    driver.do("timers.cancel", timer_id=old)
+    assert declare(driver, run)["id"] == old
+    assert declare(driver, run, every_seconds=60, missed="SKIP", cron="* * * * *").code == "VALIDATION_FAILED"
+    new = declare(driver, run, every_seconds=30 * 86_400)
+    assert (new.status, new["state"]) == (201, "ARMED")
+    driver.do("timers.cancel", timer_id=old)  # a retry does not affect the new timer
+    found = driver.ask("timers.get", timer_id=old)
+    assert (found["name"], found["state"]) == ("nap", "CANCELLED")
+
+    driver.advance(7 * 86_400_000)
+    driver.settle_due()
+    assert driver.ask("timers.get", timer_id=old).code == "NOT_FOUND"
+    assert (declare(driver, run)["id"], declare(driver, run)["state"]) == (new["id"], "ARMED")
+
+
+def test_a_timer_cancelled_at_level_2_keeps_its_name_until_level_3() -> None:
+    driver = Driver(feature_level=2)
+    run = driver.do("scopes.create")["id"]
+    old = declare(driver, run, every_seconds=60)["id"]
+    driver.do("timers.cancel", timer_id=old)
+    assert declare(driver, run, every_seconds=60)["id"] == old
+    conflict = declare(driver, run, every_seconds=90)
+    assert conflict.code == "CONFLICT"
+    assert "`runstate cluster feature-level`" in conflict.message
+    driver.raise_feature_level(3)
+    assert declare(driver, run, every_seconds=90).status == 201
