@@ -125,7 +125,10 @@ def _endpoint(operation: Json, method: str, path: str, schemas: Json) -> Iterato
         fields = [f"`{name}{'?' if name in optional else ''}`{_link(s)}" for name, s in shape["properties"].items()]
         facts.append(f"- Response: {', '.join(fields) or 'an empty object'}")
     if permissions := operation.get("x-permissions"):
-        facts.append(f"- Permission: {' or '.join(f'`{p}`' for p in permissions)}")
+        needed = " or ".join(f"`{p}`" for p in permissions)
+        if others := [f"`{p}`" for p in operation.get("x-lookup-permissions", ()) if p not in permissions]:
+            needed += f"; {' or '.join(others)} is enough to get an existing object without changing it"
+        facts.append(f"- Permission: {needed}")
     codes = re.findall(r"([A-Z_]{4,}):", " ".join(r["description"] for r in operation["responses"].values()))
     if specific := [code for code in dict.fromkeys(codes) if code not in COMMON_ERRORS]:
         facts.append(f"- Errors: {_error_links(specific)}")

@@ -21,7 +21,7 @@ from runstate_api.openapi import responses
 from runstate_api.openapi.schemas import DescribedSchema, Schemas
 from runstate_api.openapi.yaml_writer import yaml_text
 from runstate_api.validation.decoders import OperationDecoder
-from runstate_statemachine.core.declarations import EVENT_TYPES, Access, Operation, Query
+from runstate_statemachine.core.declarations import EVENT_TYPES, WORK_OR_READ, Access, Operation, Query
 from runstate_statemachine.schema import errors
 
 YAML = "application/yaml"
@@ -75,6 +75,8 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
         case OperationEndpoint(declared=declared):
             described |= _summary_and_description(declared.doc)
             described["x-permissions"] = sorted(declared.permissions) if endpoint.access is Access.SPACE else []
+            if declared.lookup is not None:
+                described["x-lookup-permissions"] = sorted(WORK_OR_READ | declared.permissions)
             described["x-events"] = list(declared.events)
             _bounds(parameters, schemas.fields(declared.request, "path"))
             parameters.append(_parameter("header", "Idempotency-Key", _KEY_SCHEMA))
