@@ -10,7 +10,7 @@ name: runstate
 
 x-container: &container
   image: runstate
-  build: {context: .., dockerfile: ops/Dockerfile}
+  pull_policy: never # `operator-key` builds it
   init: true # forwards signals, so that commands without a signal handler also stop
   read_only: true
   cap_drop: [ALL]
@@ -63,9 +63,11 @@ services:
     networks: [peers]
     depends_on: [n1, n2, n3]
 
-  # Generates the operator key if it does not exist.
+  # Generates the operator key if it does not exist. Only this service builds the image, because parallel builds of one
+  # tag can fail with "already exists". The others depend on it.
   operator-key:
     <<: *container
+    build: {context: .., dockerfile: ops/Dockerfile}
     entrypoint: [sh, -euc]
     command:
       - umask 077; cd /etc/runstate; test -s operator.key ||

@@ -21,6 +21,11 @@ restore:
 # An upgrade is refused if it would cost the cluster its quorum. The error names the revision to set here to override it once.
 forceRevision: 0
 
+# Which pods an upgrade restarts. See "Control a rollout" in ops/DEPLOYING.md.
+updateStrategy:
+  type: RollingUpdate # or OnDelete, which updates a pod only when you delete it
+  partition: 0 # with RollingUpdate, pods with a lower number keep their revision
+
 # Names of existing secrets.
 operatorKey:
   secret: runstate-operator-key # contains operator.key
@@ -42,8 +47,10 @@ storage:
   size: 20Gi
   class: "" # empty for the default class; must provide local or block storage, not a network file system
 
+# The memory request defaults to the limit. A node uses memory up to its limit, and the kubelet first evicts pods that
+# exceed their request, so with a lower request all nodes could be evicted together.
 resources:
-  requests: {cpu: 500m, memory: 1Gi}
+  requests: {cpu: 500m}
   limits: {memory: 4Gi}
 
 # `required` puts every node on a different machine. `preferred` lets nodes share a machine, for evaluation.

@@ -29,7 +29,13 @@ def test_all_that_it_names_is_there() -> None:
         for mount in service["volumes"]:
             source = mount.split(":")[0]
             assert source in COMPOSE["volumes"] or (source[0] == "." and (FOLDER / source).exists()), mount
-    build = SERVICES["n1"]["build"]
+
+
+def test_one_service_builds_the_image_and_none_pulls_it() -> None:
+    own = [service for service in SERVICES.values() if service["image"] == "runstate"]
+    assert [service["pull_policy"] for service in own] == ["never"] * 5
+    (build,) = (service["build"] for service in own if "build" in service)
+    assert build == SERVICES["operator-key"]["build"]
     assert (FOLDER / build["context"] / build["dockerfile"]).is_file()
 
 

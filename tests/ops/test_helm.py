@@ -35,6 +35,7 @@ ALL_OTHERWISE = PLAINTEXT | {
     "service": {"annotations": {"internal": "true"}},
     "bootstrap": {"podAnnotations": {"sidecar": "false"}},
     "ipFamily": "IPv6",
+    "updateStrategy": {"partition": 2},
     "extraEnv": [{"name": "TZ", "value": "UTC"}],
     "extraVolumes": [{"name": "metrics", "secret": {"secretName": "metrics"}}],
     "extraVolumeMounts": [{"name": "metrics", "mountPath": "/etc/metrics"}],
@@ -110,6 +111,7 @@ def test_kubernetes_takes_all_manifests(values: dict[str, Any], count: int) -> N
         {"options": {"A": 1}},
         {"restore": {"file": "relative"}},
         {"ipFamily": "6"},
+        {"updateStrategy": {"type": "OnDelete", "partition": 1}},
         {"imagePullSecrets": ["registry"]},
     ],
 )
@@ -159,6 +161,15 @@ def test_the_usual_values_reach_both_kinds_of_pod() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("resources", "memory"),
+    [({}, "4Gi"), ({"limits": {"memory": "2Gi"}}, "2Gi"), ({"requests": {"memory": "1Gi"}}, "1Gi")],
+)
+def test_the_memory_request_defaults_to_the_limit(resources: dict[str, Any], memory: str) -> None:
+    (node,) = node_pod(rendered({"resources": resources}))["containers"]
+    assert node["resources"]["requests"] == {"cpu": "500m", "memory": memory}
+
+
 # ------------------------------------------------------------------ upgrades
 
 
@@ -171,7 +182,9 @@ def test_a_release_of_the_first_chart_can_be_upgraded(values: dict[str, Any], tm
     spec = rendered(values, 2, folder)["StatefulSet/runstate"]["spec"]
     labels = {"name": "runstate", "instance": "runstate", "component": "node"}
     volume = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "20Gi"}}}
-    assert {name: spec[name] for name in spec.keys() - {"replicas", "template", "minReadySeconds"}} == {
+    assert {
+        name: spec[name] for name in spec.keys() - {"replicas", "template", "minReadySeconds", "updateStrategy"}
+    } == {
         "serviceName": "runstate-nodes",
         "podManagementPolicy": "Parallel",
         "selector": {"matchLabels": {f"app.kubernetes.io/{name}": value for name, value in labels.items()}},
@@ -215,6 +228,18 @@ def test_an_upgrade_that_loses_the_quorum_must_be_forced(ready: str, nodes: int,
     with pytest.raises(helm.HelmError, match=f"{reason}.*--set forceRevision=2"):
         upgraded(tmp_path, {"nodes": nodes, "forceRevision": 1}, ready)
     assert upgraded(tmp_path, {"nodes": nodes, "forceRevision": 2}, ready)
+
+
+@pytest.mark.parametrize(
+    ("value", "strategy"),
+    [
+        ({"type": "OnDelete"}, {"type": "OnDelete", "rollingUpdate": None}),
+        ({"partition": 3}, {"type": "RollingUpdate", "rollingUpdate": {"partition": 3}}),
+    ],
+)
+def test_an_upgrade_that_restarts_no_pod_needs_no_spare_voter(value: Spec, strategy: Spec, tmp_path: Path) -> None:
+    manifests = upgraded(tmp_path, {"updateStrategy": value}, "-++")
+    assert manifests["StatefulSet/runstate"]["spec"]["updateStrategy"] == strategy
 
 
 def test_only_an_unfinished_installation_has_a_bootstrap_job(tmp_path: Path) -> None:

@@ -57,7 +57,11 @@ env:
   - name: RUNSTATE_NODE_ID
     valueFrom: {fieldRef: {fieldPath: metadata.name}}
   {{- include "runstate.options" . | nindent 2 }}
-resources: {{- toYaml .Values.resources | nindent 2 }}
+{{- $resources := deepCopy (.Values.resources | default dict) }}
+{{- with ($resources.limits).memory }}
+{{- $_ := set $resources "requests" (merge ($resources.requests | default dict) (dict "memory" .)) }}
+{{- end }}
+resources: {{- toYaml $resources | nindent 2 }}
 volumeMounts:
   - {name: data, mountPath: /var/lib/runstate}
   {{- include "runstate.mounts" . | nindent 2 }}

@@ -16,11 +16,17 @@ failed installation, but never creates an empty cluster in place of one whose vo
 {{- end }}
 {{- end }}
 
+{{- define "runstate.isOnDelete" -}}
+{{- if eq (toString (.Values.updateStrategy).type) "OnDelete" }}true{{ end }}
+{{- end }}
+
 {{/*
 Fails an upgrade that would stop voters which the quorum needs.
 
-With podManagementPolicy Parallel, a rolling update replaces the last pod without looking at the others, and it ignores
-the PodDisruptionBudget. That is safe if the last pod is itself not ready, because the update then waits for it.
+With podManagementPolicy Parallel, a rolling update ignores the PodDisruptionBudget, and may replace the last pod without
+looking at the others. That is safe if the last pod is itself not ready, because the update then waits for it. From
+Kubernetes 1.37, a rollout also replaces every outdated pod that is not ready. No check at upgrade time can prevent that,
+but a partition or OnDelete does.
 */}}
 {{- define "runstate.checkUpgrade" -}}
 {{- if and .Release.IsUpgrade (ne (int .Values.forceRevision) (int .Release.Revision)) }}
@@ -31,7 +37,8 @@ the PodDisruptionBudget. That is safe if the last pod is itself not ready, becau
     {{- if gt $ready (int $.Values.nodes) }}
       {{- fail (printf "refusing to shrink to %d node(s), because %d pods are voters. First run `runstate member remove` for %s-%d and each later pod. %s" (int $.Values.nodes) $ready $.Release.Name (int $.Values.nodes) $force) }}
     {{- end }}
-    {{- if and (gt $ready 0) (lt $ready $kept) (le (sub $ready 1) (div $kept 2)) }}
+    {{- $restarts := and (not (include "runstate.isOnDelete" $)) (lt (int ($.Values.updateStrategy).partition) $kept) }}
+    {{- if and $restarts (gt $ready 0) (lt $ready $kept) (le (sub $ready 1) (div $kept 2)) }}
       {{- range ((lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name (sub $kept 1))).status).conditions }}
         {{- if and (eq .type "Ready") (eq .status "True") }}
           {{- fail (printf "refusing to upgrade, because only %d of %d pods are ready and restarting one would lose the quorum. Run `runstate status`, and repair or admit the others first. %s" $ready $kept $force) }}

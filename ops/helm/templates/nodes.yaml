@@ -11,6 +11,11 @@ spec:
   # No pod is ready until all are running and bootstrapped, so they must start in parallel. Updates are still rolling.
   podManagementPolicy: Parallel
   minReadySeconds: 5
+  {{- if include "runstate.isOnDelete" . }}
+  updateStrategy: {type: OnDelete, rollingUpdate: null} # null removes the default that the API server added
+  {{- else if (.Values.updateStrategy).partition }}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: {{ int .Values.updateStrategy.partition }}}}
+  {{- end }}
   selector: {{- toYaml $nodes | nindent 4 }}
   template:
     metadata:
