@@ -31,6 +31,10 @@ def read(path: Path | None = None, also: tuple[str, ...] = ()) -> dict[str, str]
         raise ConfigError(
             f"failed to read {path}: {cause}. Fix the file, or export the variables that `runstate up` prints."
         ) from None
+    if "\0" in text:
+        raise ConfigError(
+            f"failed to read {path}: it is UTF-32, or UTF-16 without a byte order mark. Save it as UTF-8."
+        )
     lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
     values = {line[1]: _unquote(line[2]) for line in lines if line and line[1] in _VARIABLES + also}
     return {name: value for name, value in values.items() if value}

@@ -283,8 +283,11 @@ def _check_ca_file(path: str | None) -> str | None:
         try:
             ssl.create_default_context(cafile=path)
         except OSError as error:
+            cause = (
+                "it is not PEM text in UTF-8 (UTF-16 is not supported)" if isinstance(error, ssl.SSLError) else error
+            )
             raise ConfigError(
-                f"failed to load the CA certificate {path}: {error}; set ca_file= or RUNSTATE_CA_FILE to a PEM file"
+                f"failed to load the CA certificate {path}: {cause}; set ca_file= or RUNSTATE_CA_FILE to a PEM file"
             ) from None
     return path
 

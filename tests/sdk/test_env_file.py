@@ -78,6 +78,8 @@ def test_a_configured_client_does_not_read_the_file(file):
         (b"\xff", "failed to read .runstate/env: it is not UTF-8"),
         (FILE.replace("spc_1", "").encode(), "has no valid RUNSTATE_SPACE_ID; restart `runstate up`"),
         (FILE.replace("http://", "").encode(), "RUNSTATE_ENDPOINTS in .runstate/env: .* not a valid node URL"),
+        (FILE.encode("utf-16-le"), "UTF-16 without a byte order mark. Save it as UTF-8"),
+        ((FILE + "RUNSTATE_CA_FILE=.runstate/env").encode("utf-16"), "UTF-16 is not supported"),
         (FILE.encode() + b"RUNSTATE_CA_FILE='/no/such ca.pem'", "failed to load the CA certificate /no/such ca.pem"),
     ],
 )

@@ -16,6 +16,7 @@ from typing import NoReturn
 from runstate_api.http.tls import HttpsCertificate, load_certificate
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.runtime.file_watcher import POLL_INTERVAL_S, FileWatcher
+from runstate_cluster.runtime.text_files import EncodingError, key_lines
 
 KEY_CHARACTERS_MIN = 16
 KEY_CHARACTERS_MAX = 1024
@@ -93,11 +94,10 @@ def read_keys(path: Path | None, option: str) -> frozenset[bytes] | None:
         return None
     try:
         with path.open("rb") as file:
-            keys = file.read(FILE_BYTES_MAX).decode().split("\n")
-    except (OSError, UnicodeDecodeError) as error:
-        cause = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
+            keys = key_lines(file.read(FILE_BYTES_MAX))
+    except (OSError, EncodingError) as error:
+        cause = error.strerror if isinstance(error, OSError) else f"it {error}"
         raise KeyFileError(f"failed to read {option} {path}: {cause}") from None
-    keys = [key.strip() for key in keys if key.strip()]
     if not 1 <= len(keys) <= KEYS_MAX or not all(map(_is_key, keys)):
         raise KeyFileError(
             f"{option} {path} must have 1 to {KEYS_MAX} keys, one per line, each of {KEY_CHARACTERS_MIN} to "

@@ -13,6 +13,7 @@ from pathlib import Path
 from runstate_cluster.config.addresses import parse_url
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.runtime.file_watcher import FileWatcher
+from runstate_cluster.runtime.text_files import encoding_problem
 from runstate_cluster.tls.contexts import CertificateError, reason, verify_own_certificate
 from runstate_cluster.tls.reloader import day
 
@@ -69,7 +70,8 @@ def _context(certificate: Path, key: Path) -> ssl.SSLContext:
     try:
         context.load_cert_chain(certificate, key, password="")  # never prompt for a password
     except OSError as error:
-        raise CertificateError(f"failed to load certificate {certificate} with key {key}: {reason(error)}") from error
+        cause = encoding_problem(certificate, key) or reason(error)
+        raise CertificateError(f"failed to load certificate {certificate} with key {key}: {cause}") from error
     return context
 
 

@@ -14,6 +14,8 @@ from typing import Any, Literal, get_args, get_origin
 
 import msgspec
 
+from runstate_cluster.runtime.text_files import EncodingError, decode_text
+
 ENVIRONMENT_PREFIX = "RUNSTATE_NODE_"
 CONFIG_FILE_VARIABLE = ENVIRONMENT_PREFIX + "CONFIG"
 
@@ -73,12 +75,14 @@ def from_file(options: Options, path: Path, problems: list[str]) -> dict[str, Ra
             raise ConfigError(
                 f"config = {str(path)!r}: is larger than {FILE_BYTES_MAX} bytes; specify a TOML file of node options"
             )
-        content = tomllib.loads(data.decode("utf-8"))
+        content = tomllib.loads(decode_text(data))
     except OSError as error:
         raise ConfigError(
             f"config = {str(path)!r}: cannot be read: {error.strerror}; specify a readable TOML file"
         ) from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except EncodingError as error:
+        raise ConfigError(f"config = {str(path)!r}: {error}") from None
+    except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"config = {str(path)!r}: is not valid TOML: {error}") from None
     except RecursionError:
         raise ConfigError(f"config = {str(path)!r}: is nested too deeply") from None

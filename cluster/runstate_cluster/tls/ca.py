@@ -20,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from runstate_cluster.config.addresses import parse_address
 from runstate_cluster.runtime.filesystem import make_directory, sync_directory, sync_file
+from runstate_cluster.runtime.text_files import encoding_problem
 
 MEMBERS = "ca"
 CLIENTS = "https-ca"
@@ -50,7 +51,8 @@ class Authority:
             self._own = x509.load_pem_x509_certificate(self.certificate.read_bytes())
             signing = serialization.load_pem_private_key(self.key.read_bytes(), None)
         except (OSError, ValueError, TypeError) as error:
-            raise AuthorityError(f"failed to load the CA in {folder}: {error}") from error
+            cause = encoding_problem(self.certificate, self.key) or error
+            raise AuthorityError(f"failed to load the CA in {folder}: {cause}") from error
         if not isinstance(signing, ec.EllipticCurvePrivateKey) or signing.public_key() != self._own.public_key():
             raise AuthorityError(f"{self.key} is not the key of {self.certificate}: put the matching files back")
         self._signing = signing

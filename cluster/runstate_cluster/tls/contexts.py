@@ -8,6 +8,8 @@ import ssl
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from runstate_cluster.runtime.text_files import encoding_problem
+
 _FLIGHTS_MAX = 10  # a handshake needs three flights
 
 
@@ -39,15 +41,17 @@ def peer_contexts(authority: Path, certificate: Path, key: Path) -> tuple[ssl.SS
         try:
             context = ssl.create_default_context(purpose, cafile=str(authority))
         except OSError as error:
-            raise CertificateError(f"failed to load the CA certificate {authority}: {reason(error)}") from error
+            cause = encoding_problem(authority) or reason(error)
+            raise CertificateError(f"failed to load the CA certificate {authority}: {cause}") from error
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
         context.verify_mode = ssl.CERT_REQUIRED
         try:
             context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         except OSError as error:
+            cause = encoding_problem(certificate, key) or reason(error)
             raise CertificateError(
-                f"failed to load the certificate {certificate} with the key {key}: {reason(error)}"
+                f"failed to load the certificate {certificate} with the key {key}: {cause}"
             ) from error
         contexts.append(context)
     return contexts[0], contexts[1]

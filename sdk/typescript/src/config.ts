@@ -236,6 +236,7 @@ function readCa(path: string | undefined): string | undefined {
   if (path === undefined) return undefined;
   try {
     const pem = readFileSync(path, 'utf8');
+    if (pem.includes('\0')) throw new Error('it is binary or UTF-16, but must be UTF-8 text');
     new X509Certificate(pem); // TLS would ignore a file without a certificate
     return pem;
   } catch (error) {

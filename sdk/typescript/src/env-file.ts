@@ -24,7 +24,13 @@ export function readEnvFile(): Record<string, string | undefined> | undefined {
       `failed to read ${ENV_FILE}: ${message}. Fix the file, or export the variables that \`runstate up\` prints.`,
     );
   }
+  if (data[0] === 0xfe && data[1] === 0xff && data.length % 2 === 0) data.swap16();
   const text = data.toString(data[0] === 0xff && data[1] === 0xfe ? 'utf16le' : 'utf8'); // PowerShell writes UTF-16
+  if (text.includes('\0')) {
+    throw new ConfigError(
+      `failed to read ${ENV_FILE}: it is UTF-32, or UTF-16 without a byte order mark. Save it as UTF-8.`,
+    );
+  }
   const assignments = text.split(/\r?\n/).map((line) => ASSIGNMENT.exec(line));
   return Object.fromEntries(
     assignments.flatMap((match) => (match ? [[match[1]!, unquote(match[2]!) || undefined]] : [])),

@@ -135,6 +135,15 @@ describe('the env file', () => {
     assert.deepEqual(process.env, {});
   });
 
+  it('is read as big-endian UTF-16, and rejected as UTF-16 without a byte order mark', () => {
+    writeFileSync('.runstate/env', Buffer.from(`\ufeff${LINES.join('\n')}`, 'utf16le').swap16());
+    assert.equal(access({})[0], 'rsk_local');
+    writeFileSync('.runstate/env', LINES.join('\n'), 'utf16le');
+    assert.throws(() => access({}), /UTF-16 without a byte order mark. Save it as UTF-8/);
+    assert.throws(() => access({ ...REQUIRED, caFile: '.runstate/env' }), /UTF-16, but must be UTF-8/);
+    writeFileSync('.runstate/env', LINES.join('\n'));
+  });
+
   it('is not used by a configured client, or mixed with the settings of another cluster', () => {
     assert.deepEqual(access(REQUIRED), ['rsk_secret', 'space', 'http://127.0.0.1:7070', 'default']);
     for (const options of [{ endpoints: 'http://other' }, { apiKey: 'rsk_other' }, { spaceId: 'other' }]) {

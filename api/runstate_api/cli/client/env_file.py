@@ -12,7 +12,9 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
+from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.runtime.filesystem import sync_file
+from runstate_cluster.runtime.text_files import EncodingError, decode_text
 
 BASE_URL = "RUNSTATE_BASE_URL"
 ENDPOINTS = "RUNSTATE_ENDPOINTS"
@@ -27,12 +29,20 @@ _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
 
 
 def read_environment_file(path: Path) -> dict[str, str]:
-    """Return the file's variables, or {} if it does not exist. Raises OSError if it is unreadable."""
+    """Return the file's variables, or {} if it does not exist.
+
+    Raises OSError if it is unreadable, and CommandError if its encoding is not supported.
+    """
     try:
         data = path.read_bytes()
     except FileNotFoundError:
         return {}
-    text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # as PowerShell writes it
+        data = data.decode("utf-16", "replace").encode()
+    try:
+        text = decode_text(data)
+    except EncodingError as error:
+        raise CommandError(f"failed to read {path}: it {error}") from None
     lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
     return {line[1]: _unquote(line[2]) for line in lines if line}
 

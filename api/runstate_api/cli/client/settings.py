@@ -25,6 +25,7 @@ from runstate_api.cli.client.proxy import PROXY, ProxyChoice, direct, find_proxy
 from runstate_api.cli.client.tls import trust
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_cluster.config.addresses import parse_url
+from runstate_cluster.runtime.text_files import EncodingError, key_lines
 
 DEFAULT_DIRECTORY = ".runstate"
 
@@ -113,18 +114,20 @@ def validate_endpoint(text: str) -> str:
 def read_key_file(path: Path) -> str:
     """Return the first key in a file, which holds two during a rotation. Raises CommandError if there is none."""
     try:
-        key = path.read_text(encoding="utf-8-sig").strip().partition("\n")[0].strip()
-    except (OSError, UnicodeDecodeError) as error:
+        keys = key_lines(path.read_bytes())
+    except OSError as error:
         raise CommandError(f"failed to read the key file {path}: {error}") from None
-    if not key:
+    except EncodingError as error:
+        raise CommandError(f"failed to read the key file {path}: it {error}") from None
+    if not keys:
         raise CommandError(f"the key file {path} is empty")
-    return key
+    return keys[0]
 
 
 def _read(path: Path) -> dict[str, str]:
     try:
         return read_environment_file(path)
-    except (OSError, UnicodeDecodeError) as error:
+    except OSError as error:
         raise CommandError(f"failed to read {path}: {error}") from None
 
 

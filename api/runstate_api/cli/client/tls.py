@@ -7,9 +7,11 @@ import functools
 import os
 import ssl
 from collections.abc import Mapping
+from pathlib import Path
 
 from runstate_api.cli.client.env_file import CA_FILE
 from runstate_api.cli.core.errors import CommandError
+from runstate_cluster.runtime.text_files import encoding_problem
 
 
 def trust(source: Mapping[str, str]) -> None:
@@ -31,5 +33,7 @@ def _context(authority: str) -> ssl.SSLContext:
             context.load_verify_locations(authority)
         except OSError as error:
             reason = error.strerror if not isinstance(error, ssl.SSLError) else "not a PEM certificate"
-            raise CommandError(f"failed to load {CA_FILE} {authority}: {reason}") from None
+            raise CommandError(
+                f"failed to load {CA_FILE} {authority}: {encoding_problem(Path(authority)) or reason}"
+            ) from None
     return context

@@ -26,6 +26,7 @@ import msgspec
 from runstate_api.cli.client.env_file import CA_FILE, write_private
 from runstate_api.cli.client.settings import read_key_file
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_cluster.runtime.text_files import EncodingError, decode_text
 
 HOSTS = ("127.0.0.1", "localhost")
 DAYS = 3650
@@ -210,11 +211,13 @@ class LocalCluster:
     def _read_state(self) -> State:
         path = self.directory / "cluster.json"
         try:
-            state = msgspec.json.decode(path.read_bytes(), type=State)
+            state = msgspec.json.decode(decode_text(path.read_bytes()), type=State)
         except FileNotFoundError:
             self.state = State(nodes=self.nodes)
             self.save()
             return self.state
+        except EncodingError as error:
+            raise CommandError(f"failed to read {path}: it {error}") from None
         except (OSError, msgspec.MsgspecError) as error:
             raise CommandError(f"failed to read {path}: {error}") from None
         if state.nodes != self.nodes:
