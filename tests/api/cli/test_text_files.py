@@ -43,6 +43,12 @@ def test_other_encodings_are_rejected_with_the_remedy(tmp_path, encoding, cause)
             read()
 
 
+def test_a_toml_error_names_an_invisible_character(tmp_path):
+    (tmp_path / "file").write_text(TOML.replace("listen =", "listen\xa0="), encoding="utf-8", newline="\r\n")
+    with pytest.raises(ConfigError, match=r"line 2 contains the invisible character U\+00A0"):
+        load(tmp_path / "file", {}, {})
+
+
 def test_pem_files_may_have_a_byte_order_mark_but_not_be_utf_16(tmp_path):
     authority = Authority(tmp_path)
     certificate, key = authority.sign_host("n1", ["127.0.0.1"], days=2)
