@@ -46,7 +46,7 @@ def test_readers_of_events_go_on_or_are_told(tmp_path: Path) -> None:
             eventually(lambda: told(older, "once.acquired"), within_seconds=60, what=older.program.log_tail)
             node.program.kill()
             node.data.rename(tmp_path / "lost")
-            assert run(tmp_path, "restore", "b", "--config", str(node.config_path)).status == 0
+            assert run(tmp_path, "restore", "b", "--quiet-period", "0", "--config", str(node.config_path)).status == 0
             node.start()
             cluster.wait_ready()
             assert older.wait_for("refused") == "CURSOR_EXPIRED"

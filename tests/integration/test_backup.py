@@ -44,7 +44,7 @@ def back_up(cluster: Cluster, node: Node, file: Path) -> None:
 
 def restored(cluster: Cluster, file: Path) -> Cluster:
     """Restore the backup onto these nodes, which have never run."""
-    runstate("restore", file, "--config", cluster.nodes[0].config_path)
+    runstate("restore", file, "--quiet-period", "0", "--config", cluster.nodes[0].config_path)
     for node in cluster.nodes:
         node.start()
     cluster.wait_ready()
@@ -173,4 +173,6 @@ def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> 
     assert "is not a valid backup" in runstate("verify", tmp_path / "flipped", status=1)
     with Cluster(tmp_path / "empty", count=1) as cluster:
         config = cluster.nodes[0].config_path
-        assert "failed to restore" in runstate("restore", tmp_path / "flipped", "--config", config, status=70)
+        assert "failed to restore" in runstate(
+            "restore", tmp_path / "flipped", "--quiet-period", "0", "--config", config, status=70
+        )

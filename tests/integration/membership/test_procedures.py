@@ -152,7 +152,9 @@ def test_backup_and_recovery_work_when_no_initial_member_is_left(single: Cluster
     single.stop()
 
     with Cluster(tmp_path / "restored", count=1) as restored:
-        succeeds(tmp_path, "restore", "grown.backup", "--config", str(restored.nodes[0].config_path))
+        succeeds(
+            tmp_path, "restore", "grown.backup", "--quiet-period", "0", "--config", str(restored.nodes[0].config_path)
+        )
         restored.restart(restored.nodes)
         grow(restored, "n2")  # an ID of the old cluster, at another address
         assert_intact(restored, space, run_id)

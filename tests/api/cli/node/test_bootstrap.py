@@ -15,7 +15,7 @@ def test_nodes_become_a_cluster_and_a_repeat_changes_nothing(tmp_path: Path) -> 
         for node in cluster.nodes:
             node.start()
         config = str(cluster.nodes[1].config_path)
-        first = run(tmp_path, "bootstrap", "--config", config)
+        first = run(tmp_path, "bootstrap", "--quiet-period", "0", "--config", config)
         assert (first.status, first.err) == (0, "")
         assert first.out.startswith("cluster ")
         assert first.out.endswith(" of n1, n2, n3\n")

@@ -42,7 +42,7 @@ def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node
         waits = probe(node, "--ready")
         assert waits.status == 1
         assert "the node is waiting for `runstate bootstrap`" in waits.err
-        assert run(tmp_path, "bootstrap", "--config", str(node.config_path)).status == 0
+        assert run(tmp_path, "bootstrap", "--quiet-period", "0", "--config", str(node.config_path)).status == 0
         assert probe(node, "--ready", "--wait", "30").status == 0, program.log_tail()
 
         file = node.config_path.read_text()
