@@ -261,9 +261,10 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
         yield running
 
 
-def install(pods: Pods, nodes: int) -> None:
+def install(pods: Pods, nodes: int, *flags: str) -> None:
     manifests = rendered({"options": SMALL_DISK, "nodes": nodes})
     (job,) = job_pods(manifests)
+    job["containers"][0]["args"] += flags
     for pod in NAMES[:nodes]:
         pods.start(pod, node_pod(manifests))
     first = pods.run_job(job)
@@ -293,7 +294,7 @@ def test_its_pods_become_a_cluster(pods: Pods) -> None:
 @pytest.mark.timeout(600)
 def test_a_backup_is_restored_once_although_the_value_stays_set(pods: Pods, tmp_path: Path) -> None:
     first, *others = NAMES[:3]
-    install(pods, 1)
+    install(pods, 1, "--quiet-period", "0")
     operate(pods, "space create before")
     operate(pods, f"backup {tmp_path}/taken")
     pods.stop(first)
@@ -335,7 +336,7 @@ def test_a_release_grows_and_shrinks(pods: Pods) -> None:
         pods.start(first, node_pod(rendered({"options": SMALL_DISK, "nodes": nodes}, revision=2)))
         pods.wait(first)
 
-    install(pods, 1)
+    install(pods, 1, "--quiet-period", "0")
     operate(pods, "space create kept")
     for pod in added:
         pods.start(pod, node_pod(rendered({"options": SMALL_DISK}, revision=2)))

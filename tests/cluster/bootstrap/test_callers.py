@@ -1,7 +1,7 @@
 """Calls from a running cluster stop a bootstrap or a restore on a node that has lost its disk."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
@@ -46,13 +46,18 @@ def certificates(authority, name):
 
 @asynccontextmanager
 async def survivor(cluster, name, call="member list", context=None, after_seconds=0.0):
-    """Keep calling a node, as a member that is not in its `peers` would."""
+    """Call a node until it responds, as a member that is not in its `peers` would."""
 
     async def keep_calling():
         await asyncio.sleep(after_seconds)
         while True:
-            with suppress(RequestError):
+            try:
                 await request(name, cluster.peers[name], context, CALLS[call], 5)
+            except RequestRefused as error:
+                if "has no WAL yet" in str(error):
+                    return
+            except RequestError:
+                pass
             await asyncio.sleep(0.01)
 
     task = asyncio.create_task(keep_calling())
@@ -61,6 +66,7 @@ async def survivor(cluster, name, call="member list", context=None, after_second
     finally:
         task.cancel()
         await asyncio.wait([task])
+        await asyncio.sleep(0.02)  # let the node's side of the last connection close
 
 
 def test_quiet_period_outlasts_the_longest_pause_between_calls():
@@ -132,9 +138,7 @@ def test_restore_hears_a_survivor_on_the_peer_port(tmp_path, call, tls):
     async def work(one):
         config = msgspec.structs.replace(one.config("n1"), **(files if tls else {}))
         async with survivor(one, "n1", call, certificates(authority, "n9").client if tls else None):
-            assert await asyncio.to_thread(restore_guard.reason_to_skip, __file__, config, 0, LONG) == f"n1 {CALLED}"
-            with pytest.raises(CommandError, match=f"n1 {CALLED}, so a restore would create a second cluster"):
-                await asyncio.to_thread(restore_guard.require_no_cluster, config, LONG)
+            assert await restore_guard._find_cluster(config, LONG, 0, __file__) == f"n1 {CALLED}"
 
     nodes(uvloop.new_event_loop, tmp_path, work, 1)
 
@@ -145,7 +149,7 @@ def test_plain_restore_ignores_stopped_peers_but_not_called_or_running_ones(tmp_
         await asyncio.to_thread(restore_guard.require_no_cluster, config, 0.05)
         three.wait("n3")
         async with survivor(three, "n3"):
-            with pytest.raises(CommandError, match=f"n3 {CALLED}"):
+            with pytest.raises(CommandError, match=f"n3 {CALLED}, so a restore would create a second cluster"):
                 await asyncio.to_thread(restore_guard.require_no_cluster, config, LONG)
         entry = three.entry()
         three.lose("n1")

@@ -14,6 +14,8 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import uvloop
+
 from runstate_api.cli.core.errors import CommandError
 from runstate_cluster.bootstrap.callers import CallerWatch, describe_noise
 from runstate_cluster.bootstrap.protocol import BootstrapStatus, query_status
@@ -40,7 +42,7 @@ def reason_to_skip(file: str, config: NodeConfig, wait_seconds: float, quiet_sec
     try:
         if (cluster_id := _own_cluster(config)) is not None:
             return f"{config.data} already holds {config.id} of cluster {cluster_id}"
-        return asyncio.run(_find_cluster(config, quiet_seconds, wait_seconds, file))
+        return uvloop.run(_find_cluster(config, quiet_seconds, wait_seconds, file))
     except (CertificateError, DataDirectoryError) as error:
         raise CommandError(f"failed to restore the backup: {error}") from None
 
@@ -49,7 +51,7 @@ def require_no_cluster(config: NodeConfig, quiet_seconds: float) -> None:
     """Raise CommandError if this node is empty, and a running cluster is detected within the quiet period."""
     try:
         # The restore itself reports a data directory that is not empty.
-        found = "" if _own_cluster(config) else asyncio.run(_find_cluster(config, quiet_seconds, 0.0, None))
+        found = "" if _own_cluster(config) else uvloop.run(_find_cluster(config, quiet_seconds, 0.0, None))
     except (CertificateError, DataDirectoryError) as error:
         raise CommandError(f"failed to restore the backup: {error}") from None
     if found:
