@@ -42,12 +42,11 @@ def test_an_entry_reads_back(
     times,
     st.none() | st.tuples(st.text(max_size=255), st.binary(max_size=32)),
     st.binary(max_size=100),
+    st.sampled_from([(0, 17), (1, 0), (2, 0)]),
 )
-def test_an_operation_reads_back(
-    name: str, space: str, actor: bytes, deadline_ms: int, idempotency: tuple[str, bytes] | None, arguments: bytes
-) -> None:
-    command = decode_operation(encode_operation(name, space, actor, deadline_ms, idempotency, arguments))
-    assert msgspec.structs.astuple(command) == (name, space, actor, deadline_ms, idempotency, arguments)
+def test_an_operation_reads_back(name, space, actor, deadline_ms, idempotency, arguments, attempt):
+    fields = (name, space, actor, deadline_ms, idempotency, arguments, *attempt)
+    assert msgspec.structs.astuple(decode_operation(encode_operation(*fields))) == fields
 
 
 @given(st.binary(max_size=60))
