@@ -56,7 +56,8 @@ def check_restore(cluster: Cluster) -> None:
     """Restore the last backup to a one-node cluster and check that it accepts writes."""
     for file in _backup_files(cluster)[-1:]:
         with Cluster(cluster.directory / "restored", count=1) as restored:
-            made = run(cluster.directory, "restore", str(file), "--config", str(restored.nodes[0].config_path))
+            config = str(restored.nodes[0].config_path)
+            made = run(cluster.directory, "restore", str(file), "--quiet-period", "0", "--config", config)
             assert made.status == 0, made
             restored.nodes[0].start()
             restored.wait_ready()

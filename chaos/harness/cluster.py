@@ -202,9 +202,10 @@ class Cluster:
     def bootstrap(self) -> None:
         first = self.nodes[0]
         command = self.bootstrap_command or ("-m", cli_module(first.tree))
+        flags = ["--quiet-period", "0"] if first.tree == ROOT else []  # released builds lack the flag
         program = Program(
             "bootstrap",
-            [sys.executable, *command, "bootstrap", "--config", str(first.config_path)],
+            [sys.executable, *command, "bootstrap", *flags, "--config", str(first.config_path)],
             self.directory / "bootstrap.log",
             environ=tree_environ(first.tree),
             fork_server=first.fork_server,
