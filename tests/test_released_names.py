@@ -1,120 +1,115 @@
 """Names that are stored, sent to peers or public must survive every refactoring.
 
-`released_names.json` lists the names of the baseline build. New names may appear, but none of these may disappear.
+`released_names/` lists the names of each baseline. New names may appear, but none of these may disappear.
 """
 
-import argparse
-import ast
+import asyncio
 import json
-import re
-from dataclasses import fields
 from pathlib import Path
 
-import msgspec
 import pytest
 
-import runstate
-import runstate.testing
-from runstate_api.cli import parser
-from runstate_cluster.config.node_config import NodeConfig
-from runstate_cluster.raft.messages import AnyFrame
-from runstate_cluster.raft.proposal_queue import NOT_LEADER
-from runstate_cluster.runtime.failpoints import POINTS
-from runstate_cluster.runtime.metrics import Metrics
-from runstate_statemachine.core.cleanup_hooks import RUN_HOOKS, SPACE_HOOKS
-from runstate_statemachine.core.declarations import EVENT_TYPES, OPERATIONS, QUERIES
-from runstate_statemachine.leasing.wait_queue import KINDS
-from runstate_statemachine.schema.errors import ERRORS
-from runstate_statemachine.store.tables import DUE_KINDS, TABLES
-from tests.api.support.server import served
-from tests.source_files import modules, parse
-
-RELEASED = json.loads(Path(__file__).with_name("released_names.json").read_text())
+from chaos.harness.node_sdk import node_problem
+from tests.earlier_build import RELEASED_LEVELS, baseline_id
+from tests.released_names.sdk import mcp_names, python_names
+from tests.released_names.server import declared_names, served_names
+from tests.released_names.typescript import typescript_names
 
 
-def field_names(struct):
-    return [field.encode_name for field in msgspec.structs.fields(struct)]
+@pytest.fixture(scope="module", params=RELEASED_LEVELS, ids=baseline_id)
+def released(request):
+    return names_of(request.param)
 
 
-def commands(name, command):
-    """Yield each CLI command with its flags."""
-    yield f"command {name}", [flag for action in command._actions for flag in action.option_strings]
-    for action in command._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for word, inner in action.choices.items():
-                yield from commands(f"{name} {word}", inner)
+@pytest.fixture(scope="module")
+def current():
+    return declared_names() | asyncio.run(served_names()) | python_names() | mcp_names()
 
 
-def loggers():
-    for path in modules("cluster", "api", "sdk/runstate"):
-        for node in ast.walk(parse(path)):
-            match node:
-                case ast.Call(func=ast.Attribute(attr="getLogger"), args=[ast.Constant(value=name)]):
-                    yield name
+def names_of(level):
+    return json.loads(Path(__file__).with_name("released_names").joinpath(f"{baseline_id(level)}.json").read_text())
 
 
-def declared_names():
-    import runstate_cluster.node  # noqa: F401 (declares the failpoints)
-
-    exported = {name: getattr(runstate, name) for name in runstate.__all__}
-    return {
-        "operations": sorted(OPERATIONS),
-        "queries": sorted(QUERIES),
-        "due kinds": sorted(DUE_KINDS),
-        "run cleanup hooks": sorted(RUN_HOOKS),
-        "space cleanup hooks": sorted(SPACE_HOOKS),
-        "wait queue kinds": sorted(KINDS),
-        "event types": sorted(EVENT_TYPES),
-        "error codes": sorted(ERRORS),
-        "peer protocol values": [NOT_LEADER],
-        "node options": field_names(NodeConfig),
-        "failpoints": sorted(POINTS),
-        "raft metrics": [field.name for field in fields(Metrics)],
-        "loggers": sorted(set(loggers())),
-        "sdk exports": sorted(exported),
-        **{f"table {name}": field_names(table.record) for name, table in sorted(TABLES.items())},
-        **{f"request {name}": field_names(one.request) for name, one in sorted(OPERATIONS.items())},
-        **{f"peer message {kind.__struct_config__.tag}": field_names(kind) for kind in AnyFrame.__args__},
-        **dict(commands("runstate", parser())),
-        **{
-            f"sdk class {name}": [member for member in dir(kind) if not member.startswith("_")]
-            for name, kind in sorted(exported.items())
-            if isinstance(kind, type) and not issubclass(kind, dict | Exception)
-        },
-    }
+def select(groups, *prefixes):
+    return {group: names for group, names in groups.items() if group.startswith(prefixes)}
 
 
-def openapi_names(document):
-    schemas = document["components"]["schemas"]
-    return {
-        "openapi routes": [f"{method} {path}" for path, methods in document["paths"].items() for method in methods],
-        **{f"openapi schema {name}": list(schema.get("properties", ())) for name, schema in schemas.items()},
-    }
-
-
-def missing(current, *, served):
-    released = {group: names for group, names in RELEASED.items() if group.startswith(("openapi", "metrics")) == served}
+def missing(released, current):
     assert released
     return sorted(released.keys() - current.keys()) + [
         f"{group}: {name}" for group, names in released.items() for name in names if name not in current.get(group, ())
     ]
 
 
-def test_no_declared_name_has_disappeared():
-    assert missing(declared_names(), served=False) == []
-
-
-@served
-async def test_no_route_schema_json_field_or_metric_has_disappeared(api):
-    document = (await api.request("GET", "/openapi.json")).body
-    metrics = re.findall(
-        r"^# TYPE (runstate_\w+)", (await api.request("GET", "/metrics")).content.decode(), re.MULTILINE
+def accepts_every_call(released, current):
+    """Return whether a function with the current parameters accepts all calls of one with the released parameters."""
+    old_places, new_places = (
+        [one for one in parameters if not one.startswith(("keyword ", "**"))] for parameters in (released, current)
     )
-    assert missing(openapi_names(document) | {"metrics": metrics}, served=True) == []
+    successors = dict(zip(old_places, new_places, strict=False))
+    by_keyword = {name_of(one): one for one in current if not one.startswith(("/", "*"))}
+    for old in released:
+        if old.startswith("keyword "):
+            successors[old] = by_keyword.get(name_of(old))
+        elif old.startswith("**"):
+            successors[old] = next((one for one in current if one.startswith("**")), None)
+        new = successors.get(old)
+        if new is None or (old.endswith("=") and not new.endswith("=")) or old.startswith("*") != new.startswith("*"):
+            return False
+        if not old.startswith(("/", "*")) and by_keyword.get(name_of(old)) != new:
+            return False
+    return all(one in successors.values() or one.endswith("=") or one.startswith("*") for one in current)
 
 
-@pytest.mark.parametrize("table", [group.removeprefix("table ") for group in RELEASED if group.startswith("table ")])
-def test_record_fields_keep_their_order(table):
+def name_of(parameter):
+    return parameter.removeprefix("keyword ").removesuffix("=")
+
+
+def test_no_name_of_the_server_or_the_python_sdk_has_disappeared(released, current):
+    elsewhere = select(released, "signature ", "typescript ")
+    assert missing({group: names for group, names in released.items() if group not in elsewhere}, current) == []
+
+
+def test_python_functions_and_mcp_tools_accept_the_released_arguments(released, current):
+    signatures = select(released, "signature ")
+    assert signatures
+    changed = {
+        group: (parameters, current.get(group))
+        for group, parameters in signatures.items()
+        if group not in current or not accepts_every_call(parameters, current[group])
+    }
+    assert changed == {}
+
+
+@pytest.mark.parametrize(
+    ("parameters", "accepted"),
+    [
+        (["/first", "name", "max=", "per=", "keyword key=", "keyword more="], True),
+        (["function", "name=", "max=", "key=", "**options"], True),
+        (["/fn", "title", "max=", "keyword key="], False),
+        (["/fn", "/name", "max=", "keyword key="], False),
+        (["/fn", "name", "per=", "max=", "keyword key="], False),
+        (["/fn", "name", "keyword max=", "keyword key="], False),
+        (["/fn", "name", "max", "keyword key="], False),
+        (["/fn", "name", "max="], False),
+        (["/fn", "name", "max=", "keyword key=", "keyword required"], False),
+    ],
+)
+def test_a_signature_may_only_accept_more(parameters, accepted):
+    assert accepts_every_call(["/fn", "name", "max=", "keyword key="], parameters) == accepted
+
+
+def test_record_fields_keep_their_order(released, current):
     """The order is part of the state hash."""
-    released = RELEASED[f"table {table}"]
-    assert [name for name in field_names(TABLES[table].record) if name in released] == released
+    tables = select(released, "table ")
+    assert tables
+    assert {table: [name for name in current[table] if name in names] for table, names in tables.items()} == tables
+
+
+@pytest.mark.slow
+def test_no_export_or_member_of_the_typescript_sdk_has_disappeared():
+    if problem := node_problem():
+        pytest.skip(problem)
+    current = typescript_names()
+    for level in RELEASED_LEVELS[1:]:  # the first baseline has no TypeScript SDK
+        assert missing(select(names_of(level), "typescript "), current) == []
