@@ -20,7 +20,6 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
 from runstate_statemachine.schema import log_entry
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.log_entry import FormatError
 from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
 
@@ -39,6 +38,15 @@ def require_operation(name: str, store: Store, request: Request | None = None) -
     if request is not None:
         require_fields(declared, request, store)
     return declared
+
+
+def require_supported(level: int, how: str) -> None:
+    """Stop the node if the log takes the cluster to a level that this build does not support."""
+    if level > log_entry.FEATURE_LEVEL:
+        raise log_entry.FormatError(
+            f"the cluster was {how} feature level {level}, but this build supports at most "
+            f"{log_entry.FEATURE_LEVEL}: start a newer build"
+        )
 
 
 def require_fields(declared: Operation, given: bytes | Request, store: Store) -> None:
@@ -109,10 +117,6 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
             raise ApiError(
                 CONFLICT, f"not all nodes support feature level {level}: {', '.join(older)}; upgrade them first"
             )
-        if level > log_entry.FEATURE_LEVEL:  # this node was downgraded after the entry was proposed
-            raise FormatError(
-                f"the cluster was raised to feature level {level}, but this build supports at most "
-                f"{log_entry.FEATURE_LEVEL}: start a newer build"
-            )
+        require_supported(level, "raised to")  # this node may have been downgraded after the entry was proposed
         rows.put(msgspec.structs.replace(old, feature_level=level))
     return Raised(level)

@@ -9,6 +9,7 @@ from msgspec import Meta
 from runstate_statemachine.core.cluster_record import CLUSTER, Cluster
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Access, operation
+from runstate_statemachine.membership.feature_level import require_supported
 from runstate_statemachine.schema.log_entry import SYSTEM, encode_operation
 from runstate_statemachine.schema.types import COUNT_MAX, Incarnation, Request, Response
 from runstate_statemachine.tenancy import organizations
@@ -29,6 +30,7 @@ def genesis(context: Context, request: Genesis) -> GenesisResponse:
     """Create the cluster record and the default organization. This is always entry 1."""
     rows = context.rows(CLUSTER)
     assert not len(rows), "a second genesis entry"
+    require_supported(request.feature_level, "started at")
     members = dict(sorted(request.members.items()))
     rows.put(Cluster(request.cluster_id, members, request.feature_level, spread=0))
     organizations.create_default(context)

@@ -71,6 +71,11 @@ def test_an_older_build_ends_before_it_goes_on_with_a_later_level(driver: Driver
         raised(driver, 2)
 
 
+def test_a_build_stops_at_the_genesis_entry_of_a_later_level() -> None:
+    with pytest.raises(FormatError, match=r"started at feature level \d+, .* start a newer build"):
+        Driver(feature_level=log_entry.FEATURE_LEVEL + 1)
+
+
 def test_it_never_falls(newer: Driver) -> None:
     assert raised(newer, 2) == (200, 2)
     assert newer.first.feature_level == 2
