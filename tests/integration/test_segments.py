@@ -6,17 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.builds import cli_module
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import baseline_tree
 from tests.integration.test_backup import back_up, restored
 from tests.integration.test_kill import SHORT_LOG
 from tests.integration.test_snapshots import check_images, die
-from tests.integration.test_upgrade import THIS, Build, give
+from tests.integration.test_upgrade import THIS, baseline, check_refuses_to_start, give
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -58,11 +56,9 @@ def wait_for_segments(node: Node) -> None:
 
 
 def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tmp_path: Path) -> None:
-    tree = baseline_tree(1)
-    baseline = Build(tree, ("-m", cli_module(tree)))
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
-            node.tree, node.command = baseline
+            node.tree, node.command = baseline(1)
         cluster.start()
         space = cluster.space()
         task_ids = finish_tasks(space, cluster.leader())
@@ -89,11 +85,7 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
         cluster.stop()
         check_images(cluster)
 
-        node = cluster.nodes[0]
-        node.tree, node.command = baseline
-        node.start()
-        eventually(lambda: not node.alive, within_seconds=30, what="the exit of the baseline node")
-        assert "start a newer build" in node.program.log_tail()
+        check_refuses_to_start(cluster.nodes[0], baseline(1))
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)

@@ -12,9 +12,10 @@ from chaos.checks.final_state import check_final_state
 from chaos.harness.builds import ROOT, cli_module
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.load.processes import Load
+from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
 from chaos.harness.waiting import eventually
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.earlier_build import baseline_tree
+from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -53,34 +54,59 @@ def supported_levels(cluster: Cluster) -> list[int | None]:
     return [member["featureLevel"] for member in cluster.leader().operator_call("GET", "/cluster").body["members"]]
 
 
-def upgrade_under_load(cluster: Cluster, folder: Path, old: Build, new: Build) -> None:
-    """Upgrade, roll back partway and upgrade again, without lost or duplicated writes. Then stop the cluster."""
-    space = cluster.space()
-    with Load(space, folder, processes=2) as load:
-        for node in [*cluster.followers(), cluster.leader()]:
-            load.wait_for_more(30)
-            give(cluster, node, new)
-        leader = cluster.leader()
-        for build in (old, new):  # the old build reads what the new one wrote
-            load.wait_for_more(30)
-            give(cluster, leader, build)
+def baseline(level: int) -> Build:
+    tree = baseline_tree(level)
+    return Build(tree, ("-m", cli_module(tree)))
+
+
+def upgrade(cluster: Cluster, load: Load, old: Build, new: Build) -> None:
+    """Upgrade every node, roll the leader back and upgrade it again, with writes in between."""
+    for node in [*cluster.followers(), cluster.leader()]:
         load.wait_for_more(30)
+        give(cluster, node, new)
+    leader = cluster.leader()
+    for build in (old, new):  # the old build reads what the new one wrote
+        load.wait_for_more(30)
+        give(cluster, leader, build)
+    load.wait_for_more(30)
+
+
+def check_refuses_to_start(node: Node, build: Build) -> None:
+    """Start a stopped node with a release that is too old for its data."""
+    node.tree, node.command = build
+    node.start()
+    eventually(lambda: not node.alive, within_seconds=30, what="the exit of a node of the older release")
+    assert "start a newer build" in node.program.output()
+    assert "away" not in node.program.output(), "the error must not blame the disk"
+
+
+@pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
+def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_load(
+    begun: Callable[[Build], Cluster], tmp_path: Path, level: int
+) -> None:
+    earlier = baseline(level)
+    cluster = begun(earlier)
+    # The nodes really run the baseline: no later build is limited to its feature level.
+    eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
+    space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
+    with Load(space, tmp_path / "load", processes=2, clients=clients) as load:
+        upgrade(cluster, load, earlier, THIS)
+        eventually(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, within_seconds=30, what="upgraded nodes")
+        leader = cluster.leader()
+        assert leader.operator_call("GET", "/cluster").body["featureLevel"] == level
+        acknowledged = space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []})
+        assert acknowledged.status == (404 if level == 1 else 200)
+        assert leader.operator_call("POST", "/cluster/feature-level", CURRENT_LEVEL).body == CURRENT_LEVEL
+        load.wait_for_more(60)
         requests = load.finish()
+    assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
     check_final_state(cluster, space, load.scope_id, requests)
 
-
-def test_this_release_takes_over_from_the_one_before(begun: Callable[[Build], Cluster], tmp_path: Path) -> None:
-    tree = baseline_tree(1)
-    earlier = Build(tree, ("-m", cli_module(tree)))
-    cluster = begun(earlier)
-    # The nodes really run the baseline: no later build is limited to feature level 1.
-    eventually(lambda: supported_levels(cluster) == [1, 1, 1], within_seconds=30, what="three baseline nodes")
-    upgrade_under_load(cluster, tmp_path / "load", earlier, THIS)
+    first = cluster.nodes[0]
+    check_refuses_to_start(first, earlier)
+    first.tree, first.command = THIS
     cluster.restart(cluster.nodes)
-    space, leader = cluster.space("new"), cluster.leader()
-    assert space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []}).code == "NOT_FOUND"
-    assert leader.operator_call("POST", "/cluster/feature-level", CURRENT_LEVEL).body == CURRENT_LEVEL
-    assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
+    assert {node.operator_call("GET", "/cluster").body["featureLevel"] for node in cluster.nodes} == {FEATURE_LEVEL}
     assert len(set(cluster.digests().values())) == 1
 
 
@@ -88,7 +114,11 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
     begun: Callable[[Build], Cluster], tmp_path: Path
 ) -> None:
     cluster = begun(THIS)
-    upgrade_under_load(cluster, tmp_path / "load", THIS, NEXT)
+    space = cluster.space()
+    with Load(space, tmp_path / "load", processes=2) as load:
+        upgrade(cluster, load, THIS, NEXT)
+        requests = load.finish()
+    check_final_state(cluster, space, load.scope_id, requests)
     cluster.restart(cluster.nodes)
     space, leader = cluster.space("new"), cluster.leader()
     first = cluster.nodes[0]
@@ -107,11 +137,7 @@ def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
 
     # Rollback is now impossible. The old release exits without changing anything, and the new one still runs.
     assert first.program.terminate() == 0
-    first.tree, first.command = THIS
-    first.start()
-    eventually(lambda: not first.alive, within_seconds=30, what="the end of a node of the older release")
-    assert "start a newer build" in first.program.log_tail()
-    assert "away" not in first.program.log_tail(), "the error must not blame the disk"
+    check_refuses_to_start(first, THIS)
     first.tree, first.command = NEXT
     cluster.restart([first])
     assert len(set(cluster.digests().values())) == 1
