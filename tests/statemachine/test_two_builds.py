@@ -5,6 +5,7 @@ Otherwise nodes would diverge and stop during a rolling upgrade. A failure repor
 
 from __future__ import annotations
 
+import ast
 import subprocess
 import sys
 from base64 import b64decode, b64encode
@@ -26,6 +27,8 @@ REPLAY = str(Path(__file__).with_name("replay.py"))
 RECORD = str(Path(__file__).with_name("compatibility") / "record_logs.py")
 # These reach what scripts do not: the limits of one step, large batches and multi-step purges, at every released level.
 UNIT_TESTS = ("idempotency", "leasing", "membership", "primitives", "runs", "tenancy", "models/holds")
+# Constants that no operation or due item uses, as `path: NAME` below the package. These may change without a gate.
+NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
 
 each_baseline = pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
 
@@ -55,10 +58,29 @@ def test_unit_tests_of_the_newest_baseline_replay_to_the_same_state(tmp_path):
     compare(earlier, logs)
 
 
+def test_numeric_constants_keep_their_released_values():
+    """Some limits are too large for a log to reach. Gate a new value by giving it a new name."""
+    released, current = constants_of(baseline_tree(RELEASED_LEVELS[-1])), constants_of(ROOT)
+    assert released["core/steps.py: CHANGES_MAX"] == "1000"
+    changed = [name for name, value in released.items() if current.get(name, value) != value]
+    assert [name for name in changed if not name.startswith(NOT_APPLIED)] == [], WHAT_TO_DO
+
+
 def test_each_side_of_the_comparison_runs_its_own_build():
     for tree in (ROOT, *map(baseline_tree, RELEASED_LEVELS)):
         source = Path(run(tree, REPLAY, "--source").decode().strip())
         assert source.is_relative_to(tree / "statemachine")
+
+
+def constants_of(tree: Path) -> dict[str, str]:
+    """Return the source of the state machine's module constants that are numbers or arithmetic on numbers."""
+    package, found = tree / "statemachine/runstate_statemachine", {}
+    for path in package.rglob("*.py"):
+        for statement in ast.parse(path.read_bytes()).body:
+            match statement:
+                case ast.Assign(targets=[ast.Name(id=name)], value=value) if ast.unparse(value)[0].isdigit():
+                    found[f"{path.relative_to(package)}: {name}"] = ast.unparse(value)
+    return found
 
 
 def run(tree: Path, *arguments: str, data: bytes = b"") -> bytes:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from random import Random
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from runstate_statemachine.schema.log_entry import (
     OPERATOR,
@@ -31,7 +31,7 @@ def retried(log: list[Entry], random: Random) -> None:
     requests = list(_requests(log))
     for number, (index, position, command) in enumerate(requests):
         keyed = replace(command, idempotency=command.idempotency or (f"retried:{number}", bytes(16)))
-        data = log[index].operations[position] = msgspec.msgpack.encode(keyed)
+        data = log[index].operations[position] = encode_operation(*astuple(keyed))
         later, _, _ = random.choice(requests[number : number + 4])
         _append(log[later], data)
 
@@ -41,7 +41,7 @@ def briefly_full(log: list[Entry], random: Random) -> None:
     for index, _, command in list(_requests(log)):
         limit = random.choice(["maxRecords", "maxBytes"])
         full, emptied = (_limit(command.space, limit, value) for value in (1, 5_000_000))
-        _append(log[index - 1], full, msgspec.msgpack.encode(command), emptied)
+        _append(log[index - 1], full, encode_operation(*astuple(command)), emptied)
 
 
 def filled(log: list[Entry], random: Random) -> None:
