@@ -161,13 +161,15 @@ def test_plain_restore_ignores_stopped_peers_but_not_called_or_running_ones(tmp_
     nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-def test_restore_fails_if_it_cannot_listen(tmp_path):
+def test_a_restore_that_cannot_listen_warns_and_fails_only_with_if_empty(tmp_path, caplog):
     async def work(one):
         one.wait()
         await genesis._query("n1", one.peers["n1"], None, asyncio.get_running_loop().time() + LONG)
         elsewhere = msgspec.structs.replace(one.config("n1"), data=tmp_path / "other")
         with pytest.raises(CommandError, match=r"failed to listen for peers.*--quiet-period 0"):
-            await asyncio.to_thread(restore_guard.require_no_cluster, elsewhere, LONG)
+            await asyncio.to_thread(restore_guard.reason_to_skip, "backup", elsewhere, LONG, LONG)
+        await asyncio.to_thread(restore_guard.require_no_cluster, elsewhere, 0.01)
+        assert "goes undetected" in caplog.text
 
     nodes(uvloop.new_event_loop, tmp_path, work, 1)
 

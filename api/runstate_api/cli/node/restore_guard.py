@@ -81,7 +81,7 @@ async def _find_cluster(config: NodeConfig, quiet_seconds: float, wait_seconds: 
     context = None if certificates is None else certificates.client
     others = sorted(config.peers.keys() - {config.id})
     loop, reported = asyncio.get_running_loop(), ""
-    async with _watching(config, certificates, listen=quiet_seconds > 0) as watch:
+    async with _watching(config, certificates, listen=quiet_seconds > 0, must_listen=awaited_file is not None) as watch:
         deadline = loop.time() + wait_seconds
         while True:
             missing = [] if awaited_file is None or os.path.exists(awaited_file) else [f"the file {awaited_file}"]
@@ -122,24 +122,25 @@ async def _find_cluster(config: NodeConfig, quiet_seconds: float, wait_seconds: 
 
 @asynccontextmanager
 async def _watching(
-    config: NodeConfig, certificates: PeerCertificates | None, *, listen: bool
+    config: NodeConfig, certificates: PeerCertificates | None, *, listen: bool, must_listen: bool
 ) -> AsyncIterator[CallerWatch]:
-    """Record the calls to this node's peer port. Without `listen`, the port stays closed and there are none."""
-    watch = CallerWatch(config)
-    if not listen:
-        yield watch
-        return
+    """Record the calls to this node's peer port. There are none without `listen`, or if the port cannot be opened."""
+    watch, listener = CallerWatch(config), None
     try:
-        listener = await watch.listen(certificates)
+        listener = await watch.listen(certificates) if listen else None
     except TransportError as error:
-        raise CommandError(
-            f"failed to rule out a running cluster: {error}. Stop the node and run the command at its address. If all "
-            "nodes of the old cluster are stopped, you can pass --quiet-period 0 instead"
-        ) from None
+        if must_listen:
+            raise CommandError(
+                f"failed to rule out a running cluster: {error}. Stop the node and run the command at its address. If "
+                "all nodes of the old cluster are stopped, you can pass --quiet-period 0 instead"
+            ) from None
+        # An operator may prepare the data directory on another machine.
+        log.warning("%s, so a running cluster that is missing from `peers` goes undetected", error)
     try:
         yield watch
     finally:
-        listener.close()
+        if listener is not None:
+            listener.close()
         watch.close()
 
 
