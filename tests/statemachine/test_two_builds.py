@@ -17,6 +17,7 @@ from msgspec import msgpack
 from chaos.harness.builds import ROOT, tree_environ
 from runstate_statemachine.schema.log_entry import decode_entry, decode_operation
 from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+from tests.statemachine.compatibility.large_logs import large_logs
 from tests.statemachine.compatibility.variations import variations_of
 
 pytestmark = pytest.mark.slow
@@ -56,6 +57,10 @@ def test_unit_tests_of_the_newest_baseline_replay_to_the_same_state(tmp_path):
     logs = record(earlier, tmp_path, "--tier=fast", *(f"tests/statemachine/{name}" for name in UNIT_TESTS))
     assert len(logs) > 900
     compare(earlier, logs)
+
+
+def test_logs_with_large_values_replay_to_the_same_state():
+    compare(baseline_tree(RELEASED_LEVELS[-1]), large_logs(RELEASED_LEVELS[-1]))
 
 
 def test_numeric_constants_keep_their_released_values():

@@ -31,9 +31,11 @@ def retried(log: list[Entry], random: Random) -> None:
     requests = list(_requests(log))
     for number, (index, position, command) in enumerate(requests):
         keyed = replace(command, idempotency=command.idempotency or (f"retried:{number}", bytes(16)))
-        data = log[index].operations[position] = encode_operation(*astuple(keyed))
+        # A retry can overtake the first attempt. Builds before level 3 ignore the number.
+        first, second = (encode_operation(*astuple(replace(keyed, attempt=n))) for n in random.sample((1, 2), 2))
+        log[index].operations[position] = first
         later, _, _ = random.choice(requests[number : number + 4])
-        _append(log[later], data)
+        _append(log[later], second)
 
 
 def briefly_full(log: list[Entry], random: Random) -> None:
