@@ -1,19 +1,16 @@
-"""Verify a backup, or load it into a state machine.
+"""Verify a backup.
 
 Verification decodes and discards each record. It needs memory for only one frame, and a backup that passes can be
 restored by this build.
 """
 
-from collections import deque
 from dataclasses import dataclass, field
 from typing import Any
 
 import msgspec
 
-from runstate_cluster.backup.format import BackupError, BackupHeader, Reader, Source
-from runstate_statemachine.machine import Machine
+from runstate_cluster.backup.format import BackupError, BackupHeader, Reader
 from runstate_statemachine.registry import PRIMITIVES
-from runstate_statemachine.store.snapshot import Loader, SnapshotStateError
 from runstate_statemachine.store.tables import TABLES, Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
@@ -67,17 +64,3 @@ def verify_backup(reader: Reader) -> BackupSummary:
 def _decoder(kind: bytes) -> tuple[Table[Any], Any]:
     table = TABLES[kind.decode()]
     return table, msgspec.msgpack.Decoder(table.record).decode
-
-
-def load_machine(source: Source) -> tuple[Machine, BackupHeader]:
-    """Load a backup into a new state machine, which holds all records in memory. Raises BackupError."""
-    loader, reader = Loader(), Reader(source)
-    try:
-        for name, data in reader:
-            loader.add(name, data)
-        deque(loader.finish(), 0)
-    except SnapshotStateError as error:
-        raise BackupError(str(error)) from error
-    machine = Machine()
-    machine.restore(reader.head.values, loader.store)
-    return machine, reader.head

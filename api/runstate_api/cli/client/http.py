@@ -131,7 +131,7 @@ def _parse_body(response: http.client.HTTPResponse, text: bytes) -> dict[str, An
     if 300 <= status < 400:
         raise UnreachableError(f"HTTP {status} redirects to {response.getheader('Location')}; use the final URL")
     try:
-        parsed = json.loads(text) if text else {}
+        parsed = json.loads(text, parse_int=_integer) if text else {}
     except ValueError:
         parsed = None
     if isinstance(parsed, dict):
@@ -142,6 +142,14 @@ def _parse_body(response: http.client.HTTPResponse, text: bytes) -> dict[str, An
     if status in (502, 503, 504):
         raise UnreachableError(f"HTTP {status} from a proxy that got no response from a node")
     raise UnreachableError(f"HTTP {status} that is no JSON object; is this a node of runstate?")
+
+
+def _integer(digits: str) -> int | str:
+    """Parse a JSON integer. A payload can have more digits than Python converts; those stay text."""
+    try:
+        return int(digits)
+    except ValueError:
+        return digits
 
 
 def operator_call(connection: Connection, method: str, path: str, body: object = None) -> dict[str, Any]:

@@ -60,7 +60,8 @@ def register(commands: "Commands") -> None:
         "import",
         help="create a space from an export",
         description="Create a space from an export and print its ID. Do not use the space until the import has "
-        "finished. If the import is interrupted, run it again: it resumes from FILE.progress. A truncated export is "
+        "finished: until then, its limits may be lifted. "
+        "If the import is interrupted, run it again: it resumes from FILE.progress. A truncated export is "
         "rejected before anything is created. Exports of earlier builds have no line count, so a cut between two lines "
         "may go undetected; the import warns about such files.",
     )
@@ -195,7 +196,15 @@ def _import(arguments: argparse.Namespace) -> int:
 
     file = parse_file_path(arguments.file)
     importer = Importer(find_connection(arguments), file, arguments.name, arguments.organization)
-    print(importer.run())
+    try:
+        print(importer.run())
+    finally:
+        if importer.unfinished_space:
+            print(
+                f"warning: space {importer.unfinished_space} is incomplete, and its limits may be lifted. Do not use "
+                "it until this command has succeeded; run it again to resume",
+                file=sys.stderr,
+            )
     if not importer.counted:
         print(
             f"warning: {arguments.file} has no line count, as in exports of earlier builds, so lines missing from its "

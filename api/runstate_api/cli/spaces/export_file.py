@@ -2,6 +2,8 @@
 
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
+
+Format 2 adds lines that an earlier importer would turn into new work. An export without such lines has format 1.
 """
 
 import codecs
@@ -14,16 +16,25 @@ import msgspec
 
 from runstate_api.cli.core.errors import CommandError
 
-FORMAT = 1
+FORMATS = (1, 2)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
-NAMES = ("type", "id")  # fields that must be strings
+NAMES = ("type", "id", "name")  # fields that must be strings
 REFERENCES = ("scopeId", "parentId", "mailboxId")  # fields that hold the ID of an earlier line
+REMEMBERED = ("run", "mailbox", "timer")  # types whose IDs an import keeps; there can be millions of the others
+LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
+OWN_RUN = "import-of-a-space"
 PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
+
+
+def format_of(line: Line) -> int:
+    """Return the lowest format that has this line."""
+    in_format_1 = {"once": ("DONE", "FAILED"), "message": ("WAITING", "DEAD"), "timer": (None,)}.get(line["type"])
+    return 1 if in_format_1 is None or line.get("state") in in_format_1 else 2
 
 
 def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
@@ -48,10 +59,21 @@ def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
 
 
 class Export(msgspec.Struct, frozen=True):
-    """A checked export: its first line, and the lowest feature level of a cluster that can import it."""
+    """A checked export.
+
+    Attributes:
+        head: Its first line.
+        count: Its number of lines.
+        feature_level: The lowest feature level of a cluster that can import it.
+        limits: The limit of each quota, pool and queue that has one, as a request body, by line type and name.
+        own_run: A name for the importer's own run that no run or timer of the export has.
+    """
 
     head: Line
+    count: int
     feature_level: int
+    limits: dict[tuple[str, str], Line]
+    own_run: str
 
 
 def check_export(file: Path, types: Collection[str]) -> Export:
@@ -64,32 +86,45 @@ def check_export(file: Path, types: Collection[str]) -> Export:
     _, head = next(lines, (1, None))
     if head is None:
         raise CommandError(f"{file} is empty. {COPY_AGAIN}")
-    if head.get("type") != "space" or head.get("format") != FORMAT or not head.keys() >= HEAD:
+    if head.get("type") != "space" or head.get("format") not in FORMATS or not head.keys() >= HEAD:
         raise CommandError(f"{file} is not a space export, or was written by a newer release")
-    count, level, ids = 1, 1, set()
-    without_settings: dict[object, object] = {}  # queue ID -> name
+    count, level, ids = 1, 1, set[object]()
+    without_settings: dict[object, str] = {}  # queue ID -> name
+    limits: dict[tuple[str, str], Line] = {}
+    similar_names: set[str] = set()
     for number, line in lines:
         count += 1
         if line.get("type") not in types:
             raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}. {COPY_AGAIN}")
-        for name in REFERENCES:
-            if name in line and not (isinstance(line[name], str) and line[name] in ids):
-                raise CommandError(
-                    f"failed to import line {number}: no earlier line has the ID {line[name]!r}, so the file was "
-                    f"modified or a line is missing. {COPY_AGAIN}"
-                )
+        _check_references(number, line, ids)
         if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line):
             level = 2
-        ids.add(line.get("id"))
-        if line["type"] == "mailbox":
-            without_settings[line.get("id")] = line.get("name")
-        elif line["type"] == "mailboxSettings":
-            without_settings.pop(line.get("mailboxId"), None)
+        type_, name = line["type"], line.get("name", "")
+        if type_ in REMEMBERED:
+            ids.add(line.get("id"))
+        if type_ == "mailbox":
+            without_settings[line.get("id")] = name
+        elif type_ == "mailboxSettings":
+            name = without_settings.pop(line.get("mailboxId"), name)
+        if (field := LIMIT_FIELDS.get(type_, "")) in line:
+            limits[type_, name] = {field: line[field]}
+        if type_ in ("run", "timer") and name.startswith(OWN_RUN):
+            similar_names.add(name)
     _check_count(file, count, head.get("lines", count))
     if without_settings:
         queue = next(iter(without_settings.values()))
         raise CommandError(f"{file} is truncated: it ends before the settings of the queue {queue!r}. {COPY_AGAIN}")
-    return Export(head, level)
+    candidates = (OWN_RUN, *(f"{OWN_RUN}-{number + 2}" for number in range(len(similar_names))))
+    return Export(head, count, level, limits, next(name for name in candidates if name not in similar_names))
+
+
+def _check_references(number: int, line: Line, ids: set[object]) -> None:
+    for name in REFERENCES:
+        if name in line and not (isinstance(line[name], str) and line[name] in ids):
+            raise CommandError(
+                f"failed to import line {number}: no earlier line has the ID {line[name]!r}, so the file was "
+                f"modified or a line is missing. {COPY_AGAIN}"
+            )
 
 
 def _check_count(file: Path, count: int, expected: object) -> None:
@@ -118,5 +153,5 @@ def _parse(text: str) -> Line:
     fields = msgspec.json.decode(text, type=dict[str, msgspec.Raw])
     line = {name: value if name in PAYLOADS else json.loads(bytes(value)) for name, value in fields.items()}
     if not all(isinstance(line.get(name, ""), str) for name in NAMES):
-        raise ValueError("`type` and `id` must be strings")
+        raise ValueError("`type`, `id` and `name` must be strings")
     return line

@@ -4,13 +4,16 @@ The export is read from a backup, so it is consistent and puts no further load o
 with a `type` and the fields that the API needs to create it. IDs are the source cluster's, and serve only to link
 lines. The first line describes the space and gives the number of lines, so that the importer detects truncation.
 
-Order matters. An object's dependencies come before it. Finished tasks and dead letters come first, then queue settings,
-then pending messages, so the importer can replay finished work through empty, unrestricted queues.
+Order matters. An object's dependencies come before it. Finished tasks and messages come first, then queue settings,
+then pending ones in queue order, so the importer can replay finished work through empty, unrestricted queues.
 
 Exported: the space's settings, queues, quotas, pools, and budgets with their spending and earlier settings; active runs
 with their once results, tasks and outcomes, messages, timers and work limits. Of a key that was retried, only the
 current generation is exported. A failed task has its input and traceback. If it belongs to a finished group, it is
 exported in the run in which it would be retried.
+
+Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
+their name, and the fingerprint of a `once` key without a result, which directs other work to its own key.
 
 Not exported: finished runs and their contents, holders, waiters, subscribers, groups, barriers, holds,
 reservations, quota usage and debt, the keys of quotas and pools, spending by run and by model, events, the audit log
@@ -21,7 +24,10 @@ from __future__ import annotations
 
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import chain
 from operator import attrgetter
 from typing import Any, BinaryIO, cast
 
@@ -31,15 +37,18 @@ from msgspec import Raw
 from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup, parse_file_path, take_backup
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.spaces.export_file import FORMAT, Line
+from runstate_api.cli.spaces.backup_loader import load_space
+from runstate_api.cli.spaces.export_file import Line, format_of
+from runstate_cluster.backup.format import BackupError, Reader
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts
-from runstate_statemachine.primitives.once.state import DONE, FAILED, ONCE
+from runstate_statemachine.primitives.once.state import DONE, FAILED, IN_RUN, ONCE, OPEN, effective_record
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
+    BY_KEY,
     CANCELLED,
     DEAD,
     EXPIRED,
@@ -47,11 +56,12 @@ from runstate_statemachine.primitives.queues.records import (
     UNSETTLED,
     Message,
     effective_status,
+    id_of,
 )
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.views import failure_text, task_view
 from runstate_statemachine.primitives.timers.handlers import timer_view
-from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS
+from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS, find_by_name
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
@@ -62,43 +72,41 @@ from runstate_statemachine.tenancy.spaces import SPACES, SettingsView
 
 def export(space_id: str, file: str, backup: str | None, connection: Connection | None) -> None:
     """Export a space from `backup`, or if that is None, from a new backup of `connection`. Raises CommandError."""
-    if backup is not None:
-        with open_backup(backup) as source:
-            _write(space_id, source, file)
-        return
-    assert connection is not None
     try:
-        with tempfile.TemporaryFile() as taken:
-            source = cast(BinaryIO, taken)
-            take_backup(connection, source)
-            source.seek(0)
-            _write(space_id, source, file)
+        with tempfile.TemporaryFile() as scratch, _open_source(backup, connection) as source:
+            reader = Reader(source)
+            machine = load_space(reader, space_id, cast(BinaryIO, scratch))
+            _write(lines(machine, space_id, reader.head.cluster_id, reader.head.taken_at), file)
+    except BackupError as error:
+        raise CommandError(f"failed to read the backup: {error}") from None
+    except ApiError as error:
+        raise CommandError(error.message, EXIT_USAGE) from None
     except OSError as error:
         raise CommandError(
-            f"failed to write a temporary backup of the cluster to {tempfile.gettempdir()}: {error.strerror}. Set "
-            "TMPDIR to a directory with enough free space"
+            f"failed to copy the backup to a temporary file in {tempfile.gettempdir()}: {error.strerror}. Set TMPDIR "
+            "to a directory with enough free space"
         ) from None
 
 
-def _write(space_id: str, source: BinaryIO, file: str) -> None:
-    from runstate_cluster.backup.format import BackupError
-    from runstate_cluster.backup.verify import load_machine
-    from runstate_statemachine.schema.errors import ApiError
+@contextmanager
+def _open_source(backup: str | None, connection: Connection | None) -> Iterator[BinaryIO]:
+    with cast(BinaryIO, tempfile.TemporaryFile()) if backup is None else open_backup(backup) as source:
+        if backup is None:
+            assert connection is not None
+            take_backup(connection, source)
+            source.seek(0)
+        yield source
 
+
+def _write(found: Iterator[Line], file: str) -> None:
+    encoded = (msgspec.json.encode(line) + b"\n" for line in found)
     try:
-        machine, head = load_machine(source)
-        found = lines(machine, space_id, head.cluster_id, head.taken_at)
-        encoded = (msgspec.json.encode(line) + b"\n" for line in found)
         if file == STDOUT:
             sys.stdout.buffer.writelines(encoded)
             sys.stdout.buffer.flush()
             return
         with atomic_write(parse_file_path(file)) as target:
             target.writelines(encoded)
-    except BackupError as error:
-        raise CommandError(f"failed to read the backup: {error}") from None
-    except ApiError as error:
-        raise CommandError(error.message, EXIT_USAGE) from None
     except OSError as error:
         raise CommandError(f"failed to write {file}: {error.strerror}") from None
 
@@ -119,25 +127,25 @@ SETTINGS = {
 MAILBOX_SETTINGS = ("backlogLimit", "maxAttempts", "retryDelaySeconds", "deadLetter", "requirements", "paused")
 
 
-def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> list[Line]:
+def lines(machine: Machine, space_id: str, cluster_id: str, taken_at: str) -> Iterator[Line]:
     """Return the export of a space, from the state machine of a backup taken at `taken_at`. Raises NOT_FOUND."""
     view = machine.view(space_id, b"")
     space = view.rows(SPACES).get(space_id)
     if space is None or space.deleted:
         names = ", ".join(f"{one.id} ({one.name})" for one in view.rows(SPACES).all() if not one.deleted)
         raise ApiError(NOT_FOUND, f"space {space_id!r} not found; available spaces: {names or 'none'}")
-    contents = list(_contents(view))
+    formats = Counter(map(format_of, _contents(view)))  # a first pass, so that the lines are never all in memory
     head = {
         "type": "space",
-        "format": FORMAT,
-        "lines": 1 + len(contents),
+        "format": max(formats, default=1),
+        "lines": 1 + formats.total(),
         "id": space.id,
         "name": space.name,
         "settings": _plain(SettingsView(*msgspec.structs.astuple(space.settings))),
         "clusterId": cluster_id,
         "takenAt": taken_at,
     }
-    return [head, *contents]
+    return chain([head], _contents(view))
 
 
 def _contents(view: View) -> Iterator[Line]:
@@ -172,34 +180,71 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     for row in _plain(QUERIES["work-limits.list"].handle(view, QUERIES["work-limits.list"].request()))["workLimits"]:
         if row["scopeId"] in runs:
             yield {"type": "workLimit", **{name: row[name] for name in ("name", "scopeId", "maxOutstanding")}}
-    for once in sorted(_space_records(view, ONCE), key=attrgetter("scope_id", "key")):
-        if once.scope_id in runs and once.state in (DONE, FAILED):
-            end = {"error": once.last_error} if once.state == FAILED else {"result": Raw(once.result or b"null")}
-            work = {} if once.fingerprint is msgspec.UNSET else {"fingerprint": once.fingerprint}
-            yield {"type": "once", "scopeId": once.scope_id, "key": once.key, "state": once.state, **work, **end}
-    kept = _exported_messages(view, runs)
-    yield from _messages(view, kept, lambda state: state in TASK_FINAL_STATES or state == DEAD)
+    for scope_id in sorted(runs):
+        yield from _once_lines(view, scope_id)
+    finished, pending = _select_messages(view, runs)
+    yield from (_message_line(view, number, runs) for number in finished)
     yield from mailbox_settings
-    yield from _messages(view, kept, lambda state: state in UNSETTLED)
+    yield from (_message_line(view, number, runs) for number in pending)
+    yield from _timer_lines(view, runs)
+
+
+def _once_lines(view: View, scope_id: str) -> Iterator[Line]:
+    for stored in view.rows(ONCE).ordered(IN_RUN, scope_id):
+        once = effective_record(view, stored)
+        line = {"type": "once", "scopeId": scope_id, "key": once.key, "state": once.state}
+        line |= _without_none(fingerprint=once.fingerprint or None)
+        if once.state == DONE:
+            yield line | {"result": Raw(once.result or b"null")}
+        elif once.state == FAILED:
+            yield line | {"error": once.last_error}
+        elif once.fingerprint:
+            yield line | {"state": OPEN}
+
+
+def _timer_lines(view: View, runs: set[str]) -> Iterator[Line]:
     for timer in sorted(_space_records(view, TIMERS), key=attrgetter("id")):
+        if timer.scope_id not in runs:
+            continue
         shown = _plain(timer_view(view, timer))
-        if timer.scope_id in runs and shown["state"] in (ARMED, FIRED):
-            exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
-            yield {"type": "timer", **{name: shown[name] for name in exported if name in shown}}
+        exported = ("id", "scopeId", "name", "fireAt", "everySeconds", "cron", "timeZone", "missed")
+        line = {"type": "timer", **{name: shown[name] for name in exported if name in shown}}
+        if shown["state"] in (ARMED, FIRED):
+            yield line
+        elif timer.name is not None and find_by_name(view, timer.scope_id, timer.name) == timer:
+            yield line | {"state": shown["state"]}
 
 
-def _exported_messages(view: View, runs: set[str]) -> list[Message]:
-    """Return the messages and current tasks of the active runs, with the retryable failures of finished groups."""
-    current = [message for message in _space_records(view, MESSAGES) if message.retried_as is msgspec.UNSET]
-    kept = [message for message in current if message.scope_id in runs]
-    by_key = {(task.scope_id, task.key): task for task in kept if task.task}
-    for task in sorted(current, key=attrgetter("number")):
-        if task.task and task.scope_id not in runs and retries.obstacle(view, task) is None:
-            moved = _in_retry_run(view, task)
-            holder = by_key.get((moved.scope_id, moved.key))
-            if holder is None or effective_status(view, holder).state in (CANCELLED, EXPIRED):  # as a retry would
-                by_key[moved.scope_id, moved.key] = moved
-    return sorted([*by_key.values(), *(message for message in kept if not message.task)], key=attrgetter("number"))
+def _select_messages(view: View, runs: set[str]) -> tuple[list[int], list[int]]:
+    """Return the numbers of the finished messages and tasks, oldest first, and of the pending ones, in queue order."""
+    finished: set[int] = set()
+    pending: list[tuple[int, int, int]] = []
+    group_failures: list[int] = []
+    for message in _space_records(view, MESSAGES):
+        if message.retried_as is not msgspec.UNSET:
+            continue
+        if message.scope_id not in runs:
+            if message.task and _is_retryable(view, message):
+                group_failures.append(message.number)
+        elif (state := effective_status(view, message).state) in UNSETTLED:
+            pending.append((0 if message.inbox else message.ready_ms, message.place or message.number, message.number))
+        elif message.key or state == DEAD:
+            finished.add(message.number)
+    rows, taken = view.rows(MESSAGES), set()
+    for number in sorted(group_failures):
+        task = _in_retry_run(view, rows[id_of(number)])
+        key = task.scope_id, task.key
+        holder = rows.find(BY_KEY, key)
+        if key not in taken and (holder is None or effective_status(view, holder).state in (CANCELLED, EXPIRED)):
+            taken.add(key)
+            finished.add(number)
+            if holder is not None:
+                finished.discard(holder.number)  # a retry would replace it too
+    return sorted(finished), [number for _, _, number in sorted(pending)]
+
+
+def _is_retryable(view: View, task: Message) -> bool:
+    return retries.obstacle(view, task) is None and not run_state.is_purged(view, view.rows(RUNS)[task.scope_id])
 
 
 def _in_retry_run(view: View, task: Message) -> Message:
@@ -210,30 +255,29 @@ def _in_retry_run(view: View, task: Message) -> Message:
     return msgspec.structs.replace(task, path=path, limit_id=retries.work_limit_in(view, task, run))
 
 
-def _messages(view: View, messages: list[Message], wanted: Callable[[str], bool]) -> Iterator[Line]:
-    for message in messages:
-        now = effective_status(view, message)
-        if not wanted(now.state) or (now.state in TASK_FINAL_STATES and not message.task):
-            continue
-        line = _without_none(
-            type="task" if message.task else "message",
-            id=message.id,
-            scopeId=message.scope_id,
-            mailboxId=message.mailbox_id,
-            state=WAITING if now.state in UNSETTLED else now.state,
-            priority=message.priority,
-            deadline=_time(message.deadline_ms),
-            error=message.error,
-        )
-        if now.state not in TASK_FINAL_STATES:
-            line["payload"] = Raw(message.payload)
-            if now.state in UNSETTLED and message.due_ms > view.lease_now_ms:
-                line["delayedUntil"] = view.lease_text(message.due_ms)
-        if message.task:
-            line |= _task_fields(view, message, now.state)
-        elif message.key:
-            line["workKey"] = message.key
-        yield line
+def _message_line(view: View, number: int, runs: set[str]) -> Line:
+    message = view.rows(MESSAGES)[id_of(number)]
+    if message.scope_id not in runs:
+        message = _in_retry_run(view, message)
+    state = effective_status(view, message).state
+    line = _without_none(
+        type="task" if message.task else "message",
+        id=message.id,
+        scopeId=message.scope_id,
+        mailboxId=message.mailbox_id,
+        state=WAITING if state in UNSETTLED else state,
+        priority=message.priority,
+        deadline=_time(message.deadline_ms),
+        error=message.error,
+    )
+    if state in UNSETTLED or state == DEAD:
+        line["payload"] = Raw(message.payload)
+    if state in UNSETTLED and message.due_ms > view.lease_now_ms:
+        line["delayedUntil"] = view.lease_text(message.due_ms)
+    if message.task:
+        return line | _task_fields(view, message, state)
+    traceback = message.traceback if state == DEAD else None
+    return line | _without_none(workKey=message.key or None, traceback=traceback or None)
 
 
 def _task_fields(view: View, task: Message, state: str) -> Line:

@@ -1,21 +1,23 @@
 """Import a space from an export, line by line.
 
 `FILE.progress` records the new space and its cluster, the completed lines and the mapping from old IDs to new ones. An
-interrupted import resumes after the last recorded line.
+interrupted import resumes after the last recorded line. The file also records whether the space may have temporary
+limits, so that a resumed import restores them, and a repeated one leaves a finished space alone.
 """
 
 import fcntl
 import json
 import os
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import TextIO
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.export_file import Line, check_export, read_lines
+from runstate_api.cli.spaces.export_file import REMEMBERED, Export, Line, check_export, read_lines
 from runstate_api.cli.spaces.line_importer import DeadlinePassedError, LineImporter
+from runstate_api.cli.spaces.temporary_limits import lifted_settings
 
 PERMISSIONS = ["work", "read", "resource_config"]
 
@@ -26,6 +28,7 @@ class Importer:
     Attributes:
         skipped: The number of lines whose objects had expired.
         counted: Whether the export gave its number of lines. If not, it may be truncated.
+        unfinished_space: The ID of the new space from its creation until it is complete and has its final limits.
     """
 
     def __init__(
@@ -39,6 +42,7 @@ class Importer:
         self._ids: dict[str, str | None] = {}
         self.skipped = 0
         self.counted = False
+        self.unfinished_space: str | None = None
 
     def run(self) -> str:
         """Import the remaining lines and return the space's ID. After a CommandError, it is safe to run again."""
@@ -63,21 +67,31 @@ class Importer:
                 fcntl.flock(progress, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise CommandError(f"{self._file} is being imported by another process") from None
-            return self._import_remaining(export.head, cluster["clusterId"], level, progress)
+            return self._import_remaining(export, cluster["clusterId"], level, progress)
 
-    def _import_remaining(self, head: Line, cluster_id: str, feature_level: int, progress: TextIO) -> str:
-        space, done = self._begin(head, cluster_id, progress)
-        keys = f"/admin/v1/spaces/{space}/keys"
-        key = new_key(self._connection, keys, {"name": "import", "permissions": PERMISSIONS})
+    def _import_remaining(self, export: Export, cluster_id: str, feature_level: int, progress: TextIO) -> str:
+        space, done, finished = self._begin(export, cluster_id, progress)
+        if finished:
+            return space
+        self.unfinished_space = space
+        _record_finished(progress, done, finished=False)
+        path, settings = f"/admin/v1/spaces/{space}", export.head["settings"]
+        lifted = lifted_settings(settings)
+        operator_call(self._connection, "PATCH", path, {"settings": lifted})
+        key = new_key(self._connection, f"{path}/keys", {"name": "import", "permissions": PERMISSIONS})
         calls = RetryingClient(self._connection, key["key"], f"/v1/spaces/{space}")
         try:
-            maker = LineImporter(calls, self._ids, feature_level)
+            maker = LineImporter(calls, export, self._ids, feature_level, key["createdAt"])
             for position, (number, line) in islice(enumerate(read_lines(self._file), 1), done, None):
                 self._import(maker, position, number, line, progress)
+            maker.limits.restore()
+            operator_call(self._connection, "PATCH", path, {"settings": {name: settings[name] for name in lifted}})
             maker.finish()
+            _record_finished(progress, export.count, finished=True)
+            self.unfinished_space = None
         finally:
             calls.close()
-            operator_call(self._connection, "DELETE", f"{keys}/{key['id']}")
+            operator_call(self._connection, "DELETE", f"{path}/keys/{key['id']}")
         return space
 
     def _import(self, maker: LineImporter, position: int, number: int, line: Line, progress: TextIO) -> None:
@@ -93,28 +107,41 @@ class Importer:
             raise CommandError(f"failed to import line {number}: it was modified: {error}") from None
         except TimeoutError as error:
             raise CommandError(f"failed to import line {number}: {error}") from None
-        if "id" in line:
-            self._ids[line["id"]] = made
-        progress.write(json.dumps({"line": position, "id": line.get("id"), "made": made}) + "\n")
+        old_id = line.get("id") if line["type"] in REMEMBERED else None
+        if old_id is not None:
+            self._ids[old_id] = made
+        progress.write(json.dumps({"line": position, "id": old_id, "made": made}) + "\n")
         progress.flush()
 
-    def _begin(self, head: Line, cluster_id: str, progress: TextIO) -> tuple[str, int]:
-        """Create the space or load the progress file. Return the space ID and the number of completed lines."""
-        recorded = self._progress.read_bytes()
-        if not recorded:
-            body = {"name": self._name or head["name"], "settings": head["settings"]}
-            if self._organization:
-                body["organizationId"] = self._organization
-            space = operator_call(self._connection, "POST", "/admin/v1/spaces", body)["id"]
-            target = {"space": space, "clusterId": cluster_id}
-            progress.write(json.dumps({**target, "of": head["id"], "takenAt": head["takenAt"]}) + "\n")
-            progress.flush()
-            return str(space), 1
-        whole = recorded.rfind(b"\n") + 1
-        try:
-            begun, *steps = recorded[:whole].splitlines()
-            was, done = json.loads(begun), 1
-            if (was["of"], was["takenAt"]) != (head["id"], head["takenAt"]):
+    def _begin(self, export: Export, cluster_id: str, progress: TextIO) -> tuple[str, int, bool]:
+        """Create the space or load the progress file.
+
+        Returns the space ID, the number of completed lines, and whether the import has finished.
+        """
+        head = export.head
+        if self._progress.stat().st_size:
+            try:
+                return self._load_progress(export, cluster_id)
+            except (ValueError, LookupError, TypeError):
+                raise CommandError(
+                    f"{self._progress} is corrupt; delete it and the partially imported space, then retry"
+                ) from None
+        body = {"name": self._name or head["name"], "settings": head["settings"]}
+        if self._organization:
+            body["organizationId"] = self._organization
+        space = operator_call(self._connection, "POST", "/admin/v1/spaces", body)["id"]
+        target = {"space": space, "clusterId": cluster_id}
+        progress.write(json.dumps({**target, "of": head["id"], "takenAt": head["takenAt"]}) + "\n")
+        progress.flush()
+        return str(space), 1, False
+
+    def _load_progress(self, export: Export, cluster_id: str) -> tuple[str, int, bool]:
+        with self._progress.open("rb") as recorded:
+            begun = recorded.readline()
+            if not begun.endswith(b"\n"):
+                raise ValueError("the first record is incomplete")
+            was, done, finished, size = json.loads(begun), 1, True, len(begun)
+            if (was["of"], was["takenAt"]) != (export.head["id"], export.head["takenAt"]):
                 raise CommandError(
                     f"{self._progress} belongs to another export; delete it to import this file from the start"
                 )
@@ -124,13 +151,16 @@ class Importer:
                     f"{self._progress} belongs to an import into another cluster; delete it to import this file into "
                     "this cluster from the start"
                 )
-            for step in map(json.loads, steps):
-                done = step["line"]
+            for text in takewhile(lambda text: text.endswith(b"\n"), recorded):
+                step, size = json.loads(text), size + len(text)
+                done, finished = step["line"], step.get("finished", finished)  # earlier builds lift no limits
                 if step["id"] is not None:
                     self._ids[step["id"]] = step["made"]
-        except (ValueError, LookupError, TypeError):
-            raise CommandError(
-                f"{self._progress} is corrupt; delete it and the partially imported space, then retry"
-            ) from None
-        os.truncate(self._progress, whole)  # drop a partial last record; its line is imported again
-        return str(was["space"]), done
+        os.truncate(self._progress, size)  # drop a partial last record; its line is imported again
+        return str(was["space"]), done, finished and done == export.count
+
+
+def _record_finished(progress: TextIO, done: int, *, finished: bool) -> None:
+    progress.write(json.dumps({"line": done, "id": None, "finished": finished}) + "\n")
+    progress.flush()
+    os.fsync(progress.fileno())

@@ -2,20 +2,24 @@
 
 An interrupted import repeats its last line, so every step is idempotent.
 
-Finished tasks and dead letters are replayed: the importer submits each one, receives it and settles it with its
+Finished tasks and messages are replayed: the importer submits each one, receives it and settles it with its
 original outcome. This works only while the queue is otherwise empty. The exporter therefore writes these lines first,
 and no other client may use the space during the import.
 """
 
+import math
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import ClassVar
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
-from runstate_api.cli.spaces.export_file import REFERENCES, Line
+from runstate_api.cli.spaces.export_file import REFERENCES, Export, Line
+from runstate_api.cli.spaces.temporary_limits import TemporaryLimits
 from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
 
 TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
 
@@ -61,7 +65,7 @@ POLL_TIMEOUT_SECONDS = 60.0
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
-RUN = "import-of-a-space"
+DELAY_SECONDS_MAX = 31_536_000
 CHANGEABLE = ("unitsLimit", "windowSeconds", "mode", "units", "limitMinor", "softLimitMinor", "resetEvery")
 
 DEADLINE_CODES = ("DEADLINE_EXCEEDED", "SCOPE_CANCELLED")
@@ -72,13 +76,24 @@ class DeadlinePassedError(Exception):
 
 
 class LineImporter:
-    """Creates the object for each line. `ids` maps old IDs to new ones, or to None for skipped objects."""
+    """Creates the object for each line. Its own run is active from its construction until `finish`.
 
-    def __init__(self, calls: RetryingClient, ids: dict[str, str | None], feature_level: int) -> None:
+    Args:
+        ids: Maps old IDs to new ones, or to None for skipped objects.
+        started_at: The cluster's current time. This machine's clock may differ from it.
+    """
+
+    def __init__(
+        self, calls: RetryingClient, export: Export, ids: dict[str, str | None], feature_level: int, started_at: str
+    ) -> None:
+        self.limits = TemporaryLimits(calls, export)
         self._call = calls.call
+        self._taken_at = export.head["takenAt"]
         self._feature_level = feature_level
         self._ids = ids
-        self._unrecorded = UnrecordedObjects(calls, ids, RUN)
+        self._started_at, self._started = started_at, time.monotonic()
+        self._unrecorded = UnrecordedObjects(calls, ids, export.own_run)
+        self._own_run = self._call("PUT", f"/runs/{export.own_run}", {})["id"]  # a resumed import gets the same run
 
     def create(self, line: Line) -> str | None:
         """Create the line's object and return its new ID, if it has one.
@@ -113,8 +128,7 @@ class LineImporter:
             if error.code != "CONFLICT":
                 raise
             id_ = str(self._call("PUT", by_name, {})["id"])  # an interrupted import has already changed it
-        found = self._call("GET", f"{path}/{id_}")
-        if found.get("availableMinor") == found.get("limitMinor"):  # otherwise it had reached the budget's spending
+        if not self._call("GET", f"{path}/{id_}").get("reservations"):  # otherwise it had reached the budget's spending
             current = {"softLimitMinor": "0"} if path == "/budgets" else {}  # "0" removes an earlier soft limit
             for settings in (*later, current | _pick(line, *CHANGEABLE)):
                 self._call("PATCH", f"{path}/{id_}", settings)
@@ -129,18 +143,16 @@ class LineImporter:
             settle = reserve
             if "spent" in line:  # a fraction of a minor unit, or an overdraft
                 reserve, settle = {"amount": "0"}, {"amount": amounts.text(left, scale), "final": True}
-            reserve = {"scopeId": self._own_run(), "holder": "import", **reserve}
-            held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
+            held = next((one["id"] for one in budget["reservations"] if one["state"] == "ACTIVE"), None)
+            if held is None:  # otherwise an interrupted import made the reservation
+                reserve = {"scopeId": self._own_run, "holder": "import", **reserve}
+                held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
             self._call("POST", f"/budgets/{id_}/settle", {"reservationId": held, **settle, "workKey": "import"})
         return id_
 
-    def _own_run(self) -> str:
-        """Return the ID of the importer's run for budget reservations. A resumed import gets the same run."""
-        return str(self._call("PUT", f"/runs/{RUN}", {})["id"])
-
     def finish(self) -> None:
-        """Complete the importer's own run after the last line."""
-        self._call("POST", f"/scopes/{self._own_run()}/complete", {})
+        """Complete the importer's own run, as the last step of the import."""
+        self._call("POST", f"/scopes/{self._own_run}/complete", {})
 
     def _run(self, line: Line) -> str:
         if line["shared"]:
@@ -156,41 +168,68 @@ class LineImporter:
             key["token"] = held["token"]
             if line["state"] == "DONE":
                 self._call("POST", "/once/complete", key | {"result": line["result"]})
+            elif line["state"] == "OPEN":
+                self._call("POST", "/once/release", key)
             else:
                 self._call("POST", "/once/fail", key | {"error": line["error"] or "", "maxAttempts": 1})
 
     # ------------------------------------------------------------------ tasks and messages
 
     def _task(self, line: Line) -> str:
-        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label")
-        if line["state"] not in FINISHED:
-            submit |= _pick(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]} | _delay(line)
-            return str(self._call("POST", "/tasks", submit)["taskId"])
-        retryable = "payload" in line and not _expires_during_replay(line)
-        if retryable:
-            submit |= _pick(line, "deadline", "requirements", "workLimit") | {"input": line["payload"]}
-        task = self._call("POST", "/tasks", submit)
+        submit, state = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label"), line["state"]
+        runnable = state not in FINISHED or ("payload" in line and not self._expires_during_replay(line))
+        if runnable:
+            submit |= _pick(line, "requirements", "workLimit") | {"input": line["payload"]}
+            self.limits.allow(line.get("requirements", {}))
+        if runnable or state == "EXPIRED":
+            submit |= self._times(line)
+        task = self.limits.enqueue(line["mailboxId"], lambda: self._call("POST", "/tasks", submit))
         id_ = str(task["taskId"])
-        if task["state"] in FINISHED:
+        if state not in FINISHED or task["state"] in FINISHED:
             return id_
-        if line["state"] in ("CANCELLED", "EXPIRED"):
-            self._call("POST", f"/tasks/{id_}/cancel", {"reason": f"{line['state'].lower()} before the import"})
+        if state == "CANCELLED":
+            reason = line.get("outcomeReason")
+            self._call("POST", f"/tasks/{id_}/cancel", {"reason": None if reason in RESERVED_REASONS else reason})
             return id_
         # Without this, a retry would run the handler with the null input that was just submitted.
-        self._replay(line, {"discardInput": True} if not retryable and self._feature_level >= 2 else {})
+        self._replay(line, {"discardInput": True} if not runnable and self._feature_level >= 2 else {})
         return id_
 
     def _message(self, line: Line) -> str:
-        path = f"/mailboxes/{line['mailboxId']}"
-        send = _pick(line, "scopeId", "payload", "priority") | {"workKey": line.get("workKey", f"import:{line['id']}")}
-        if line["state"] != "DEAD":
-            return str(
-                self._call("POST", f"{path}/messages", send | _pick(line, "deadline") | _delay(line))["messageId"]
-            )
-        sent = self._call("POST", f"{path}/messages", send)
-        if sent["state"] != "DEAD":
+        path, state = f"/mailboxes/{line['mailboxId']}/messages", line["state"]
+        # The time keeps the key apart from those of an earlier import, because IDs repeat across clusters.
+        key = line.get("workKey", f"import:{line['id']}:{self._taken_at}")
+        payload = line["payload"] if state in ("WAITING", "DEAD") else None
+        send = _pick(line, "scopeId", "priority") | {"workKey": key, "payload": payload}
+        if state in ("WAITING", "EXPIRED") or (state == "DEAD" and not self._expires_during_replay(line)):
+            send |= self._times(line)
+        sent = self.limits.enqueue(line["mailboxId"], lambda: self._call("POST", path, send))
+        if state != "WAITING" and sent["state"] in UNSETTLED:
             self._replay(line, {})
+        if state == "DISCARDED":
+            self._call("POST", f"/messages/{sent['messageId']}/discard", {})
         return str(sent["messageId"])
+
+    def _times(self, line: Line) -> Line:
+        """Return the deadline and the remaining delay of a task or message, as request fields."""
+        if line["state"] == "EXPIRED":
+            return {"deadline": self._in_past(line["deadline"])}
+        if "delayedUntil" not in line:
+            return _pick(line, "deadline")
+        seconds = math.ceil(self._seconds_until(line["delayedUntil"]))
+        return _pick(line, "deadline") | {"delaySeconds": min(max(seconds, 0), DELAY_SECONDS_MAX)}
+
+    def _expires_during_replay(self, line: Line) -> bool:
+        """Return whether the line's deadline has passed, or may pass before its task or message is settled."""
+        return "deadline" in line and self._seconds_until(line["deadline"]) <= POLL_TIMEOUT_SECONDS
+
+    def _seconds_until(self, text: str) -> float:
+        ahead = datetime.fromisoformat(text) - datetime.fromisoformat(self._started_at)
+        return ahead.total_seconds() - (time.monotonic() - self._started)
+
+    def _in_past(self, text: str) -> str:
+        """Return a time that had passed in the old cluster as one that has passed here too."""
+        return min(text, self._started_at, key=datetime.fromisoformat)
 
     def _replay(self, line: Line, nack: Line) -> None:
         """Receive the line's task or message, and settle it with its original outcome. `nack` has further fields.
@@ -200,7 +239,7 @@ class LineImporter:
         take = _pick(line, "scopeId") | HOLDER | {"includeDescendants": False}
         taken = _poll(lambda: self._call("POST", f"/mailboxes/{line['mailboxId']}/recv", take))
         path, token = f"/messages/{taken['message']['id']}", {"token": taken["token"]}
-        if line["state"] == "SUCCEEDED":
+        if line["state"] in ("SUCCEEDED", "COMPLETED"):
             self._call("POST", f"{path}/complete", token | {"result": {"payload": line.get("outcome")}})
         else:
             self._call("POST", f"{path}/nack", token | {"retry": False} | _pick(line, "error", "traceback") | nack)
@@ -213,17 +252,25 @@ class LineImporter:
             except ApiResponseError as error:
                 if "requirements" not in settings or error.code not in ("NOT_FOUND", "VALIDATION_FAILED"):
                     raise  # earlier requirements can name a resource that has since been deleted or reduced
-        self._call("PATCH", path, _fields(line, "mailboxId", "earlier", "paused"))
+        self.limits.allow(line.get("requirements", {}))
+        cleared: Line = {"requirements": {}} if any("requirements" in one for one in line.get("earlier", ())) else {}
+        self._call("PATCH", path, cleared | _fields(line, "mailboxId", "earlier", "paused"))
         if line.get("paused"):
             self._call("POST", f"{path}/pause", {})
 
     def _timer(self, line: Line) -> str:
         timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
+        fired = line.get("state") in ("ACKED", "EXPIRED")  # no request can make a firing expire
         if "cron" not in timer:
-            timer["at"] = line["fireAt"]
-        if "name" in line:
-            return str(self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)["id"])
-        return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
+            timer["at"] = self._in_past(line["fireAt"]) if fired else line["fireAt"]
+        if "name" not in line:
+            return self._unrecorded.take("timer") or str(self._call("POST", "/timers", timer, line)["id"])
+        made = self._call("PUT", f"/timers/by-name/{quote(line['name'], safe='')}", timer)
+        if fired and "token" in made:
+            self._call("POST", f"/timers/{made['id']}/ack", {"token": made["token"]})
+        elif line.get("state") == "CANCELLED":
+            self._call("POST", f"/timers/{made['id']}/cancel", {})
+        return str(made["id"])
 
     CREATORS: ClassVar[dict[str, Callable[["LineImporter", Line], str | None]]] = {
         "quota": lambda self, line: self._limit("/allowances", line),
@@ -253,19 +300,6 @@ def _fields(line: Line, *others: str) -> Line:
 
 def _pick(line: Line, *names: str) -> Line:
     return {name: line[name] for name in names if name in line}
-
-
-def _delay(line: Line) -> Line:
-    if "delayedUntil" not in line:
-        return {}
-    left = datetime.fromisoformat(line["delayedUntil"]) - datetime.now(UTC)
-    return {"delaySeconds": max(0, round(left.total_seconds()))}
-
-
-def _expires_during_replay(line: Line) -> bool:
-    """Return whether a task's deadline has passed, or may pass before the task is settled."""
-    latest = datetime.now(UTC) + timedelta(seconds=POLL_TIMEOUT_SECONDS)
-    return "deadline" in line and datetime.fromisoformat(line["deadline"]) <= latest
 
 
 def _unless_held(response: Line) -> Line:

@@ -1,0 +1,68 @@
+"""Load the part of a backup that the export of one space needs.
+
+Messages, tasks and `once` results go to a temporary file. As on a node, memory holds only their keys and indexes.
+"""
+
+from collections import deque
+from typing import Any, BinaryIO
+
+from runstate_cluster.backup.format import BackupError, Reader
+from runstate_statemachine.core.cluster_record import CLUSTER
+from runstate_statemachine.core.settings_history import HISTORIES
+from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.primitives.once.state import ONCE
+from runstate_statemachine.primitives.pools.state import POOLS
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.quotas.state import QUOTAS
+from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS
+from runstate_statemachine.primitives.work_limits.state import LIMITS
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store import locators
+from runstate_statemachine.store.snapshot import RECORD_ERRORS, Loader, SnapshotStateError, decode_record
+from runstate_statemachine.store.tables import Table
+from runstate_statemachine.tenancy.spaces import SPACES
+
+ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE)
+IN_MEMORY: tuple[Table[Any], ...] = (
+    *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS),
+    *(QUEUES, QUOTAS, POOLS, BUDGETS, HISTORIES),
+)
+SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size
+
+
+def load_space(reader: Reader, space_id: str, scratch: BinaryIO) -> Machine:
+    """Return a read-only state machine with the space's exported tables. It reads from the empty file `scratch`.
+
+    Raises:
+        BackupError: The backup is corrupt.
+        OSError: Writing to `scratch` failed.
+    """
+    loader, tables = Loader(), {table.name.encode(): table for table in (*ON_DISK, *IN_MEMORY)}
+    try:
+        for name, data in reader:
+            table = tables.get(name.partition(b"\x00")[0])
+            if table is None or (table.space is not None and table.space(decode_record(table, data)) != space_id):
+                continue
+            if table in ON_DISK:
+                offset = scratch.tell()
+                scratch.write(data)
+                loader.add_located(table.name, [offset << SIZE_BITS | len(data)], [data])
+            else:
+                loader.add(name, data)
+        deque(loader.finish(), 0)
+    except (SnapshotStateError, *RECORD_ERRORS) as error:
+        raise BackupError(f"this release cannot load its records: {error}") from error
+    scratch.flush()
+
+    def read(table: Table[Any], key: object, locator: int) -> Record:
+        offset, size = divmod(locator, 1 << SIZE_BITS)
+        scratch.seek(offset)
+        return decode_record(table, scratch.read(size))
+
+    locators.attach(loader.store, read)
+    machine = Machine()
+    machine.restore(reader.head.values, loader.store)
+    return machine
