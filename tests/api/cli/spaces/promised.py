@@ -1,0 +1,177 @@
+"""What the documentation promises to move with a space, read from the records without any code of the exporter.
+
+The result has no IDs, so it is equal for the old and the new space.
+"""
+
+from collections import defaultdict
+
+from msgspec import UNSET, to_builtins
+from msgspec.structs import astuple
+
+from runstate_statemachine.core import settings_history
+from runstate_statemachine.core.declarations import QUERIES
+from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.once.state import ONCE, effective_record
+from runstate_statemachine.primitives.pools.state import POOLS
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import UNSETTLED, effective_status, ready_order
+from runstate_statemachine.primitives.queues.requirements import requirements_view
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.quotas.state import QUOTAS
+from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.primitives.timers.handlers import timer_view
+from runstate_statemachine.primitives.work_limits.state import LIMITS
+from runstate_statemachine.runs.state import ACTIVE, RUNS, effective, is_hidden
+from runstate_statemachine.tenancy.spaces import SPACES
+
+REPLACEABLE = ("CANCELLED", "EXPIRED")  # a retry takes the key of a task in these states
+RETRY_MARGIN_MS = 61_000  # a failure whose deadline is nearer than a minute cannot be retried after the import
+
+
+class Promised:
+    """The contents of one space."""
+
+    def __init__(self, machine, space):
+        self.view = view = machine.view(space, b"")
+        self.runs = {}  # ID of an active run -> its position among its siblings, after those of its ancestors
+        children = defaultdict(int)
+        for run in self.records(RUNS):
+            if effective(view, run) == ACTIVE:
+                children[run.parent_id] += 1
+                self.runs[run.id] = (*self.runs.get(run.parent_id, ()), children[run.parent_id])
+
+    def records(self, table):
+        return sorted((one for one in self.view.rows(table).all() if one.space == self.view.space), key=table.key)
+
+    def in_active_runs(self, table):
+        return [(self.runs[one.scope_id], one) for one in self.records(table) if one.scope_id in self.runs]
+
+    def contents(self):
+        view, space = self.view, self.view.rows(SPACES)[self.view.space]
+        return {
+            "space": (space.name, space.settings),
+            "quotas": {one.name: one.rate for one in self.records(QUOTAS) if one.key is UNSET},
+            "pools": {one.name: one.units for one in self.records(POOLS) if one.key is UNSET},
+            "budgets": {
+                one.name: (one.currency, one.scale, one.terms, budgets.spent(view, one))
+                for one in self.records(budgets.BUDGETS)
+            },
+            "queues": {one.name: self.queue(one) for one in self.records(QUEUES)},
+            "runs": {
+                self.runs[one.id]: (one.name, one.named, one.deadline_ms, one.child_limit)
+                for one in self.records(RUNS)
+                if one.id in self.runs
+            },
+            "work limits": {(run, one.name): one.max_outstanding for run, one in self.in_active_runs(LIMITS)},
+            "once": dict(self.once_keys()),
+            "timers": list(self.timers()),
+            "finished": dict(self.finished()),
+            "dead letters": [self.work(one) for one in self.messages("DEAD")],
+            "retryable": dict(self.retryable()),
+            "pending": sorted((self.work(one) for one in self.messages(*UNSETTLED)), key=repr),
+        }
+
+    def queue(self, queue):
+        settings = queue.settings.backlog_limit, queue.max_attempts, queue.retry_delay_seconds, queue.keeps_dead_letters
+        return queue.mode, queue.paused, *settings, self.requirements(queue.needs)
+
+    def requirements(self, needs):
+        if needs is None:
+            return None
+        return [sorted(map(repr, kind)) for kind in astuple(requirements_view(self.view, needs))]
+
+    def earlier_settings(self):
+        """Return the values that differ from the current ones, except requirements, whose resources may be gone."""
+        found = set()
+        for family in ("allowances", "permits", "budgets", "mailboxes"):
+            query = QUERIES[f"{family}.list"]
+            for row in to_builtins(query.handle(self.view, query.request()))[family]:
+                current = row | {"softLimitMinor": row.get("softLimitMinor") or "0"}
+                for change in settings_history.changes(self.view, row["id"]):
+                    if "requirements" not in change and not change.items() <= current.items():
+                        found.add((family, row["name"], repr(change)))
+        return found
+
+    def once_keys(self):
+        for run, stored in self.in_active_runs(ONCE):
+            once = effective_record(self.view, stored)
+            outcome = {"DONE": once.result, "FAILED": once.last_error}.get(once.state)
+            if outcome is not None or once.fingerprint:
+                yield (run, once.key), (once.state.replace("HELD", "OPEN"), outcome, once.fingerprint)
+
+    def timers(self):
+        found = self.in_active_runs(timers.TIMERS)
+        holders = {(run, timer.name): timer for run, timer in found}  # the newest timer with a name holds it
+        for run, timer in found:
+            shown = timer_view(self.view, timer)
+            if shown.state in ("ARMED", "FIRED"):
+                yield run, timer.name, timer.recurrence, shown.cron or shown.fire_at
+            elif timer.name and holders[run, timer.name] is timer:
+                yield run, timer.name, timer.recurrence, shown.state.replace("EXPIRED", "ACKED")
+
+    # ------------------------------------------------------------------ tasks and messages
+
+    def messages(self, *states):
+        current = (one for _, one in self.in_active_runs(MESSAGES) if one.retried_as is UNSET)
+        return [one for one in current if effective_status(self.view, one).state in states]
+
+    def identity(self, message, run_id=None):
+        key = "" if message.key.startswith("import:") else message.key
+        queue = self.view.rows(QUEUES)[message.mailbox_id].name
+        return self.runs[run_id or message.scope_id], queue, message.task, key
+
+    def work(self, message, run_id=None):
+        """Return what a worker needs to do a task or message."""
+        run = self.view.rows(RUNS)[run_id or message.scope_id]
+        limit = self.view.rows(LIMITS).get(retries.work_limit_in(self.view, message, run))
+        needs = self.requirements(retries.requirements_of(self.view, message))
+        deadline_ms = message.deadline_ms if message.state in UNSETTLED or self.has_time(message) else None
+        error = message.error if message.state == "DEAD" else None
+        details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error
+        return self.identity(message, run_id), *details
+
+    def has_time(self, message):
+        return message.deadline_ms is None or message.deadline_ms > self.view.wall_now_ms + RETRY_MARGIN_MS
+
+    def finished(self):
+        """Yield the keys that a second submission finds, with their outcomes."""
+        replaced = {identity for identity, _ in self.failures()}
+        for one in self.messages("SUCCEEDED", "CANCELLED", "EXPIRED", "COMPLETED", "DISCARDED", "DEAD"):
+            if (identity := self.identity(one))[-1] and identity not in replaced:
+                yield identity, (effective_status(self.view, one).state, one.outcome or b"null")
+        yield from ((identity, ("FAILED", None)) for identity in replaced)
+
+    def failures(self):
+        """Yield each failed task under its key. One of a finished group counts if a retry would run it again."""
+        states = {
+            self.identity(one): effective_status(self.view, one).state
+            for _, one in self.in_active_runs(MESSAGES)
+            if one.retried_as is UNSET
+        }
+        taken = {(run, key) for (run, _, task, key), state in states.items() if task and state not in REPLACEABLE}
+        for task in self.records(MESSAGES):
+            if task.state != "FAILED" or task.retried_as is not UNSET:
+                continue
+            if task.scope_id in self.runs:
+                yield self.identity(task), (task, task.scope_id)
+            elif retries.obstacle(self.view, task) is None and not is_hidden(self.view, task.scope_id):
+                run_id = retries.destination(self.view, task.scope_id).id
+                if (self.runs[run_id], task.key) not in taken:
+                    taken.add((self.runs[run_id], task.key))
+                    yield self.identity(task, run_id), (task, run_id)
+
+    def retryable(self):
+        for identity, (task, run_id) in self.failures():
+            if task.payload and self.has_time(task):
+                yield identity, (self.work(task, run_id), task.traceback if task.returned else UNSET)
+
+    def queue_order(self):
+        """Return the messages and tasks of each queue that have no delay left, in their order of delivery."""
+        order = defaultdict(list)
+        for one in sorted(self.messages("READY", "LEASED"), key=ready_order):
+            order[self.identity(one)[1]].append(self.work(one))
+        return order
+
+    def delays_ms(self):
+        return sorted(one.due_ms - self.view.lease_now_ms for one in self.messages("DELAYED"))
