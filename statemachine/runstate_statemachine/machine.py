@@ -242,8 +242,7 @@ class Machine:
             # This message is part of the chain digest. Do not reword it.
             message = f"a defect of the server ({type(error).__name__}); nothing was changed"
             return error_outcome(ApiError(INTERNAL, message), index, position)
-        may_have_copies = command.attempt != FIRST_ATTEMPT and command.idempotency is not None
-        if may_have_copies and _had_no_effect(command, outcome, changed=len(self.store.changes) > mark):
+        if command.attempt != FIRST_ATTEMPT and _needs_fence(command, outcome, changed=len(self.store.changes) > mark):
             late_copies.fence_off(context, command, outcome.code)
         return outcome
 
@@ -412,9 +411,11 @@ class Machine:
         return declared.park.offer(view, request)
 
 
-def _had_no_effect(command: Command, outcome: Outcome, *, changed: bool) -> bool:
-    """Return whether the outcome tells the client that its request did nothing, although another copy of it could."""
-    if outcome.code:
+def _needs_fence(command: Command, outcome: Outcome, *, changed: bool) -> bool:
+    """Return whether the command has an earlier attempt, or may have one and tells its client that it did nothing."""
+    if command.idempotency is None:
+        return False
+    if command.attempt > FIRST_ATTEMPT or outcome.code:
         return True
     declared = OPERATIONS[command.name]
     # A parked request that finds no work is proposed again under the same key.

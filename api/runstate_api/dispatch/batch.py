@@ -19,6 +19,7 @@ from runstate_api.core.counters import HttpCounters
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.limits import BATCH_OPERATIONS, PARSE_BYTES
 from runstate_api.core.replica import Replica
+from runstate_api.dispatch.arrival import check_arrival
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler, placeholder_query
 from runstate_api.dispatch.operations import OperationEndpoint
@@ -32,6 +33,7 @@ from runstate_api.validation.error_messages import bounds, decode_body
 from runstate_statemachine.core.declarations import Access
 from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.log_entry import UNNUMBERED
 
 T = TypeVar("T")
 
@@ -79,6 +81,7 @@ class BatchResults(msgspec.Struct, frozen=True, rename="camel"):
 
 class BatchEndpoint:
     def __init__(self, replica: Replica, guard: BodyGuard, counters: HttpCounters) -> None:
+        self._replica = replica
         self._guard = guard
         self._authorizer = Authorizer(replica)
         self._counters = counters
@@ -114,6 +117,8 @@ class BatchEndpoint:
             raise
         if not items:
             await self._authorizer.require(call, placeholder_query(Access.SPACE))
+        if call.attempt == UNNUMBERED:  # once for all items, so that they keep their order
+            await check_arrival(self._replica, call, [item.idempotency_key for item in items])
         outcomes = await asyncio.gather(*await self._start(call, items), return_exceptions=True)
         results: list[BatchResult] = []
         last = (call.read_index, 0)
@@ -180,7 +185,7 @@ class BatchEndpoint:
             batch.deadline,
         )
         call.actor, call.space = batch.actor, batch.space
-        call.origin, call.attempt, call.arrival_index = batch.origin, batch.attempt, batch.arrival_index
+        call.attempt, call.arrival_index = batch.attempt, batch.arrival_index
         body = b"" if item.body is UNSET else bytes(item.body)
         call.body = b"" if body == b"null" else body
         return call, self._find(call)

@@ -23,6 +23,7 @@ import msgspec
 
 from runstate_api.core.limits import GRACE_SECONDS
 from runstate_api.core.replica import DiskExhausted, Unavailable
+from runstate_api.dispatch.arrival import check_arrival
 from runstate_api.dispatch.proposals import WritePath
 from runstate_api.dispatch.released_clients import accept_earlier
 from runstate_api.dispatch.server_fields import ServerFields
@@ -37,6 +38,7 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.membership.feature_level import require_operation
 from runstate_statemachine.primitives.pools.waiter_handlers import ConfirmWaiter
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.log_entry import UNNUMBERED
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 
 WAITING = 202
@@ -155,6 +157,8 @@ class OperationEndpoint:
             found = await writes.take_shortcut(declared, call, self._decode(decoded.arguments))
             if found is not None:
                 return found
+        if decoded.idempotency is not None and call.attempt == UNNUMBERED:
+            await check_arrival(writes.replica, call, [call.idempotency_key])
         if decoded.idempotency is None or declared.idempotent:
             return await self._run(call, decoded, None)
         key = call.space, decoded.idempotency[0]

@@ -18,7 +18,6 @@ from runstate_api.longpoll.parking import ParkedRequests
 from runstate_api.longpoll.watchers import WatchRegistry
 from runstate_statemachine.core.cluster_record import entry_number
 from runstate_statemachine.core.declarations import Operation
-from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Outcome, error_outcome
 from runstate_statemachine.membership.feature_level import require_operation
 from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
@@ -92,7 +91,7 @@ class WritePath:
         begun = perf_counter()
         replica, machine = self.replica, self.replica.machine
         attempt = FIRST_ATTEMPT if idempotency is None or machine.feature_level < 3 else call.attempt
-        seen_entry = await self._seen_entry(call) if attempt == UNNUMBERED else 0
+        seen_entry = entry_number(machine.store, call.arrival_index) if attempt == UNNUMBERED else 0
         while True:
             if not replica.metrics.is_leader:
                 self.counters.forwarded += 1
@@ -116,14 +115,3 @@ class WritePath:
                 break
         self.counters.commit_seconds.observe(perf_counter() - begun)
         return outcome
-
-    async def _seen_entry(self, call: Call) -> int:
-        """Return the last entry whose outcome the client can have known when it sent the call, or 0 if it has gone.
-
-        A client closes the connection of an attempt that it abandons. If that attempt was delayed, the close arrives
-        right behind it, and the node notices it during a ReadIndex.
-        """
-        machine = self.replica.machine
-        if (call.space, call.idempotency_key) in machine.store.rows(FENCES):
-            await self.replica.read(call.deadline)
-        return 0 if call.origin is not None and call.origin.lost else entry_number(machine.store, call.arrival_index)

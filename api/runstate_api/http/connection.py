@@ -7,6 +7,9 @@ pipelined bytes, and pause detection. It also notifies long polls when their cli
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from typing import TypeAlias, cast
 
@@ -21,6 +24,8 @@ from runstate_api.http.read_ahead import ReadAhead
 from runstate_api.http.response import RenderedResponse, Responder
 from runstate_api.http.slow_clients import SlowClients
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+
+_TCP_INFO = struct.Struct("52xI")  # Linux's `struct tcp_info`, up to `tcpi_last_data_recv`
 
 
 class _Sent(web.StreamResponse):
@@ -90,6 +95,17 @@ class Connection(asyncio.Protocol):
     def lost(self) -> bool:
         """Whether the connection is closed or closing. The `watch` callbacks may not have run yet."""
         return self.transport is None or self.transport.is_closing()
+
+    def ms_since_last_data(self) -> int:
+        """Return how long ago the kernel last received data from the client, or 0 if that is unknown."""
+        if sys.platform != "linux" or self.transport is None or self.lost:
+            return 0
+        try:
+            opened = self.transport.get_extra_info("socket")
+            info = opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            return int(_TCP_INFO.unpack(info)[0])
+        except (OSError, struct.error):  # a sandbox may not support TCP_INFO
+            return 0
 
     @property
     def idle(self) -> bool:

@@ -32,7 +32,6 @@ class Call:
         space: The space ID in the path, or "".
         actor: The SHA-256 of the API key, OPERATOR, or empty without a key.
         connection: The client's connection, or None in a batch.
-        origin: The client's connection, also in a batch.
         attempt: The value of the Idempotency-Attempt header, or UNNUMBERED.
         arrival_index: The last log index that this node had applied when the request's headers arrived.
         request: The aiohttp request, or None in a batch.
@@ -59,7 +58,6 @@ class Call:
         "invalid",
         "method",
         "ordered",
-        "origin",
         "path",
         "query",
         "read_index",
@@ -89,7 +87,7 @@ class Call:
         self.body = b""
         self.held_bytes = 0
         self.idempotency_key = idempotency_key
-        self.connection = self.origin = connection
+        self.connection = connection
         self.attempt = UNNUMBERED
         self.arrival_index = 0
         self.started = started

@@ -4,8 +4,8 @@ A request that is rejected or changes nothing has no stored response. From featu
 which rejects the copies that its client has abandoned. Clients also resend a key on purpose, after an error that
 invites a retry, so the fence must tell the two apart:
 
-- A client that numbers its attempts decides this itself. An attempt fences the lower numbers, so the first one leaves
-  no record.
+- A client that numbers its attempts decides this itself. An attempt fences the lower numbers, whatever its outcome,
+  so the first one leaves no record.
 - Without a number, a copy is a deliberate retry only if its node had applied the fence when the copy arrived. An error
   that invites no retry fences all copies.
 
@@ -20,7 +20,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency.state import RETENTION_MS
 from runstate_statemachine.schema import errors
 from runstate_statemachine.schema.errors import ERRORS, UNAVAILABLE, ApiError, Retry
-from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, UNNUMBERED, Command
+from runstate_statemachine.schema.log_entry import UNNUMBERED, Command
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
 
@@ -42,11 +42,11 @@ _UNDECIDED = frozenset(
 
 
 class Fence(Record, frozen=True):
-    """The last attempt of a request that had no effect.
+    """The attempt of a request that closes its earlier ones.
 
     Attributes:
-        error_code: Its error code, or "" if it succeeded without a change. The message is not stored, because records
-            are digested and messages may be reworded.
+        error_code: Its error code, or "" if it succeeded. The message is not stored, because records are digested and
+            messages may be reworded.
         attempt: Its number, or UNNUMBERED.
         retry_from: The entry number that an unnumbered copy must have seen, or _NO_ENTRY if none is accepted.
         expires_at_ms: Lease time.
@@ -94,7 +94,7 @@ def reject_if_late(view: View, command: Command) -> None:
 
 
 def fence_off(context: Context, command: Command, error_code: str) -> None:
-    """Record that a keyed command had no effect. `error_code` is "" if it succeeded."""
+    """Close the earlier attempts of a keyed command. `error_code` is "" if it succeeded."""
     assert command.idempotency is not None
     if context.feature_level < 3 or error_code in _UNDECIDED or _blocking_fence(context, command) is not None:
         return
@@ -118,5 +118,5 @@ def _blocking_fence(view: View, command: Command) -> Fence | None:
     if command.attempt == UNNUMBERED:
         is_late = fence.retry_from == _NO_ENTRY or command.seen_entry < fence.retry_from
     else:
-        is_late = command.attempt == FIRST_ATTEMPT or command.attempt < fence.attempt
+        is_late = command.attempt < fence.attempt
     return fence if is_late else None

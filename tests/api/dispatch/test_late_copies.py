@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+import time
 
 import pytest
 
@@ -36,6 +38,7 @@ async def test_a_stalled_copy_is_rejected_and_a_later_retry_is_not(api, waiting)
     writer.write(data[-1:])
     assert await reader.readline() == b"HTTP/1.1 409 Conflict\r\n"
     writer.close()
+    api.replica.clocks.advance(1_000)
     assert (await api.call("POST", "/claims", body | waiting, idempotency_key="i")).status == 201
 
 
@@ -48,6 +51,30 @@ async def test_a_copy_is_rejected_if_its_client_has_disconnected(api):
     await api.wire(on_the_wire(api, body), end=True)
     await eventually(lambda: len(api.replica.entries) > entries)
     assert (await api.call("POST", "/claims", body)).status == 201
+
+
+@pytest.mark.parametrize(("lease_ms", "status"), [(0, b"409"), (60_000, b"201")])
+@served
+async def test_a_copy_that_waited_in_the_socket_is_rejected_if_it_predates_the_rejection(api, lease_ms, status):
+    body, release = await held_claim(api)
+    reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+    await api.call("POST", "/claims", body, idempotency_key="i")
+    await release()
+    api.replica.clocks.advance(lease_ms)
+    os.write(writer.get_extra_info("socket").fileno(), on_the_wire(api, body))
+    time.sleep(0.05)  # pause the node
+    assert (await reader.readline()).split()[1] == status
+    writer.close()
+
+
+@served
+async def test_a_retried_operation_keeps_its_position_in_a_batch(api):
+    body, release = await held_claim(api)
+    await api.call("POST", "/claims", body, idempotency_key="first")
+    await release()
+    api.replica.clocks.advance(1_000)
+    items = [{"method": "POST", "path": "/claims", "body": body, "idempotencyKey": key} for key in ("first", "second")]
+    assert [one["status"] for one in (await api.call("POST", "/batch", {"operations": items}))["results"]] == [201, 409]
 
 
 @served

@@ -115,6 +115,7 @@ async def test_a_repeat_after_a_refusal_runs_for_itself(api: Api) -> None:
     refused = await asyncio.gather(*[api.call("POST", "/claims", body, idempotency_key="i") for _ in range(3)])
     assert {reply.code for reply in refused} == {"CLAIM_HELD"}
     await api.call("POST", "/claims/k/release", {"token": claim["token"]})
+    api.replica.clocks.advance(1_000)
     assert (await api.call("POST", "/claims", body, idempotency_key="i")).status == 201
 
 

@@ -78,6 +78,24 @@ def test_an_error_that_invites_no_retry_is_final_for_unnumbered_copies():
     assert request.send(fingerprint=b"a corrected request").status == 201
 
 
+def test_a_successful_attempt_fences_the_earlier_ones_of_an_idempotent_operation():
+    driver = Driver()
+    quota = driver.do("allowances.create", name="search", units_limit=5, window_seconds=60)["id"]
+
+    def change(units, **envelope):
+        return driver.do("allowances.change", allowance_id=quota, units_limit=units, **envelope).code
+
+    assert [change(10, idempotency=("k", b"1"), attempt=2), change(3)] == ["", ""]
+    assert change(10, idempotency=("k", b"1"), attempt=1) == "UNAVAILABLE"
+
+
+def test_a_numbered_attempt_passes_an_unnumbered_rejection():
+    request = Contended("budget")
+    request.send()
+    request.make_room()
+    assert request.send(attempt=1).status == 201
+
+
 def test_a_rejected_first_attempt_stores_nothing():
     request = Contended("claim")
     assert request.send(attempt=1).code == "CLAIM_HELD"
