@@ -78,6 +78,7 @@ class Transport:
         """
         content = msgspec.json.encode(body)
         head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}Idempotency-Key: {key}\r\n"
+        head += "Idempotency-Attempt: 1\r\n"
         request = b"%bContent-Length: %d\r\n\r\n%b" % (head.encode(), len(content), content)
         deadline, attempt_seconds = self._time() + within_seconds + hold_seconds, FIRST_ATTEMPT_SECONDS
         tried: set[Endpoint] = set()

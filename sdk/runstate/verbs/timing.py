@@ -93,7 +93,7 @@ class TimingVerbs(Verbs):
         Raises:
             ConfigError: An argument is invalid, or not exactly one of `duration` and `until` is given.
             StoppedError: The run ended before the timer fired.
-            ConflictError: The timer was cancelled.
+            ConflictError: The timer was cancelled during the sleep.
         """
         with self._run.monitor():
             run_sync(_sleep(self._run, name, duration, until))

@@ -15,6 +15,7 @@ from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
 from runstate.testing import server
+from runstate.verbs import timing
 from tests.clients.program import ClientProgram
 from tests.sdk.settings import options
 
@@ -112,12 +113,19 @@ def test_the_end_of_the_run_wakes_the_sleepers(cluster_space: Space, client: Run
             client.sleep("another", 0)
 
 
-def test_a_cancelled_timer_is_not_the_end_of_the_run(client: Runstate) -> None:
+def test_a_cancelled_timer_is_not_the_end_of_the_run(client: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
     timer = client.scope(client.run_id()).timers.create(after_seconds=1000, name="nap")
-    timer.cancel()
-    with pytest.raises(ConflictError, match="cancelled"):
-        client.sleep("nap", 1000)
-    client.sleep("other", 0)
+    wait_fired = timing.wait_fired
+
+    async def cancel_first(*arguments):
+        await asyncio.to_thread(timer.cancel)
+        return await wait_fired(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(timing, "wait_fired", cancel_first)
+        with pytest.raises(ConflictError, match="cancelled"):
+            client.sleep("nap", 1000)
+    client.sleep("nap", 0)  # a new timer takes the name
 
 
 def test_what_is_no_sleep(client: Runstate) -> None:
