@@ -10,7 +10,7 @@ from importlib import import_module
 _MODULES = {
     "core": ("audit", "events"),
     "tenancy": ("api_keys", "organizations", "spaces", "usage", "whoami"),
-    "idempotency": ("state",),
+    "idempotency": ("state", "late_copies"),
     "runs": ("state", "handlers", "purge_handlers", "space_deletion", "tombstones"),
     "leasing": ("wait_queue", "waiter_outcomes"),
     "membership": ("changes", "feature_level", "genesis", "replacement", "restore"),

@@ -110,7 +110,7 @@ def test_an_operator_key_that_cannot_be_one_is_told(single: Cluster, tmp_path: P
     with single:
         ran = run(tmp_path, "node", "--config", str(single.nodes[0].config_path), "--operator-key-file", "key")
     assert ran.status == 64
-    action = "" if content.isascii() else "failed to read "
+    action = "" if content.isascii() and b"\0" not in content else "failed to read "
     assert ran.err.startswith(f"runstate: {action}operator_key_file "), ran.err
     assert len(ran.err.splitlines()) == 1, ran.err
 
