@@ -15,7 +15,7 @@ from chaos.workloads import pool, quota
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import HOLDS_BUDGET_PREFIX, Worker
 from runstate import BudgetExceededError
-from runstate._operations.holds import acquire_hold
+from runstate._operations.billing.holds import acquire_hold
 from runstate._runtime.loop import run_async
 
 QUOTA, POOL = "provider:tokens", "provider:concurrency"

@@ -24,7 +24,7 @@ import importlib as _importlib
 import logging as _logging
 import typing as _typing
 
-from runstate._operations.charges import report_cost, report_units
+from runstate._operations.billing.charges import report_cost, report_units
 from runstate.client import Runstate
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config

@@ -20,7 +20,7 @@ from runstate.verbs import context as contexts
 from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
-from runstate.verbs.once import OnceFunction, once
+from runstate.verbs.once.decorator import OnceFunction, once
 from runstate.verbs.queues.decorators import WorkVerbs
 from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs

@@ -29,8 +29,8 @@ from runstate_cluster.raft.syncobj import node as raft_node
 from runstate_cluster.raft.syncobj.consensus import Consensus
 from runstate_cluster.raft.syncobj.node import Peer, RaftNode
 from runstate_cluster.replica.dispatch import Dispatcher
-from runstate_cluster.replica.member_changes import MemberChanges
-from runstate_cluster.replica.peer_set import PeerSet
+from runstate_cluster.replica.members.member_changes import MemberChanges
+from runstate_cluster.replica.members.peer_set import PeerSet
 from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.snapshotting import installer as snapshotting_installer
 from runstate_cluster.storage import crash_recovery

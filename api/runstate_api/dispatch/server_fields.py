@@ -19,7 +19,7 @@ from hashlib import sha256
 
 from runstate_api.core.replica import Replica, TransportError
 from runstate_api.http.request import Call
-from runstate_cluster.replica import cron
+from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.core.declarations import Operation
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.timers.recurrence import ZONE_DEFAULT

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from runstate_api.core.replica import MemoryReading, OutcomeUnknown, TransferRejected
 from runstate_cluster.backup.create import back_up_machine
-from runstate_cluster.replica.cron_scheduler import CronScheduler
+from runstate_cluster.replica.schedulers.cron_scheduler import CronScheduler
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.log_throttle import InternalErrorLog
 from runstate_cluster.runtime.metrics import Metrics

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 
 from runstate_cluster.raft.proposer import Proposer
 from runstate_cluster.raft.state import ENTRY, NO_OP, RaftState
-from runstate_cluster.replica.deadline_proposer import DeadlineProposer
 from runstate_cluster.replica.divergence_check import DivergenceCheck
+from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.fatal import InvariantViolation
 from runstate_cluster.runtime.interfaces import Clocks

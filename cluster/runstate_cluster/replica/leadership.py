@@ -12,7 +12,7 @@ from runstate_cluster.raft.proposal_queue import ProposalQueue
 from runstate_cluster.raft.read_index import LeaderReads
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.raft.state import RaftState
-from runstate_cluster.replica.deadline_proposer import DeadlineProposer
+from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
 from runstate_cluster.runtime import failpoints
 from runstate_cluster.runtime.interfaces import Clocks
 from runstate_statemachine.machine import Machine

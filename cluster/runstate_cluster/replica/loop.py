@@ -32,7 +32,6 @@ from runstate_cluster.raft.read_index import LeaderReads, ReadQueue
 from runstate_cluster.raft.replication import Replication
 from runstate_cluster.raft.state import RaftState
 from runstate_cluster.replica.applier import Applier
-from runstate_cluster.replica.deadline_proposer import DeadlineProposer
 from runstate_cluster.replica.disk_monitor import DiskMonitor, DiskThresholds
 from runstate_cluster.replica.dispatch import Dispatcher
 from runstate_cluster.replica.divergence_check import DivergenceCheck
@@ -40,9 +39,10 @@ from runstate_cluster.replica.exhaustion import ExhaustionGuard
 from runstate_cluster.replica.final_message import FinalMessage
 from runstate_cluster.replica.inbox import Inbox
 from runstate_cluster.replica.leadership import Leadership
-from runstate_cluster.replica.member_changes import MemberChanges
-from runstate_cluster.replica.member_progress import MemberProgress
-from runstate_cluster.replica.peer_set import PeerSet
+from runstate_cluster.replica.members.member_changes import MemberChanges
+from runstate_cluster.replica.members.member_progress import MemberProgress
+from runstate_cluster.replica.members.peer_set import PeerSet
+from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.replica.ticker import Ticker
 from runstate_cluster.runtime import failpoints

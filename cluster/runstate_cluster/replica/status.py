@@ -12,7 +12,7 @@ from typing import Literal
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.raft.state import Role
 from runstate_cluster.replica.loop import RaftLoop
-from runstate_cluster.replica.member_progress import MemberReport
+from runstate_cluster.replica.members.member_progress import MemberReport
 from runstate_cluster.runtime.interfaces import MemoryReading, TransportPort
 from runstate_cluster.runtime.version import release
 from runstate_statemachine.machine import Machine

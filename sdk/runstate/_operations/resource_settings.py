@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from runstate._operations.deliveries import mailbox_id
+from runstate._operations.consuming.deliveries import mailbox_id
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
 from runstate._session.session import Space

@@ -17,7 +17,8 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations import budgets, resource_settings
+from runstate._operations import resource_settings
+from runstate._operations.billing import budgets
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_named
 from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync

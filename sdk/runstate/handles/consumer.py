@@ -5,7 +5,7 @@ waits for running handlers. Deliveries that outlast the shutdown timeout go back
 So do all deliveries of a consumer that is cancelled, and those that wait for a task which only this worker might start.
 
 A "refusal" is an error from a `budget`, `limit` or `slots` decorator that kept the handler from starting. See
-`runstate._operations.refusals`.
+`runstate._operations.consuming.refusals`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from runstate._operations import call_tracking, charges, deadlocks
+from runstate._operations import call_tracking, deadlocks
+from runstate._operations.billing import charges
+from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage, Source, withdraw_all
 from runstate._operations.consuming.intake import Intake
-from runstate._operations.deliveries import HANDLING, LeasedMessage, Source, withdraw_all
+from runstate._operations.consuming.refusals import Backoff, is_refusal, is_temporary
 from runstate._operations.lease_guard import invoke
-from runstate._operations.refusals import Backoff, is_refusal, is_temporary
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event

@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, TypedDict, TypeVar
 
 from runstate._operations import deadlocks
-from runstate._operations.deliveries import LeasedMessage, format_error
+from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import HoldView

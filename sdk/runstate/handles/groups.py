@@ -20,7 +20,7 @@ import asyncio
 from typing import Any, Literal, TypedDict, cast
 
 from runstate._operations import deadlocks
-from runstate._operations.deliveries import mailbox_id
+from runstate._operations.consuming.deliveries import mailbox_id
 from runstate._operations.long_poll import poll_while
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync

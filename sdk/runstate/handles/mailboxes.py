@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.deliveries import LeasedMessage, Source, mailbox_id, receive
+from runstate._operations.consuming.deliveries import LeasedMessage, Source, mailbox_id, receive
 from runstate._operations.lease_guard import is_async
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync

@@ -15,9 +15,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypedDict, TypeVar, cast
 
 from runstate._operations import resource_settings
+from runstate._operations.capacity.quotas import Consumption, quota_wait_queue, take_now, wait_and_take
+from runstate._operations.capacity.wait_queue import WaitQueue
 from runstate._operations.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
-from runstate._operations.quotas import Consumption, quota_wait_queue, take_now, wait_and_take
-from runstate._operations.wait_queue import WaitQueue
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none

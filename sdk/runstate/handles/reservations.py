@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.budgets import amount_field
+from runstate._operations.billing.budgets import amount_field
 from runstate._runtime import money
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from runstate import _native
-from runstate._operations.holds import Hold, acquire_hold
+from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._operations.lookup import Resource, forget
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from runstate._operations import deliveries
+from runstate._operations.consuming import deliveries
 from runstate._runtime.loop import run_async
 from runstate._session.session import Session, Space
 from runstate.config import Options, process_holder

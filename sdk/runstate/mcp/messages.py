@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from runstate._operations.deliveries import LeasedMessage, mailbox_id
+from runstate._operations.consuming.deliveries import LeasedMessage, mailbox_id
 from runstate._runtime.loop import run_async
 from runstate.errors import LeaseLostError, NotFoundError
 from runstate.handles.scopes import ScopeHandle

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.background_retry import create_or_undo
-from runstate._operations.deliveries import format_error
+from runstate._operations.consuming.deliveries import format_error
 from runstate._runtime.loop import private_loop, run_async
 from runstate._session.lease import Lease
 from runstate._session.session import Space

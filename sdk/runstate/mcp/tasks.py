@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.deliveries import LeasedMessage, format_error
+from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._runtime.loop import run_async
 from runstate._transport.retrying import drop_none
 from runstate.errors import NotFoundError, ValidationError

@@ -1,6 +1,6 @@
 """The `budget` verb: reserve money before each call or block, and charge its cost afterwards.
 
-`runstate._operations.charges` decides the amount to charge.
+`runstate._operations.billing.charges` decides the amount to charge.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args, overload
 
-from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.charges import Bill
+from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold
 from runstate._operations.call_tracking import Progress
-from runstate._operations.charges import Bill
-from runstate._operations.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold
 from runstate._runtime import money
 from runstate._session.lease import Lease
 from runstate._session.session import Space

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from runstate._operations import deadlocks
-from runstate._operations.deliveries import waiting_for_queue
+from runstate._operations.consuming.deliveries import waiting_for_queue
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread

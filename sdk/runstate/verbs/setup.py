@@ -19,7 +19,7 @@ from runstate.verbs.budget import declared_budget_settings
 from runstate.verbs.capacity.limit import quota_settings
 from runstate.verbs.capacity.slots import pool_settings
 from runstate.verbs.declarations import declare_now, declare_or_update
-from runstate.verbs.once import check_attempts
+from runstate.verbs.once.decorator import check_attempts
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Verbs
 

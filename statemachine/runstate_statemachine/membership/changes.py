@@ -8,7 +8,7 @@ Each takes two entries. The operator proposes the first, and the leader the seco
   committed, a quorum of the remaining voters knows.
 
 No entry adds or removes more than one voter, so the quorums before and after it overlap (Raft thesis, section 4.1).
-`runstate_cluster.replica.member_changes` keeps these entries apart in the log.
+`runstate_cluster.replica.members.member_changes` keeps these entries apart in the log.
 """
 
 from __future__ import annotations

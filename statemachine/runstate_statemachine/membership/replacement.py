@@ -105,7 +105,7 @@ def promote_node(context: Context, request: PromoteNode) -> Admitted:
     """Promote a learner to a voter with this incarnation.
 
     The leader proposes this only after it has applied the entry that made the node a learner. See
-    `runstate_cluster.replica.member_changes`.
+    `runstate_cluster.replica.members.member_changes`.
     """
     old = context.rows(CLUSTER)["cluster"]
     node_id, incarnation = request.node_id, request.incarnation

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from runstate_cluster.replica import cron
+from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
 from tests.api.support.server import Api, served
 

@@ -14,7 +14,7 @@ from runstate_cluster.bootstrap import genesis
 from runstate_cluster.bootstrap.callers import QUIET_SECONDS
 from runstate_cluster.bootstrap.genesis import BootstrapError, bootstrap
 from runstate_cluster.bootstrap.protocol import deliver_genesis
-from runstate_cluster.replica.peer_set import EXCHANGE_S
+from runstate_cluster.replica.members.peer_set import EXCHANGE_S
 from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.tls.reloader import PeerCertificates
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, hello_frame

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from runstate_cluster.replica.cron import CronError, next_ms, validate
+from runstate_cluster.replica.schedulers.cron import CronError, next_ms, validate
 
 NOW_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 NEW_YORK = "America/New_York"  # at 2:00 clocks go to 3:00 on 2026-03-08, and back to 1:00 on 2026-11-01

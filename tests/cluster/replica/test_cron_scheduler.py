@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from runstate_cluster.replica.cron_scheduler import BATCH_SIZE, RETRY_S, SCHEDULE_APPENDED
+from runstate_cluster.replica.schedulers.cron_scheduler import BATCH_SIZE, RETRY_S, SCHEDULE_APPENDED
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule
 from runstate_statemachine.primitives.timers.state import FIRINGS, TIMERS, Firing, Timer, next_fire_ms
@@ -289,9 +289,9 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
         await asyncio.sleep(RETRY_S / 4)
         assert leader.core.state.last_index - written <= 1
         assert leader.running.metrics.turn_seconds.count - turns < 2_000, "the leader must not retry continuously"
-        monkeypatch.setattr("runstate_cluster.replica.cron.FIELDS", 1)
+        monkeypatch.setattr("runstate_cluster.replica.schedulers.cron.FIELDS", 1)
         monkeypatch.setattr(
-            "runstate_cluster.replica.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)])
+            "runstate_cluster.replica.schedulers.cron.CronSim", lambda cron, after: iter([after.replace(year=2030)])
         )
         await asyncio.sleep(RETRY_S)
         assert next_fire_ms(clockwork.record(strange[0])) is not None

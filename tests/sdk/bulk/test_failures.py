@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, Delivery, MailboxRef, Runstate, RunstateError, TaskTicket
-from runstate._operations import deliveries
+from runstate._operations.consuming import deliveries
 from runstate._session import lease_renewer
 from runstate._transport import idempotency
 from runstate._transport.http import NoResponse

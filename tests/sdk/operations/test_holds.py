@@ -7,7 +7,7 @@ import pytest
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, Runstate, TimeoutError, UnavailableError
 from runstate._operations import acquire
-from runstate._operations.holds import acquire_hold
+from runstate._operations.billing.holds import acquire_hold
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate.testing import server
 from tests.sdk.proxy import Proxy

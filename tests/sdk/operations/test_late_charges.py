@@ -6,7 +6,8 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import UnavailableError
-from runstate._operations import background_retry, charges
+from runstate._operations import background_retry
+from runstate._operations.billing import charges
 from runstate._runtime.loop import private_loop, run_sync
 from runstate._session.session import Space
 from runstate.codes import map_error

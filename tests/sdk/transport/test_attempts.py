@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 from runstate import AsyncRunstate, RunstateError
-from runstate._operations import deliveries
+from runstate._operations.consuming import deliveries
 from runstate._runtime.loop import run_async
 from runstate._transport import idempotency
 from tests.sdk.transport.test_coalescing import serving

@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, ConfigError, TimeoutError, Waiting
-from runstate._operations import charges
+from runstate._operations.billing import charges
 from runstate._runtime.loop import run_sync
 from runstate.testing import server
 from tests.sdk.verbs.capacity_support import money

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, NotFoundError, Runstate
-from runstate._operations import refusals
 from runstate._operations.call_tracking import never_started
+from runstate._operations.consuming import refusals
 from runstate.testing import server
 
 

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from runstate_cluster.replica.peer_set import REMOVED_AFTER_S
+from runstate_cluster.replica.members.peer_set import REMOVED_AFTER_S
 from runstate_cluster.runtime.interfaces import Message
 from runstate_cluster.storage.snapshot_settings import SnapshotSettings
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation, genesis_entry

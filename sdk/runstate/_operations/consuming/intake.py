@@ -14,7 +14,14 @@ from dataclasses import replace
 from typing import Any
 
 from runstate._operations.consuming.completions import Completions
-from runstate._operations.deliveries import WAIT_MS_MAX, LeasedMessage, Source, admit_many, receive, withdraw_all
+from runstate._operations.consuming.deliveries import (
+    WAIT_MS_MAX,
+    LeasedMessage,
+    Source,
+    admit_many,
+    receive,
+    withdraw_all,
+)
 from runstate._operations.long_poll import retry_transient
 from runstate._runtime.reporting import report
 from runstate._session.session import Space

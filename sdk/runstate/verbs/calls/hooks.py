@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
-from runstate._operations.charges import Bill, reporting_to
+from runstate._operations.billing.charges import Bill, reporting_to
 from runstate._operations.endings import Ending
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync

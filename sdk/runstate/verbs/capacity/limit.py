@@ -1,6 +1,6 @@
 """The `limit` and `take` verbs: take units from a quota, and optionally correct them to the units that were used.
 
-`runstate._operations.charges` decides the corrected amount.
+`runstate._operations.billing.charges` decides the corrected amount.
 """
 
 from __future__ import annotations
@@ -9,12 +9,18 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args, overload
 
+from runstate._operations.billing.charges import Bill, UnitsBill
+from runstate._operations.billing.holds import hold_step, record_hold
 from runstate._operations.call_tracking import Progress
-from runstate._operations.charges import Bill, UnitsBill
-from runstate._operations.holds import hold_step, record_hold
+from runstate._operations.capacity.quotas import (
+    HeldUnits,
+    estimate_requirements,
+    hold_units,
+    quota_wait_queue,
+    wait_and_take,
+)
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
-from runstate._operations.quotas import HeldUnits, estimate_requirements, hold_units, quota_wait_queue, wait_and_take
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.session import Space

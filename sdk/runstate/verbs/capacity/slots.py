@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
+from runstate._operations.capacity.pools import acquire_slots, record_slots
 from runstate._operations.lookup import OMITTED, ResourceRef, parse_key
-from runstate._operations.pools import acquire_slots, record_slots
 from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
@@ -21,7 +21,7 @@ from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.capacity.arguments import CallKey, Units, timeout_ms
 from runstate.verbs.context import RunContext
 from runstate.verbs.declarations import Declaration
-from runstate.verbs.once import lease_seconds
+from runstate.verbs.once.decorator import lease_seconds
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
 

@@ -13,12 +13,12 @@ from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from runstate._operations.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.charges import Bill
 from runstate._operations.call_tracking import Progress
-from runstate._operations.charges import Bill
-from runstate._operations.deliveries import LeasedMessage, format_error
+from runstate._operations.consuming.deliveries import LeasedMessage, format_error
+from runstate._operations.consuming.refusals import is_refusal
 from runstate._operations.lookup import get_by_name, with_named
-from runstate._operations.refusals import is_refusal
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report

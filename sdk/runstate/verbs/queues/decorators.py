@@ -11,7 +11,7 @@ from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
-from runstate.verbs.once import check_attempts, lease_seconds
+from runstate.verbs.once.decorator import check_attempts, lease_seconds
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import serve

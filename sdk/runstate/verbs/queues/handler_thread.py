@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from runstate._operations.deliveries import LeasedMessage
+from runstate._operations.consuming.deliveries import LeasedMessage
 from runstate._runtime.loop import hand_off
 from runstate._runtime.threads import HANDED_OFF, start_in_thread
 from runstate.signals import Signal, call_in

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any
 
 from runstate._operations import call_tracking
-from runstate._operations.deliveries import LeasedMessage, Source
+from runstate._operations.consuming.deliveries import LeasedMessage, Source
+from runstate._operations.consuming.refusals import is_refusal
 from runstate._operations.lease_guard import is_async
-from runstate._operations.refusals import is_refusal
 from runstate._runtime.loop import run_async
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._values import payloads
@@ -24,7 +24,7 @@ from runstate.handles.consumer import consume
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.verbs.calls.hooks import BLOCKING_LEASES, call_with_hooks, call_with_hooks_async
 from runstate.verbs.jobs import Address
-from runstate.verbs.once import REOPENED
+from runstate.verbs.once.decorator import REOPENED
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.handler_thread import HandlerThread
 from runstate.verbs.queues.queue import Queue

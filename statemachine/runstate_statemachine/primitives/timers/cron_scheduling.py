@@ -40,8 +40,8 @@ class Scheduled(Response, frozen=True):
 def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
     """Set the next time of a cron timer. A past time fires immediately, and no time ends the timer.
 
-    Only the leader proposes this (`runstate_cluster.replica.cron_scheduler`). It has no effect unless `after_ms`
-    matches the timer's.
+    Only the leader proposes this (`runstate_cluster.replica.schedulers.cron_scheduler`). It has no effect unless
+    `after_ms` matches the timer's.
     """
     timer = context.rows(TIMERS).get(request.timer_id)
     if timer is None or timer.space != context.space:

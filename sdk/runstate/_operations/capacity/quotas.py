@@ -9,9 +9,9 @@ import asyncio
 from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
-from runstate._operations.holds import Hold, acquire_hold
+from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.capacity.wait_queue import WaitQueue
 from runstate._operations.lookup import ResourceRef, put_by_name
-from runstate._operations.wait_queue import WaitQueue
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate.errors import TimeoutError, ValidationError

@@ -33,11 +33,11 @@ from runstate.errors import (
 )
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
-from runstate.verbs import once_fallback, once_frameworks
 from runstate.verbs.calls.hooks import StackableHooks, StoredResult
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
-from runstate.verbs.once_keys import CallKey, KeyMaker
+from runstate.verbs.once import fallback, frameworks
+from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function, wrap_function
 
@@ -244,7 +244,7 @@ class _OnceHooks(StackableHooks):
         return True
 
     def _raise_failure(self, response: Mapping[str, Any]) -> NoReturn:
-        error, unstarted = once_fallback.last_error(response)
+        error, unstarted = fallback.last_error(response)
         raise OnceFailedError(error, response["attempts"] - unstarted) from RecordedFailure(
             f"{self._settings.name} has already failed for these arguments in this run. After you fix the cause, call "
             "its forget(...) method with the same arguments."
@@ -283,7 +283,7 @@ class _OnceHooks(StackableHooks):
     async def _count_unstarted(self) -> None:
         """Read the count from the key's last error, at any level: the key may date from level 1."""
         if self._attempts:
-            _, self._unstarted = once_fallback.last_error(
+            _, self._unstarted = fallback.last_error(
                 (await self._space.request("GET", "/once", query=self._target)).body
             )
 
@@ -339,7 +339,7 @@ class _OnceHooks(StackableHooks):
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
             return  # this caller no longer holds the key
-        if once_frameworks.is_control_flow(error):
+        if frameworks.is_control_flow(error):
             await self.abandon(error)
             return
         if not isinstance(error, Exception):
@@ -347,7 +347,7 @@ class _OnceHooks(StackableHooks):
             await self._shorten_lease(self.lease.body)
             return
         attempts = 1 if self._unstorable or isinstance(error, NonRetryableError) else self._settings.attempts
-        fields = once_fallback.failure(describe_error(error), attempts, self._unstarted)
+        fields = fallback.failure(describe_error(error), attempts, self._unstarted)
         try:
             failed = await self._finish("fail", fields)
         except RunstateError as failure:
@@ -369,7 +369,7 @@ class _OnceHooks(StackableHooks):
             if self._level >= 2:
                 await self._send("release", owned)
             else:
-                fields = once_fallback.failure(describe_error(error), once_fallback.ATTEMPTS_MAX, self._unstarted + 1)
+                fields = fallback.failure(describe_error(error), fallback.ATTEMPTS_MAX, self._unstarted + 1)
                 await self._send("fail", {**owned, **fields})
         except RunstateError as failure:
             logger.debug("failed to release %s, so its lease will expire: %s", self._key.text, failure)

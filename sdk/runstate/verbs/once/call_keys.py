@@ -12,7 +12,7 @@ from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate._session.session import Space
 from runstate.errors import ConfigError
 from runstate.keys import check_name, work_key
-from runstate.verbs import once_fallback, once_frameworks
+from runstate.verbs.once import fallback, frameworks
 
 
 class KeyMaker:
@@ -84,9 +84,9 @@ class KeyMaker:
         """Return the other parameters that hold a framework's context. Warn if it may identify a tenant."""
         positional = [name for name, each in self._parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
         named = {**dict(zip(positional, args, strict=False)), **kwargs} if self._parameters else {}
-        contexts = {name for name in named if name not in omitted and once_frameworks.is_context(named[name])}
+        contexts = {name for name in named if name not in omitted and frameworks.is_context(named[name])}
         for name in contexts:
-            if attribute := once_frameworks.data_attribute(named[name]):
+            if attribute := frameworks.data_attribute(named[name]):
                 warnings.warn(
                     f"once: {self.name!r} shares its result between calls with different {name}.{attribute}. If the "
                     f"result depends on it, as on a user or tenant, pass key=. Otherwise pass ignore=[{name!r}].",
@@ -116,7 +116,7 @@ class KeyMaker:
     def _context_parameters(self) -> list[str]:
         """Return the required parameters that are annotated as a framework's context."""
         required = (each for each in self._parameters.values() if each.default is each.empty)
-        return [each.name for each in required if once_frameworks.names_context(each.annotation)]
+        return [each.name for each in required if frameworks.names_context(each.annotation)]
 
 
 class CallKey:
@@ -137,7 +137,7 @@ class CallKey:
         """Compare this call with those that this process made at level 1."""
         run = (space.session.config.endpoints, run_id)  # in-memory servers all issue the same IDs
         while True:
-            first = once_fallback.first_fingerprint(run, self.text, self.fingerprint, remember=level < 2)
+            first = fallback.first_fingerprint(run, self.text, self.fingerprint, remember=level < 2)
             if first == self.fingerprint:
                 return
             self.resolve(first, level)
@@ -148,7 +148,7 @@ class CallKey:
         if not self._call.matches(other):
             self.text, self.fingerprint = self._call.own_key(self.text), self._call.text
             if level < 2:
-                once_fallback.report_collision(self._name)
+                fallback.report_collision(self._name)
             if self._call.is_copy(other):
                 warnings.warn(
                     f"once: {self._name!r} does not share its result with a copy of the function in another module. If "

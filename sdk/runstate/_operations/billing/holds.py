@@ -12,7 +12,7 @@ from typing import Any
 
 from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.background_retry import send_charge
-from runstate._operations.budgets import Budget, Charge
+from runstate._operations.billing.budgets import Budget, Charge
 from runstate._operations.endings import send_end
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import clock, money

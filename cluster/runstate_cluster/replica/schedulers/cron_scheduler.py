@@ -12,7 +12,7 @@ import logging
 from itertools import islice
 from typing import Protocol
 
-from runstate_cluster.replica import cron
+from runstate_cluster.replica.schedulers import cron
 from runstate_cluster.runtime import failpoints
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.timers.cron_scheduling import awaiting_schedule, schedule_operation

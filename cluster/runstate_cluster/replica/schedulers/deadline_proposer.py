@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from runstate_cluster.raft.clocks import LeaseClock, WallClock
 from runstate_cluster.raft.proposal_queue import ProposalQueue
-from runstate_cluster.replica.cron_scheduler import CronScheduler
+from runstate_cluster.replica.schedulers.cron_scheduler import CronScheduler
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.machine import ApplyResult, Machine

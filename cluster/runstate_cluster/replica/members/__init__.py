@@ -1,0 +1,1 @@
+"""Track the members' progress, connect to them, and change them."""

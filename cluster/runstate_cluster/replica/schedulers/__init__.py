@@ -1,0 +1,1 @@
+"""Entries that the leader proposes when their time comes."""

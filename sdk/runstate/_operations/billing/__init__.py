@@ -1,0 +1,1 @@
+"""Reserve money and other resources for a call, and charge what it used."""

@@ -1,0 +1,1 @@
+"""Take pool slots and quota units."""

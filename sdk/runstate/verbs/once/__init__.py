@@ -1,0 +1,5 @@
+"""The `once` verb."""
+
+from runstate.verbs.once.decorator import OnceFunction
+
+__all__ = ["OnceFunction"]
