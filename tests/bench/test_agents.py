@@ -16,7 +16,7 @@ from ops.bench.agents.transport import Tally
 from ops.bench.framework.rounds import Bench
 from runstate import Runstate, testing
 from runstate.testing import Server
-from tests.sdk.proxy import Proxy
+from tests.sdk.support.proxy import Proxy
 
 ROUTES = {"/claims", "/claims/*/renew", "/tasks/admit-many", "/calls/begin", "/calls/end"}
 

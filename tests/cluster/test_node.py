@@ -7,8 +7,8 @@ import pytest
 from runstate_cluster.node import Replica, Unavailable
 from runstate_cluster.raft.state import Role
 from runstate_statemachine.machine import ApplyResult
-from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.single_node import SingleNode, alone
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.single_node import SingleNode, alone
 
 
 def test_status_says_who_leads_and_how_far_everybody_is() -> None:

@@ -13,7 +13,7 @@ from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
 from runstate.llm import Meter
 from runstate.testing import server
-from tests.integration.doc_examples import sections
+from tests.integration.support.doc_examples import sections
 
 BLOCKS = dict(sections((DOCS / "frameworks.md").read_text(encoding="utf-8")))
 

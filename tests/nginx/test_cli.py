@@ -12,7 +12,7 @@ from chaos.harness.waiting import eventually
 from runstate import Runstate
 from tests.nginx.conftest import NAMES, Front
 from tests.nginx.server import serving
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 def operator(front: Front, space: Space) -> dict[str, str]:

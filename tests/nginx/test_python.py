@@ -14,7 +14,7 @@ from runstate import Runstate, UnavailableError, ValidationError
 from tests import earlier_build
 from tests.nginx.conftest import NAMES, SKEW_SECONDS, Front
 from tests.nginx.server import serving
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 def use_every_name(client: Runstate, space: Space) -> None:

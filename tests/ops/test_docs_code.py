@@ -1,6 +1,7 @@
 """Run every program and command in the manual as written, against a real cluster, and check the output shown below it.
 
-The Python SDK guide is tested in `tests/sdk/test_readme.py`, and all TypeScript in `tests/typescript/test_docs.py`.
+The Python SDK guide is tested in `tests/sdk/docs/test_readme.py`, and all TypeScript in
+`tests/typescript/test_docs.py`.
 The page on agent frameworks needs an LLM provider, and is tested in `tests/frameworks`.
 The nginx configuration is tested in `tests/nginx`.
 """
@@ -19,8 +20,8 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from ops.docgen import pages
-from tests.integration.doc_examples import Block, reader, run, sections
-from tests.sdk.pythons import SDK
+from tests.integration.support.doc_examples import Block, reader, run, sections
+from tests.sdk.support.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
 OWN_CLUSTER = "runs: with its own cluster"  # marks the blocks of the word-by-word quickstart test

@@ -7,8 +7,8 @@ import pytest
 
 from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from runstate import AuthenticationError, AuthError, LeaseLostError, Runstate
-from tests.integration.doc_examples import Block, reader, run
-from tests.sdk.settings import options
+from tests.integration.support.doc_examples import Block, reader, run
+from tests.sdk.support.settings import options
 
 COMMANDS = """\
 old=(--endpoints "$OLD_ENDPOINTS" --operator-key-file old.key)

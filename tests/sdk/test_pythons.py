@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import Space
-from tests.sdk.pythons import RELEASES, SDK, environment, found
+from tests.sdk.support.pythons import RELEASES, SDK, environment, found
 
 LIFE = Path(__file__).with_name("programs") / "life.py"
 

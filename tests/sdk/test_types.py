@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.sdk.pythons import SDK
+from tests.sdk.support.pythons import SDK
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ The simulation checks that:
 - Work resumes within a bounded time after all faults heal, and continues without needless elections when one more node
   then fails.
 
-Every fourth seed also adds and removes members (`membership.faults`), with between one and seven voters.
+Every fourth seed also adds and removes members (`faults.membership`), with between one and seven voters.
 
-`single_node` drives one node frame by frame. `mutants` breaks one rule at a time, to test the tests.
+`harness.single_node` drives one node frame by frame. `mutants` breaks one rule at a time, to test the tests.
 """

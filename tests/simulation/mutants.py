@@ -35,8 +35,8 @@ from runstate_cluster.runtime.interfaces import MemberList
 from runstate_cluster.snapshotting import installer as snapshotting_installer
 from runstate_cluster.storage import crash_recovery
 from runstate_statemachine.machine import Machine
+from tests.simulation.harness.transport import SimulatedTransport
 from tests.simulation.seeds import attempt
-from tests.simulation.transport import SimulatedTransport
 
 Mutant = Callable[[pytest.MonkeyPatch], None]
 MUTANTS: dict[str, Mutant] = {}

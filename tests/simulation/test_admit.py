@@ -8,8 +8,8 @@ import pytest
 
 from runstate_cluster.node import OutcomeUnknown
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
-from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.disk import Disk
+from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.simulation.harness.disk import Disk
 
 
 async def lose_disk(node: SimulatedNode, incarnation: int) -> None:

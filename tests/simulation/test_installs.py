@@ -8,8 +8,8 @@ import contextlib
 import pytest
 
 from runstate_cluster.node import OutcomeUnknown, Unavailable
-from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
-from tests.simulation.disk import Disk
+from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.simulation.harness.disk import Disk
 from tests.simulation.test_random import EARLY
 from tests.tiers import seeds
 

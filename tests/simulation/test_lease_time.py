@@ -10,10 +10,10 @@ import random
 import pytest
 
 from runstate_statemachine.primitives.claims.state import CLAIMS, HELD
-from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.faults import awake
-from tests.simulation.node import SimulatedNode
-from tests.simulation.requester import Requester
+from tests.simulation.faults.basic import awake
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.node import SimulatedNode
+from tests.simulation.harness.requester import Requester
 from tests.tiers import seeds
 
 FAILOVERS = 25

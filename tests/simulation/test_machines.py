@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.simulation.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
 
 
 def test_a_process_that_stands_still_while_it_stops_goes_on_to_its_end_and_can_be_started_again() -> None:

@@ -18,8 +18,8 @@ from tests.cluster.raft import (
 )
 from tests.cluster.replica import test_leadership
 from tests.cluster.snapshotting import test_installer
+from tests.simulation import test_membership as test_changes
 from tests.simulation import test_one_way
-from tests.simulation.membership import test_changes
 from tests.simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
 

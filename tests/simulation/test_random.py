@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.simulation.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.seeds import EARLY, ELASTIC_EVERY, run, storm
 from tests.tiers import seeds
 

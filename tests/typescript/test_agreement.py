@@ -21,7 +21,7 @@ from runstate.keys import hash_args
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand, Usage
 from runstate.units import to_minor
-from tests.sdk.test_keys import random_value
+from tests.sdk.values.test_keys import random_value
 
 CALLS = """
 import { text } from 'node:stream/consumers';

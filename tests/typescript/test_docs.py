@@ -7,7 +7,7 @@ import pytest
 import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from ops.docgen import pages
-from tests.integration.doc_examples import Block, compile_typescript, reader, run, sections
+from tests.integration.support.doc_examples import Block, compile_typescript, reader, run, sections
 
 pytestmark = pytest.mark.slow
 

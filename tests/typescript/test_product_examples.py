@@ -6,7 +6,7 @@ import pytest
 
 import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
-from tests.integration.doc_examples import Block, compile_typescript, reader, run
+from tests.integration.support.doc_examples import Block, compile_typescript, reader, run
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 
 from runstate_cluster.raft.messages import AppendEntries, RequestVote, Vote
 from tests.cluster.support.raft_state import elect, make_engine
-from tests.simulation.single_node import INCARNATIONS, command
+from tests.simulation.harness.single_node import INCARNATIONS, command
 
 
 def append(engine, previous, terms, commit=1):

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runstate_cluster.raft.messages import AppendResponse
-from tests.simulation.single_node import SingleNode, alone, command
+from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> None:

@@ -3,8 +3,8 @@
 import asyncio
 
 from runstate_cluster.raft.messages import TimeoutNow
-from tests.simulation.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
-from tests.simulation.single_node import SingleNode, alone
+from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedCluster, simulate
+from tests.simulation.harness.single_node import SingleNode, alone
 
 
 def test_a_leader_that_stops_hands_over_first() -> None:

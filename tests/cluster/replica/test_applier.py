@@ -9,7 +9,7 @@ from runstate_cluster.raft.messages import AppendResponse
 from runstate_cluster.replica.applier import SLICE_S
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.single_node import SingleNode, alone, command
+from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeypatch: pytest.MonkeyPatch) -> None:

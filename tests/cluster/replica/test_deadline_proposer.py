@@ -6,7 +6,7 @@ from typing import Any
 from runstate_cluster.raft.clocks import LEASE_GRACE_S
 from runstate_statemachine.machine import ApplyResult, Machine
 from runstate_statemachine.schema.log_entry import Entry
-from tests.simulation.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
 
 
 class Due:

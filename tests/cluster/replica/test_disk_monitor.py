@@ -10,8 +10,8 @@ import pytest
 from runstate_cluster.node import DiskExhausted
 from runstate_cluster.replica.disk_monitor import MIB, POLL_S, DiskThresholds, LocalDisk, NoDiskSpace, prepare_disk
 from runstate_statemachine.machine import Outcome
-from tests.simulation.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
-from tests.simulation.disk import Disk, SimulatedSpace
+from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
+from tests.simulation.harness.disk import Disk, SimulatedSpace
 from tests.tiers import seeds
 
 MARKS = DiskThresholds(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults

@@ -10,7 +10,7 @@ from runstate_cluster.runtime.interfaces import MemoryReading, Pressure
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.schema.log_entry import encode_operation
 from tests.cluster.replica.test_disk_monitor import LOW, others, refuses, urgent
-from tests.simulation.cluster import SimulatedCluster, SimulatedNode, simulate
+from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 
 SUBMIT, DELIVER, OPERATE = "tasks.submit", "tasks.admit", "spaces.create"
 

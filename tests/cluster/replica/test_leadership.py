@@ -2,8 +2,8 @@
 
 import asyncio
 
-from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.single_node import SingleNode, alone, command
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
 def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:

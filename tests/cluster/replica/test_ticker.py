@@ -4,8 +4,8 @@ import asyncio
 from typing import NoReturn
 
 from runstate_cluster.replica.ticker import Ticker
-from tests.simulation.cluster import SimulatedClocks, SimulatedCluster, simulate
-from tests.simulation.virtual_loop import NodeEnded, VirtualLoop
+from tests.simulation.harness.cluster import SimulatedClocks, SimulatedCluster, simulate
+from tests.simulation.harness.virtual_loop import NodeEnded, VirtualLoop
 
 
 def _end(reason: str, error: BaseException | None = None) -> NoReturn:

@@ -6,7 +6,7 @@ import pytest
 
 from runstate_cluster.node import Replica
 from runstate_cluster.runtime.log_throttle import WINDOW_S, InternalErrorLog
-from tests.simulation.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
 
 
 def test_the_same_defect_is_told_once_a_minute_and_each_with_its_place(caplog: pytest.LogCaptureFixture) -> None:

@@ -20,8 +20,8 @@ from tests.cluster.support.loops import until
 from tests.cluster.support.snapshot_offers import Offer
 from tests.cluster.support.snapshots import same
 from tests.cluster.test_resources import begin, configs, write
-from tests.simulation.cluster import SimulatedCluster, simulate
-from tests.simulation.single_node import INCARNATIONS, SingleNode, alone
+from tests.simulation.harness.cluster import SimulatedCluster, simulate
+from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed
 from tests.simulation.test_random import EARLY
 
@@ -228,7 +228,7 @@ def test_f14_what_changed_is_handed_over_and_not_copied() -> None:
 
 
 def test_f14_a_slow_image_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.simulation.node.JOB_TAKES_S", (2.0, 4.0))
+    monkeypatch.setattr("tests.simulation.harness.node.JOB_TAKES_S", (2.0, 4.0))
 
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

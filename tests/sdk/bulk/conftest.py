@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.cluster import Space
 from runstate import Runstate
 from runstate._transport.http import HttpClient, Response
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from chaos.harness.waiting import eventually
 from runstate import ConflictError, Runstate
 from runstate.testing import server
 from tests.sdk.bulk.conftest import Traffic
-from tests.sdk.settings import options
-from tests.sdk.verbs.workers import serving
+from tests.sdk.support.settings import options
+from tests.sdk.support.workers import serving
 
 
 def plain(number: int) -> int:

@@ -15,8 +15,8 @@ from runstate._session import lease_renewer
 from runstate._transport import idempotency
 from runstate._transport.http import NoResponse
 from tests.sdk.bulk.conftest import Operation, Traffic
-from tests.sdk.settings import options
-from tests.sdk.verbs.workers import serving
+from tests.sdk.support.settings import options
+from tests.sdk.support.workers import serving
 
 Work = Callable[[MailboxRef, list[TaskTicket]], Awaitable[None]]
 

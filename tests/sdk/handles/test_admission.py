@@ -15,8 +15,8 @@ from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, NotFoundError, Runstate, ValidationError
 from runstate.testing import Server
-from tests.sdk.pythons import SDK
-from tests.sdk.settings import options
+from tests.sdk.support.pythons import SDK
+from tests.sdk.support.settings import options
 
 WORKER = Path(__file__).parents[1] / "programs" / "page_worker.py"
 

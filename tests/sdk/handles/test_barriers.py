@@ -10,7 +10,7 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from runstate import AsyncRunstate, BarrierCancelledError, ConflictError, Runstate, ScopeHandle, WaitTimeoutError
 from tests.clients.program import ClientProgram
-from tests.sdk.settings import in_a_run, options
+from tests.sdk.support.settings import in_a_run, options
 
 
 @pytest.fixture

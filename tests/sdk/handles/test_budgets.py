@@ -27,8 +27,8 @@ from runstate import (
 from runstate.testing import Server
 from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
-from tests.sdk.released import answers
-from tests.sdk.settings import in_a_run, options
+from tests.sdk.support.released import answers
+from tests.sdk.support.settings import in_a_run, options
 
 _names = count()
 

@@ -22,8 +22,8 @@ from runstate import (
     UnavailableError,
     WaitTimeoutError,
 )
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 @pytest.fixture

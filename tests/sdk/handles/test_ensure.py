@@ -9,7 +9,7 @@ import pytest
 from chaos.harness.cluster import Cluster, Space
 from runstate import AsyncRunstate, AuthError, ConflictError, Runstate, ValidationError
 from tests.clients.program import ClientProgram
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 def settings(client: Runstate, run: str) -> list[tuple[Any, dict[str, Any], dict[str, Any], list[str]]]:

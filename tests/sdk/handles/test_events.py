@@ -11,8 +11,8 @@ from chaos.harness.cluster import Cluster
 from chaos.harness.waiting import eventually
 from runstate import AsyncRunstate, ConfigError, CursorExpiredError, Runstate, UnavailableError, ValidationError
 from runstate.testing import Server
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 def own(run: Any, *keys: str) -> None:

@@ -15,7 +15,7 @@ from runstate import (
     Runstate,
     WaitTimeoutError,
 )
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 @pytest.fixture

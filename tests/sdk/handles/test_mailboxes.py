@@ -25,8 +25,8 @@ from runstate import (
     WaitTimeoutError,
 )
 from runstate._runtime.loop import run_sync
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 @pytest.fixture

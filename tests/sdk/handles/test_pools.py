@@ -27,7 +27,7 @@ from runstate import (
 )
 from runstate.testing import Server
 from tests.clients.program import ClientProgram
-from tests.sdk.settings import in_a_run, options
+from tests.sdk.support.settings import in_a_run, options
 
 _names = count()
 

@@ -28,8 +28,8 @@ from runstate import (
     WaitTimeoutError,
 )
 from tests.clients.program import ClientProgram
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import in_a_run, options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import in_a_run, options
 
 DAY = 86_400
 

@@ -15,7 +15,7 @@ from runstate import (
     ScopeCancelledError,
     ValidationError,
 )
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 def test_a_tree_of_runs(shared_space: Space) -> None:

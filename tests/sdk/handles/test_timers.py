@@ -23,7 +23,7 @@ from runstate import (
     WaitTimeoutError,
 )
 from tests.clients.lookups import events
-from tests.sdk.settings import in_a_run, options
+from tests.sdk.support.settings import in_a_run, options
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import runstate
 from chaos.harness.waiting import eventually
 from runstate.llm import Meter, accounting
 from runstate.testing import server
-from tests.sdk.proxy import Proxy
+from tests.sdk.support.proxy import Proxy
 
 CHAT = "/v1/chat/completions"
 OUTPUT_PRICE = {"local-model": {"input": 0, "output": 1000}}

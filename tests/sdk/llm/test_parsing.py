@@ -7,7 +7,7 @@ import pytest
 from runstate.llm import requests, responses
 from runstate.llm.estimates import HISTORY_CALLS, Estimator
 from runstate.llm.usage import REJECTED, UNKNOWN, Demand, Usage
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 RESPONSES = {case["name"]: case for case in cases("llm", "responses")}
 

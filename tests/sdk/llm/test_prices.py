@@ -12,7 +12,7 @@ from runstate.llm import Meter, prices
 from runstate.llm.limits import Limits
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand, Usage
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 
 def demand(model, **fields):

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from runstate.mcp.check import find_conflicts
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
-from tests.sdk.proxy import Proxy
+from tests.sdk.support.proxy import Proxy
 
 
 @in_loop

@@ -10,10 +10,10 @@ from runstate._operations import acquire
 from runstate._operations.billing.holds import acquire_hold
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate.testing import server
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
-from tests.sdk.verbs.capacity_support import held, money, taken
-from tests.sdk.verbs.capacity_support import rs as rs
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
+from tests.sdk.verbs.capacity.support import held, money, taken
+from tests.sdk.verbs.capacity.support import rs as rs
 
 ALL = {
     "quotas": [{"name": "x", "units": 4}],

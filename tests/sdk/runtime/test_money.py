@@ -8,7 +8,7 @@ import pytest
 from runstate import ConfigError
 from runstate._runtime import money
 from runstate.handles.budgets import budget_settings
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 
 @pytest.mark.parametrize(("amount", "exact"), [*cases("money", "exact"), (Decimal(1) / 3, "0.333333333334")])

@@ -16,9 +16,9 @@ from runstate import AsyncRunstate, LeaseLostError, Runstate
 from runstate._runtime import clock
 from runstate._runtime.loop import run_sync
 from runstate._session.lease import Lease, Renewal
-from tests.sdk.proxy import Proxy
 from tests.sdk.runtime.test_loop import forked
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 def claim(space: Space, scope_id: str, key: str) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from runstate._runtime.loop import run_async
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.http import HttpClient, Response
 from runstate.testing import Server
-from tests.sdk.proxy import Proxy
+from tests.sdk.support.proxy import Proxy
 
 MANY = 12
 

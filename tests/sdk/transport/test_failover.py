@@ -16,8 +16,8 @@ from runstate import AsyncRunstate, Runstate, ScopeHandle, UnavailableError
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import Response
 from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, _RetryLoop
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 def scopes(space: Space, node: Node) -> list[str]:

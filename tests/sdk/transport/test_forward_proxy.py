@@ -17,7 +17,7 @@ from runstate.config import Options
 from runstate.mcp.settings import Settings
 from tests.cluster.support.certificates import Authority
 from tests.forward_proxy import AUTHORIZATION, PASSWORD, SILENT, closed_port, forward_proxy, tls_front
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 

@@ -11,8 +11,8 @@ from runstate import TimeoutError as RunstateTimeoutError
 from runstate._runtime.loop import run_async, run_sync
 from runstate._transport.http import Response
 from runstate._transport.retrying import _error, drop_none, encode_json, quote_segment
-from tests.sdk.proxy import Proxy
-from tests.sdk.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
 
 
 def test_every_repeat_of_a_mutation_has_the_same_key_and_no_two_calls_share_one(shared_cluster: Cluster) -> None:

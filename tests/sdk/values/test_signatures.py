@@ -13,7 +13,7 @@ import pytest
 
 from runstate import ConfigError
 from runstate._values.codec import input_codec, result_codec
-from tests.sdk import pythons
+from tests.sdk.support import pythons
 
 DAY = date(2026, 3, 1)
 

@@ -7,7 +7,7 @@ import pytest
 from runstate import Runstate
 from runstate.testing import server
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 @pytest.fixture(params=[1, FEATURE_LEVEL], ids=["level 1", "current level"])

@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 
 from runstate import context, report_cost
-from tests.sdk.verbs.capacity_support import held, money, taken
-from tests.sdk.verbs.capacity_support import rs as rs
+from tests.sdk.verbs.capacity.support import held, money, taken
+from tests.sdk.verbs.capacity.support import rs as rs
 
 
 async def double(number):

@@ -15,8 +15,8 @@ from runstate import DeadlockError, Runstate, TaskFailedError, TimeoutError
 from runstate._operations.deadlocks import reports, waits
 from runstate._runtime import awaiters
 from runstate._session.session import Space
-from tests.sdk.settings import in_a_run, options
-from tests.sdk.verbs.workers import serving
+from tests.sdk.support.settings import in_a_run, options
+from tests.sdk.support.workers import serving
 
 pytestmark = pytest.mark.slow
 

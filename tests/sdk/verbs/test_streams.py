@@ -16,8 +16,8 @@ import pydantic
 import pytest
 
 from runstate import ConfigError, LeaseLostError, TimeoutError, context, report_cost
-from tests.sdk.verbs.capacity_support import held, money, taken, until_released
-from tests.sdk.verbs.capacity_support import rs as rs
+from tests.sdk.verbs.capacity.support import held, money, taken, until_released
+from tests.sdk.verbs.capacity.support import rs as rs
 
 
 def costs():

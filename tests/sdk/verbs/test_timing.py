@@ -17,7 +17,7 @@ from runstate import ConfigError, ConflictError, NotFoundError, Runstate, Stoppe
 from runstate.testing import server
 from runstate.verbs import timing
 from tests.clients.program import ClientProgram
-from tests.sdk.settings import options
+from tests.sdk.support.settings import options
 
 
 @pytest.fixture

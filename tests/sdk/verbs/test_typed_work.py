@@ -11,8 +11,8 @@ import pydantic
 import pytest
 
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError
-from tests.sdk.settings import options
-from tests.sdk.verbs.workers import serving
+from tests.sdk.support.settings import options
+from tests.sdk.support.workers import serving
 
 NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
 

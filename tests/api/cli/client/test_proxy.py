@@ -16,7 +16,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from tests.cluster.support.certificates import Authority
 from tests.forward_proxy import PASSWORD, ForwardProxy, closed_port, forward_proxy, tls_front
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 NODE = "http://n1:7070"

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from runstate_api.cli.core.durations import age, duration, format_duration, relative, whole_seconds, with_relative_times
-from tests.sdk.fixtures import cases
+from tests.sdk.support.fixtures import cases
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 

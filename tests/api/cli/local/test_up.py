@@ -1,4 +1,4 @@
-"""The errors of `runstate up`. Its normal operation is tested in tests/integration/test_up.py."""
+"""The errors of `runstate up`. Its normal operation is tested in tests/integration/operations/test_up.py."""
 
 import json
 import shutil

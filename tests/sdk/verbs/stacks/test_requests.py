@@ -9,8 +9,8 @@ import pytest
 import runstate
 from chaos.harness.waiting import eventually
 from runstate.verbs.calls import stacks
+from tests.sdk.support.workers import serving
 from tests.sdk.verbs.stacks.support import FOUR, record_writes, world
-from tests.sdk.verbs.workers import serving
 
 MERGED = ["calls/begin", "calls/end"]
 SINGLE_BEGINS = ["once/acquire", "allowances/wait", "permits/acquire", "budgets/reserve"]

@@ -1,0 +1,143 @@
+"""Rolling upgrades under load, and rollback while the feature level has not been raised."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from chaos.checks.final_state import check_final_state
+from chaos.harness.builds import ROOT, cli_module
+from chaos.harness.cluster import Cluster, Node
+from chaos.harness.load.processes import Load
+from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
+from chaos.harness.waiting import eventually
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+class Build(NamedTuple):
+    tree: Path
+    command: Sequence[str] = Node.command
+
+
+THIS = Build(ROOT)
+NEXT = Build(ROOT, ("-m", "tests.integration.support.next_build"))
+CURRENT_LEVEL, NEXT_LEVEL = {"featureLevel": FEATURE_LEVEL}, {"featureLevel": FEATURE_LEVEL + 1}
+
+
+@pytest.fixture
+def begun(tmp_path: Path) -> Iterator[Callable[[Build], Cluster]]:
+    """Return a function that starts a cluster with a given build."""
+    with Cluster(tmp_path / "cluster") as cluster:
+
+        def begin(build: Build) -> Cluster:
+            for node in cluster.nodes:
+                node.tree, node.command = build
+            return cluster.start()
+
+        yield begin
+
+
+def give(cluster: Cluster, node: Node, build: Build) -> None:
+    """Stop the node gracefully and restart it with another release."""
+    assert node.program.terminate() == 0, node.program.log_tail()
+    node.tree, node.command = build
+    cluster.restart([node])
+
+
+def supported_levels(cluster: Cluster) -> list[int | None]:
+    return [member["featureLevel"] for member in cluster.leader().operator_call("GET", "/cluster").body["members"]]
+
+
+def baseline(level: int) -> Build:
+    tree = baseline_tree(level)
+    return Build(tree, ("-m", cli_module(tree)))
+
+
+def upgrade(cluster: Cluster, load: Load, old: Build, new: Build) -> None:
+    """Upgrade every node, roll the leader back and upgrade it again, with writes in between."""
+    for node in [*cluster.followers(), cluster.leader()]:
+        load.wait_for_more(30)
+        give(cluster, node, new)
+    leader = cluster.leader()
+    for build in (old, new):  # the old build reads what the new one wrote
+        load.wait_for_more(30)
+        give(cluster, leader, build)
+    load.wait_for_more(30)
+
+
+def check_refuses_to_start(node: Node, build: Build) -> None:
+    """Start a stopped node with a release that is too old for its data."""
+    node.tree, node.command = build
+    node.start()
+    eventually(lambda: not node.alive, within_seconds=30, what="the exit of a node of the older release")
+    assert "start a newer build" in node.program.output()
+    assert "away" not in node.program.output(), "the error must not blame the disk"
+
+
+@pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
+def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_load(
+    begun: Callable[[Build], Cluster], tmp_path: Path, level: int
+) -> None:
+    earlier = baseline(level)
+    cluster = begun(earlier)
+    # The nodes really run the baseline: no later build is limited to its feature level.
+    eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
+    space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
+    with Load(space, tmp_path / "load", processes=2, clients=clients) as load:
+        upgrade(cluster, load, earlier, THIS)
+        eventually(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, within_seconds=30, what="upgraded nodes")
+        leader = cluster.leader()
+        assert leader.operator_call("GET", "/cluster").body["featureLevel"] == level
+        acknowledged = space.call(leader, "POST", "/idempotency/acknowledge", {"keys": []})
+        assert acknowledged.status == (404 if level == 1 else 200)
+        assert leader.operator_call("POST", "/cluster/feature-level", CURRENT_LEVEL).body == CURRENT_LEVEL
+        load.wait_for_more(60)
+        requests = load.finish()
+    assert space.do(leader, "POST", "/idempotency/acknowledge", {"keys": []}) == {"deleted": 0}
+    check_final_state(cluster, space, load.scope_id, requests)
+
+    first = cluster.nodes[0]
+    check_refuses_to_start(first, earlier)
+    first.tree, first.command = THIS
+    cluster.restart(cluster.nodes)
+    assert {node.operator_call("GET", "/cluster").body["featureLevel"] for node in cluster.nodes} == {FEATURE_LEVEL}
+    assert len(set(cluster.digests().values())) == 1
+
+
+def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
+    begun: Callable[[Build], Cluster], tmp_path: Path
+) -> None:
+    cluster = begun(THIS)
+    space = cluster.space()
+    with Load(space, tmp_path / "load", processes=2) as load:
+        upgrade(cluster, load, THIS, NEXT)
+        requests = load.finish()
+    check_final_state(cluster, space, load.scope_id, requests)
+    cluster.restart(cluster.nodes)
+    space, leader = cluster.space("new"), cluster.leader()
+    first = cluster.nodes[0]
+    give(cluster, first, THIS)
+    for node in cluster.nodes:
+        assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
+    refused = leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL)
+    assert refused.code == "CONFLICT"
+    assert f"{first.id} up to {FEATURE_LEVEL}" in refused.body["error"]["message"]
+
+    give(cluster, first, NEXT)
+    assert leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL).body == NEXT_LEVEL
+    for times, node in enumerate(cluster.nodes, start=1):
+        assert space.do(node, "POST", "/greetings", {"name": "ann"}) == {"times": times}
+    assert space.do(first, "POST", "/scopes", {"name": "a"})["name"] == "a of the next release"
+
+    # Rollback is now impossible. The old release exits without changing anything, and the new one still runs.
+    assert first.program.terminate() == 0
+    check_refuses_to_start(first, THIS)
+    first.tree, first.command = NEXT
+    cluster.restart([first])
+    assert len(set(cluster.digests().values())) == 1

@@ -1,0 +1,205 @@
+"""This build reads a data directory, a backup and an export written by each baseline, without loss.
+
+A baseline writes them during the test, because records in checked-in files would outlive their retention periods.
+"""
+
+import json
+import re
+import runpy
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from chaos.harness.builds import cli_module, tree_environ
+from chaos.harness.cli import run as cli
+from chaos.harness.http import read_text
+from chaos.harness.ports import PortBlock
+from chaos.harness.waiting import eventually
+from runstate import ConflictError, Runstate
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
+from tests.integration.operations.test_up import up
+
+pytestmark = pytest.mark.slow
+
+PAGES = 40
+# From level 2, a result belongs to a function's module and code, so both builds import the same file.
+WORK = """
+def research(company):
+    return {"company": company, "employees": EMPLOYEES}
+"""
+WRITE = f"""
+import os, runstate, work
+
+rs = runstate.Runstate(run="nightly")
+rs.setup(limits=dict(search=dict(max=60, per="minute")), slots=dict(gpu=dict(max=2)))
+
+work.EMPLOYEES = 120
+rs.once(rs.budget("llm", work.research, reserve=0.40, cost=lambda _: 0.31, limit=50))("acme")
+run = rs.scopes.join("nightly")
+rs.queue("pages").send("finished")
+run.mailbox("pages").admit().delivery.complete(result=dict(payload=17))
+for page in range({PAGES}):
+    rs.queue("pages").send(page)
+    run.mailbox("pages").admit().delivery.complete(result=dict(payload=[page, "y" * 30_000]))
+    rs.once(lambda page: [page, "z" * 30_000], name="summary")(page)
+rs.queue("pages").send("x" * 60_000)
+run.timers.create(name="report", after_seconds=86_400)
+run.claim("deploy").acquire(lease_seconds=3600)
+os._exit(0)  # leaves the claim held
+"""
+WRITE_AT_LEVEL_2 = """
+import runstate
+
+rs = runstate.Runstate(run="nightly")
+rs.budget("exact", lambda: None, reserve=0.0004, limit=1)()
+rs.queue("prices", attempts=1).send("8 EUR")
+rs.scopes.join("nightly").mailbox("prices").admit().delivery.reject("no rate")
+"""
+WRITE_AFTER_SNAPSHOT = "import runstate; runstate.Runstate(run='nightly').once(lambda: 'in the WAL', name='late')()"
+
+
+@pytest.fixture(scope="module")
+def port():
+    with PortBlock() as block:
+        yield block.ports[0]
+
+
+class Written(NamedTuple):
+    """The folder with a baseline's `here` (three nodes), `backup` and `export`, and the variables of its space."""
+
+    folder: Path
+    variables: dict[str, str]
+    level: int
+
+
+@pytest.fixture(scope="module", params=RELEASED_LEVELS, ids=baseline_id)
+def written(request, tmp_path_factory, port):
+    level, folder = request.param, tmp_path_factory.mktemp("written")
+    (folder / "work.py").write_text(WORK)
+    with up(folder, port, tree=baseline_tree(level)) as started:
+        written = Written(folder, started.wait_ready(), level)
+        run_baseline(written, "-c", WRITE)
+        if level >= 2:
+            run_baseline(written, "-c", WRITE_AT_LEVEL_2)
+            wait_for_segments(written.variables)
+        baseline_command(written, "space", "export", written.variables["RUNSTATE_SPACE_ID"], "export", "--data", "here")
+        baseline_command(written, "backup", "backup", "--data", "here")
+        run_baseline(written, "-c", WRITE_AFTER_SNAPSHOT)
+        for node in started.children():  # a crash, so that the WAL has to be replayed
+            node.kill()
+    assert list(folder.glob("here/*/data/image/image-*/data.mdb"))
+    return written
+
+
+def run_baseline(written, *arguments):
+    """Run Python with the baseline's server and SDK, and return its output."""
+    tree = baseline_tree(written.level)
+    environ = tree_environ(tree) | written.variables
+    environ["PYTHONPATH"] += f":{tree}/sdk"
+    command = [sys.executable, *arguments]
+    return subprocess.check_output(command, cwd=written.folder, env=environ, text=True, timeout=120)
+
+
+def baseline_command(written, *arguments):
+    return run_baseline(written, "-m", cli_module(baseline_tree(written.level)), *arguments)
+
+
+def wait_for_segments(variables):
+    """Wait until every node has most of the finished jobs and results on disk."""
+
+    def in_segments(url):
+        return float(re.search(r"^runstate_raft_image_segment_records (.+)", read_text(f"{url}/metrics", 20), re.M)[1])
+
+    urls = variables["RUNSTATE_ENDPOINTS"].split(",")
+    eventually(lambda: min(map(in_segments, urls)) >= 1.5 * PAGES, within_seconds=60, what="segments")
+
+
+def connect(variables, **options):
+    known = {"api_key": variables["RUNSTATE_API_KEY"], "space_id": variables["RUNSTATE_SPACE_ID"]}
+    return Runstate(run="nightly", endpoints=variables["RUNSTATE_ENDPOINTS"], **(known | options))
+
+
+def check_contents(rs, written):
+    work = runpy.run_path(str(written.folder / "work.py"), run_name="work")
+    research = rs.once(work["research"])  # raises NameError if it runs again
+    run = rs.scopes.join("nightly")
+    assert research("acme") == {"company": "acme", "employees": 120}
+    assert rs.queue("pages").send("finished").result(timeout=5) == 17
+    assert run.mailbox("pages").admit().delivery.data == "x" * 60_000
+    assert run.pool("gpu").status()["unitsTotal"] == 2
+    assert run.quota("search").take()["remaining"] == 59
+    assert run.budget("llm").status()["spentMinor"] == "31"
+    rs.budget("llm", lambda: None, reserve=0.0004, limit=50)()
+    assert run.budget("llm").status()["spent"] == "0.3104"
+    summarize = rs.once(lambda page: "computed again", name="summary")
+    for page in range(PAGES):
+        assert rs.queue("pages").send(page).result(timeout=5) == [page, "y" * 30_000]
+        assert summarize(page) == [page, "z" * 30_000]
+    if written.level >= 2:
+        assert run.budget("exact").status()["spent"] == "0.0004"
+        assert [failure.input for failure in rs.queue("prices").failed()] == ["8 EUR"]
+        assert rs.queue("prices").retry_failed() == 1
+        assert run.mailbox("prices").admit().delivery.data == "8 EUR"
+
+
+def command(folder, *arguments):
+    ran = cli(folder, *arguments, "--data", "here")
+    assert ran.status == 0, ran.err
+    return ran.out.strip()
+
+
+def test_inspect_reads_the_data_directory(written):
+    folder = written.folder
+    printed = {"wal": "", "snapshot": ""}
+    for part in printed:
+        for node in ("n1", "n2", "n3"):  # any one node may have lagged at the crash
+            ran = cli(folder, "inspect", part, f"here/{node}/data", "--payloads")
+            assert ran.status == 0 or "no complete snapshot" in ran.err, ran.err
+            assert "<undecodable>" not in ran.out
+            printed[part] += ran.out
+    if written.level >= 2:  # the first baseline has no such command
+        theirs = baseline_command(written, "inspect", "snapshot", "here/n3/data", "--payloads")
+        assert [*map(json.loads, ran.out.splitlines())] == [*map(json.loads, theirs.splitlines())]
+    assert "in the WAL" in printed["wal"]
+    lines = [json.loads(line) for line in printed["snapshot"].splitlines()]
+    claims = [line["record"] for line in lines if line["table"] == "claims"]
+    assert {(claim["key"], claim["lease"]["token"]) for claim in claims} == {("deploy", "<masked>")}
+
+
+def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
+    folder, variables, _ = written
+    with up(folder, port) as started, connect(variables) as rs:
+        assert started.wait_ready() == variables
+        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
+        assert json.loads(command(folder, "cluster", "feature-level", "--json"))["featureLevel"] == FEATURE_LEVEL
+        wait_for_segments(variables)
+        check_contents(rs, written)
+        assert rs.once(lambda: "computed again", name="late")() == "in the WAL"
+        with pytest.raises(ConflictError):
+            rs.scopes.join("nightly").claim("deploy").acquire()
+
+
+def test_the_backup_restores(written, port, tmp_path):
+    folder, variables, _ = written
+    with up(tmp_path, port, "--restore", str(folder / "backup")) as started, connect(variables) as rs:
+        started.wait_ready()
+        assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
+        check_contents(rs, written)
+
+
+def test_the_export_imports(written, port, tmp_path):
+    shutil.copy(written.folder / "export", tmp_path)
+    with up(tmp_path, port, "--nodes", "1") as started:
+        variables = started.wait_ready()
+        space_id = command(tmp_path, "space", "import", "export")
+        key = json.loads(command(tmp_path, "key", "create", "--space", space_id, "--json"))["key"]
+        command(tmp_path, "space", "export", space_id, "again")
+        before, after = ((tmp_path / name).read_text().splitlines() for name in ("export", "again"))
+        assert [json.loads(line)["type"] for line in after] == [json.loads(line)["type"] for line in before]
+        with connect(variables, space_id=space_id, api_key=key) as rs:
+            check_contents(rs, written)

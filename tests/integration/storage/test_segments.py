@@ -1,0 +1,140 @@
+"""Finished records of a baseline cluster move into segments, survive crashes, and leave the node as plain records."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.waiting import eventually
+from runstate_cluster.storage.segments.layout import SEGMENT
+from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.integration.failover.test_kill import SHORT_LOG
+from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
+from tests.integration.storage.test_backup import back_up, restored
+from tests.integration.storage.test_snapshots import check_images, die
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+TASKS = 40
+WORKER = {"holder": "worker", "holderSession": "worker-1", "leaseSeconds": 60}
+
+
+def result_of(number: int) -> str:
+    return f"result {number} " + "x" * 30_000  # so that the migration takes several steps
+
+
+def finish_tasks(space: Space, node: Node) -> list[str]:
+    queue = {
+        "scopeId": space.do(node, "POST", "/scopes", {"name": "run"})["id"],
+        "mailboxId": space.do(node, "POST", "/mailboxes", {"name": "work", "mode": "WORK"})["id"],
+    }
+    task_ids = []
+    for number in range(TASKS):
+        space.do(node, "POST", "/tasks", {**queue, "taskKey": f"task-{number}", "input": number})
+        taken = space.do(node, "POST", "/tasks/admit", queue | WORKER)
+        done = {"token": taken["token"], "result": {"payload": result_of(number)}}
+        space.do(node, "POST", f"/messages/{taken['messageId']}/complete", done)
+        task_ids.append(taken["taskId"])
+    return task_ids
+
+
+def check_results(space: Space, node: Node, task_ids: list[str]) -> None:
+    for number, task_id in enumerate(task_ids):
+        reply = space.retry_while_unavailable(lambda: space.call(node, "GET", f"/tasks/{task_id}"))  # noqa: B023
+        assert result_of(number) in str(reply.body)
+
+
+def in_segments(node: Node) -> float:
+    return node.metric("runstate_raft_image_segment_records")
+
+
+def wait_for_segments(node: Node) -> None:
+    eventually(lambda: in_segments(node) >= 0.75 * TASKS, within_seconds=60, what=f"segments on {node.id}")
+
+
+def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "cluster") as cluster:
+        for node in cluster.nodes:
+            node.tree, node.command = baseline(1)
+        cluster.start()
+        space = cluster.space()
+        task_ids = finish_tasks(space, cluster.leader())
+        for node, point in zip(cluster.nodes, (SEGMENT, REORGANIZING, REORGANIZED), strict=True):
+            assert node.program.terminate() == 0
+            node.tree, node.command = THIS
+            cluster.configure(node, failpoints=[f"{point}=kill@2"])
+            cluster.restart([node])
+        assert [in_segments(node) for node in cluster.nodes] == [0, 0, 0]
+
+        cluster.leader().operator_call("POST", "/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
+        armed = list(cluster.nodes)
+        while armed:  # a node may need the others to learn of the new level
+            node = eventually(lambda: next((n for n in armed if not n.alive), None), within_seconds=60, what="a crash")
+            die(node)
+            armed.remove(node)
+            cluster.configure(node)
+            node.start()
+        cluster.wait_ready()
+        for node in cluster.nodes:
+            wait_for_segments(node)
+            give(cluster, node, THIS)
+            check_results(space, node, task_ids)
+        cluster.stop()
+        check_images(cluster)
+
+        check_refuses_to_start(cluster.nodes[0], baseline(1))
+
+
+@pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
+def test_a_transfer_a_backup_and_a_restore_carry_the_records_of_segments(
+    cluster: Cluster, space: Space, tmp_path: Path
+) -> None:
+    leader, late = cluster.leader(), cluster.followers()[0]
+    late.program.kill()
+    task_ids = finish_tasks(space, leader)
+    wait_for_segments(leader)
+    written = leader.metric("runstate_raft_images_total")
+
+    def is_compacted() -> bool:
+        space.do(leader, "POST", "/scopes", {"name": "later"})
+        return leader.metric("runstate_raft_images_total") >= written + 3
+
+    eventually(is_compacted, within_seconds=60, what="three more snapshots")
+    cluster.restart([late])
+    assert in_segments(late) >= 0.75 * TASKS
+    check_results(space, late, task_ids)
+    assert late.metric("runstate_raft_installs_total") == 1
+
+    back_up(cluster, late, tmp_path / "backup")
+    with Cluster(tmp_path / "restored", count=1) as other:
+        (node,) = restored(other, tmp_path / "backup").nodes
+        assert in_segments(node) >= 0.75 * TASKS
+        check_results(Space(other, space.id, space.key), node, task_ids)
+
+
+@pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
+def test_a_purge_removes_the_records_of_segments_also_after_a_restart(cluster: Cluster, space: Space) -> None:
+    task_ids = finish_tasks(space, cluster.leader())
+    for node in cluster.nodes:
+        wait_for_segments(node)
+    give(cluster, cluster.followers()[0], THIS)
+    leader = cluster.leader()
+    (run,) = space.do(leader, "GET", "/scopes")["scopes"]
+    space.do(leader, "POST", f"/scopes/{run['id']}/complete", {})
+    path = f"/purges/{space.do(leader, 'POST', '/purges', {'scopeId': run['id']})['id']}"
+    eventually(lambda: space.do(leader, "GET", path)["state"] == "DONE", within_seconds=60, what="the purge")
+    assert space.do(leader, "GET", path)["freedBytes"] > TASKS * len(result_of(0))
+
+    def segments_are_empty() -> bool:
+        space.do(leader, "POST", "/scopes", {"name": "later"})  # advances the log to the next snapshot
+        return not any(in_segments(node) for node in cluster.nodes)
+
+    eventually(segments_are_empty, within_seconds=60, what="a snapshot without the purged records")
+    for node in cluster.nodes:
+        give(cluster, node, THIS)
+        assert space.retry_while_unavailable(lambda: space.call(node, "GET", f"/tasks/{task_ids[0]}")).status == 404  # noqa: B023
+    cluster.stop()
+    check_images(cluster)

@@ -1,0 +1,111 @@
+"""Run each example as its docstring describes: several concurrent processes, all of which must exit on their own."""
+
+import re
+import sqlite3
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import Space
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from tests.sdk.support.pythons import SDK
+
+pytestmark = pytest.mark.slow
+
+EXAMPLES = SDK / "examples"
+END_SECONDS = 60
+
+Start = Callable[..., Program]
+
+
+@pytest.fixture
+def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
+    """Return a function that starts an example in this test's run and temporary directory."""
+    started: list[Program] = []
+
+    def begin(example: str, *arguments: str) -> Program:
+        command = [sys.executable, "-W", "error", str(EXAMPLES / f"{example}.py"), *arguments]
+        environ = {
+            **tree_environ(),
+            **cluster_space.environ(),
+            "PYTHONPATH": str(SDK),
+            "RUNSTATE_RUN": request.node.name,
+            "TMPDIR": str(tmp_path),
+        }
+        name = f"{example}-{len(started)}"
+        started.append(Program(name, command, tmp_path / name, environ=environ))
+        return started[-1]
+
+    yield begin
+    for program in started:
+        program.close()
+
+
+def said(*programs: Program) -> str:
+    """Wait for the programs to exit successfully, and return their combined output."""
+    for program in programs:
+        assert program.wait(END_SECONDS) == 0, program.log_tail()
+    return "".join(program.output() for program in programs)
+
+
+def test_every_example_is_run_here() -> None:
+    text = Path(__file__).read_text()
+    assert [path.stem for path in EXAMPLES.glob("*.py") if f'start("{path.stem}"' not in text] == []
+
+
+def test_a_swarm_researches_each_company_once(start: Start) -> None:
+    agents = [start("research_swarm") for _ in range(3)]
+    text = said(*agents)
+    assert sum(map(int, re.findall(r"researched (\d+) of 10", text))) == 10
+    reports = Counter(line for line in text.splitlines() if "found by" in line)
+    assert len(reports) == 10
+    assert set(reports.values()) == {3}
+
+
+def test_crawlers_share_pages_and_a_limit(start: Start) -> None:
+    text = said(start("rate_limited_crawler"), start("rate_limited_crawler"))
+    pages = re.findall(r"fetched /(\d+)", text)
+    assert sorted(map(int, pages)) == list(range(1, 33))
+
+
+def test_agents_never_overdraw_their_budget(start: Start) -> None:
+    text = said(start("budgeted_model_calls"), start("budgeted_model_calls"))
+    paid = sum(round(100 * float(usd)) for usd in re.findall(r"paid ([\d.]+)", text))
+    seen = [round(100 * float(usd)) for usd in re.findall(r"have spent ([\d.]+) of 5.00", text)]
+    assert len(seen) == 2
+    assert max(seen) == paid  # reported by the last agent to exit
+    assert 400 < paid <= 500
+
+
+def test_a_fleet_reviews_everything(start: Start) -> None:
+    workers = [start("worker_fleet") for _ in range(2)]
+    for worker in workers:
+        eventually(lambda worker=worker: "started in run" in worker.output(), within_seconds=30, what=worker.log_tail)
+    assert "30 documents reviewed" in said(start("worker_fleet", "send"))
+    assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers)))) == 30
+
+
+def test_the_best_drafts_are_picked_and_the_others_called_off(start: Start) -> None:
+    writers = [start("fan_out") for _ in range(2)]
+    assert said(start("fan_out", "pick")).count("accepted: On ") == 3
+    assert said(*writers).count("written") >= 3
+
+
+def test_a_leader_that_slept_writes_nothing(start: Start, tmp_path: Path) -> None:
+    sleeper = start("leader")
+    eventually(lambda: "is the leader, term" in sleeper.output(), within_seconds=30, what=sleeper.log_tail)
+    sleeper.pause()
+    other = start("leader")
+    eventually(lambda: "is the leader, term" in other.output(), within_seconds=30, what=other.log_tail)
+    sleeper.resume()
+    assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other))
+    (path,) = tmp_path.glob("ledger-*.db")
+    with sqlite3.connect(path) as ledger:
+        terms = [fence for (fence,) in ledger.execute("SELECT fence FROM lines ORDER BY number")]
+    assert len(terms) >= 24
+    assert terms == sorted(terms)

@@ -1,0 +1,47 @@
+"""Run every program in the SDK guide as written, and compare its output with the text block below it.
+
+The programs of a section share a directory and a run.
+"""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import runstate
+from runstate.testing import Server
+from tests.integration.support.doc_examples import Block, reader, run, sections
+from tests.sdk.support.pythons import SDK
+
+README = SDK / "README.md"
+SECTIONS = {title: blocks for title, blocks in sections(README.read_text()) if blocks}
+
+
+def programs(title: str) -> list[Block]:
+    return [block for block in SECTIONS[title] if block.language == "python"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("title", [title for title in SECTIONS if title != "Testing your code"])
+def test_its_programs_run_and_print_what_it_says(memory_server: Server, tmp_path: Path, title: str) -> None:
+    run(programs(title), reader({**memory_server.environ(), "PYTHONPATH": str(SDK)}, title), tmp_path)
+
+
+@pytest.mark.slow
+def test_its_tests_pass(tmp_path: Path) -> None:
+    for block in programs("Testing your code"):
+        (tmp_path / block.file).write_text(block.text)
+    environ = {name: value for name, value in os.environ.items() if not name.startswith(("RUNSTATE", "PYTEST"))}
+    command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider"]
+    done = subprocess.run(command, env=environ, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_the_reference_has_every_name() -> None:
+    headings = re.findall(r"^#+ (?:runstate\.)?([\w.]+)", (SDK / "../ops/docs/client.md").read_text(), re.MULTILINE)
+    told = set(headings) | {f"a{name}" for name in headings} | {f"Blocking{name}" for name in headings}
+    aliases = {"Amount", "AuthenticationError", "BudgetsAdminAPI", "Duration", "Per", "Runstate", "WaitTimeoutError"}
+    assert set(runstate.__all__) - told - aliases == {"__version__"}

@@ -1,0 +1,221 @@
+"""Tests for `once` in sync and async code, within one process and across processes, against a real cluster."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from chaos.harness.cluster import Space
+from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, RunstateError, StoppedError
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import options
+
+
+@pytest.fixture
+def client(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
+    """A client in a new run."""
+    with Runstate(**options(shared_space, run=request.node.name)) as made:
+        yield made
+
+
+@pytest.fixture
+def other(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runstate]:
+    """Another worker in the same run."""
+    with Runstate(**options(shared_space, run=request.node.name, worker="other")) as made:
+        yield made
+
+
+def test_one_runs_it_and_everybody_has_the_result(client: Runstate, other: Runstate) -> None:
+    ran: list[str] = []
+
+    def research(company: str, depth: int = 1) -> dict[str, Any]:
+        """What is found."""
+        context = client.context()
+        assert context is not None
+        assert (context.run.id, context.attempt, context.signal.is_set()) == (client.run_id(), 1, False)
+        assert context.key is not None
+        assert context.key.startswith("research:")
+        ran.append(company)
+        time.sleep(0.3)
+        return {"company": company, "depth": depth}
+
+    ours, theirs = client.once(research), other.once(research)
+    assert (ours.__name__, ours.__doc__) == ("research", "What is found.")
+    found: list[Any] = []
+    calls = [lambda: ours("acme"), lambda: theirs("acme"), lambda: ours(company="acme"), lambda: theirs("acme")]
+    threads = [threading.Thread(target=lambda call=call: found.append(call())) for call in calls]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert found == [{"company": "acme", "depth": 1}] * 4
+    assert ours("acme", depth=2)["depth"] == 2
+    assert ran == ["acme", "acme"]
+    assert client.context() is None
+
+
+def test_who_runs_it_gets_what_everybody_else_gets(client: Runstate, other: Runstate) -> None:
+    results = [worker.once(lambda: {1: ("a", "b")}, name="pages")() for worker in (client, other, client)]
+    assert results == [{"1": ["a", "b"]}] * 3
+
+
+def test_work_that_no_node_gave_for_longer_than_its_lease_is_done_once(shared_space: Space, client: Runstate) -> None:
+    client.run_id()
+    ran: list[int] = []
+    with (
+        Proxy(shared_space.cluster.nodes[0].url) as proxy,
+        Runstate(**options(shared_space, [proxy.url], run=client._space.session.config.run)) as cut_off,
+    ):
+        cut_off.run_id()
+        proxy.freeze()
+        back = threading.Timer(5.2, proxy.resume)
+        back.start()
+        assert cut_off.once(lambda: ran.append(1), name="work", lease="5s")() is None
+        back.join()
+    assert client.once(lambda: ran.append(2), name="work")() is None
+    assert ran == [1]
+
+
+def test_an_async_function_stays_one(client: Runstate) -> None:
+    ran: list[int] = []
+
+    @client.once(name="double", lease="10s")
+    async def twice(number: int) -> int:
+        ran.append(number)
+        await asyncio.sleep(0.1)
+        return 2 * number
+
+    async def main() -> list[int]:
+        return await asyncio.gather(*[twice(number % 3) for number in range(9)])
+
+    assert asyncio.run(main()) == [0, 2, 4] * 3
+    assert sorted(ran) == [0, 1, 2]
+
+
+def test_what_fails_is_tried_again_and_not_for_ever(client: Runstate, other: Runstate) -> None:
+    attempts: list[int] = []
+
+    def fragile(worker: Runstate) -> Any:
+        def work() -> None:
+            context = worker.context()
+            assert context is not None
+            attempts.append(context.attempt)
+            raise LookupError("nothing there")
+
+        return worker.once(work, attempts=3)
+
+    for worker in (client, other):
+        with pytest.raises(LookupError):
+            fragile(worker)()
+    with pytest.raises(OnceFailedError, match="LookupError: nothing there") as caught:
+        fragile(client)()
+    assert isinstance(caught.value.__cause__, LookupError)
+    with pytest.raises(OnceFailedError) as caught:
+        fragile(other)()
+    assert (caught.value.attempts, attempts) == (3, [1, 2, 3])
+
+
+def test_cancelled_work_is_taken_over_at_once_and_has_not_failed(client: Runstate, other: Runstate) -> None:
+    begun = threading.Event()
+
+    async def slow() -> int:
+        begun.set()
+        await asyncio.sleep(30)
+        return 1
+
+    async def cancelled() -> None:
+        task = asyncio.ensure_future(client.once(slow, name="slow")())
+        await asyncio.to_thread(begun.wait)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    asyncio.run(cancelled())
+
+    def quick() -> int:
+        context = other.context()
+        assert context is not None
+        return context.attempt
+
+    started = time.monotonic()
+    assert other.once(quick, name="slow")() == 1
+    assert time.monotonic() - started < 10
+
+
+def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) -> None:
+    """Cancel at many points around the moment when the key is acquired."""
+
+    async def main() -> None:
+        for step in range(20):
+            never = asyncio.ensure_future(sleepy(step))
+            await asyncio.sleep(step * 0.0004)
+            never.cancel()
+            await asyncio.wait([never])
+        done = await asyncio.gather(*[quick(step) for step in range(20)])
+        assert done == list(range(20))
+
+    async def sleepy(step: int) -> None:
+        @client.once(name=f"w{step}")
+        async def work() -> int:
+            await asyncio.sleep(30)
+            return -1
+
+        await work()
+
+    async def quick(step: int) -> int:
+        @client.once(name=f"w{step}")
+        async def work() -> int:
+            return step
+
+        return await asyncio.wait_for(work(), 10)
+
+    asyncio.run(main())
+
+
+def test_results_that_nobody_else_could_have(client: Runstate) -> None:
+    with pytest.raises(ConfigError, match="not JSON-serializable"):
+        client.once(lambda: object(), name="an object")()
+    with pytest.raises(ResultTooLargeError, match="exceeds 65536 bytes"):
+        client.once(lambda: "x" * 65_536, name="long")()
+    with pytest.raises(ConfigError, match="has no name"):
+        client.once(lambda: 1)
+    with pytest.raises(ConfigError, match="attempts"):
+        client.once(len, attempts=0)
+
+
+def test_nothing_starts_in_a_run_that_was_stopped(client: Runstate, other: Runstate) -> None:
+    inner = client.child("part")
+    assert inner.once(lambda: 1, name="a")() == 1
+    other.stop()
+    with pytest.raises(StoppedError):
+        inner.once(lambda: 1, name="b")()
+    with pytest.raises(StoppedError):
+        client.once(lambda: 1, name="b")()
+    with pytest.raises(StoppedError):
+        other.once(lambda: 1, name="b")()
+    fresh = Runstate(**options_of(client))
+    assert fresh.once(lambda: 2, name="b")() == 2
+    fresh.close()
+
+
+def test_work_that_fails_because_another_run_has_ended_ends_only_itself(client: Runstate, other: Runstate) -> None:
+    elsewhere = other.child()
+    elsewhere.stop()
+    with pytest.raises(StoppedError):
+        client.once(lambda: elsewhere.once(lambda: 1, name="inner")(), name="outer")()
+    assert client.once(lambda: 2, name="next")() == 2
+    assert not client._run.signal.is_set()
+
+
+def options_of(client: Runstate) -> dict[str, Any]:
+    given = client._space.session.options
+    return {name: getattr(given, name) for name in ("api_key", "space_id", "endpoints", "run")}
+
+
+def test_errors_of_the_cluster_keep_their_kind(shared_space: Space) -> None:
+    with Runstate(**options(shared_space, api_key="rsk_wrong")) as stranger, pytest.raises(RunstateError) as caught:
+        stranger.once(lambda: 1, name="a")()
+    assert caught.value.code == "UNAUTHENTICATED"

@@ -1,0 +1,97 @@
+"""Tests for handlers that wait for other jobs while their worker's concurrency is used up."""
+
+import asyncio
+import threading
+
+import pytest
+
+from chaos.harness.waiting import eventually
+from runstate import Runstate
+from runstate.handles import consumer
+from tests.sdk.support.settings import options
+from tests.sdk.support.workers import serving
+
+
+def test_a_handler_can_call_its_own_queue(client, name):
+    @client.queue(name)
+    def fibonacci(number):
+        return number if number < 2 else fibonacci(number - 1) + fibonacci(number - 2)
+
+    with serving(client):
+        assert fibonacci.send(8).result(20) == 21
+
+
+def test_an_async_handler_can_gather_from_its_own_queue(client, name):
+    @client.queue(name)
+    async def size(path):
+        return 1 if len(path) == 2 else 1 + sum(await size.agather([path + "a", path + "b"]))
+
+    with serving(client):
+        assert size.send("").result(20) == 7
+
+
+@pytest.mark.slow
+def test_a_handler_can_wait_for_its_own_queue_through_another_worker(shared_space, client, name):
+    with Runstate(**options(shared_space, run=name, worker="other")) as other:
+        first = client.queue(f"{name} 1", lambda depth: client.queue(f"{name} 2")(depth) if depth else "done")
+        other.queue(f"{name} 2", lambda depth: other.queue(f"{name} 1")(depth - 1))
+        with serving(client), serving(other):
+            assert first.send(1).result(30) == "done"
+
+
+def test_a_handler_that_waits_for_another_queue_keeps_its_slot(client, name):
+    release, started = threading.Event(), []
+    child = client.queue(f"{name} child", lambda _: release.wait(10), concurrency=2)
+
+    @client.queue(name)
+    def parent(number):
+        started.append(number)
+        return child(number)
+
+    with serving(client):
+        jobs = [parent.send(1), parent.send(2)]
+        eventually(lambda: started, within_seconds=10, what="the work to start")
+        with pytest.raises(TimeoutError):
+            jobs[1].result(0.3)
+        assert started == [1]
+        release.set()
+        assert jobs[1].result(10)
+
+
+def test_gathering_pages_that_link_to_each_other_names_the_cycle(client, name):
+    links, fetched = {"a": ["b", "c"], "b": ["a"], "c": []}, []
+
+    @client.queue(name)
+    def crawl(page):
+        fetched.append(page)
+        return [str(each) for each in crawl.gather(links[page], return_exceptions=True)]
+
+    with serving(client):
+        cyclic, plain = crawl.send("a").result(20)
+    assert cyclic.startswith("DeadlockError: deadlock: job 'a' -> job 'b' -> job 'a'")
+    assert (plain, sorted(fetched)) == ("[]", ["a", "b", "c"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("same_queue", [True, False])
+def test_a_shutdown_returns_a_job_that_waits_for_this_worker(client, name, same_queue, monkeypatch):
+    monkeypatch.setattr(consumer, "STARVED_SECONDS", 0.2)
+    started = []
+
+    async def parent(depth):
+        if depth:
+            started.append(depth)
+            if len(started) == 1:
+                stop.set()
+                await asyncio.sleep(0.5)  # the worker checks a `threading.Event` every 0.1 s
+            return await inner(0)
+        return "done"
+
+    outer = client.queue(name, parent, attempts=1)
+    inner = outer if same_queue else client.queue(f"{name} inner", parent)
+    with serving(client) as stop:
+        job = outer.send(1)
+        assert stop.wait(10)
+    with serving(client):
+        assert job.result(10) == "done"
+    assert started == [1, 1]

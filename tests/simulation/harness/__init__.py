@@ -1,0 +1,1 @@
+"""The simulated machines, network and time, and the checks that run on them."""

@@ -1,0 +1,1 @@
+"""The clients and the operator that use a simulated cluster."""
