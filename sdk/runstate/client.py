@@ -21,7 +21,7 @@ from runstate.verbs.budget import BudgetVerbs
 from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.once.decorator import OnceFunction, once
-from runstate.verbs.queues.decorators import WorkVerbs
+from runstate.verbs.queues.decorators import QueueVerbs
 from runstate.verbs.runs import Run
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
@@ -31,7 +31,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class Runstate(WatchVerbs, WorkVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
+class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
     """A client with the decorators and the synchronous handles.
 
     Creating it sends no request. Settings are read and validated on first use, which raises `ConfigError` if one is

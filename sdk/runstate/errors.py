@@ -375,7 +375,7 @@ AuthenticationError = AuthError
 WaitTimeoutError = TimeoutError
 
 
-def passes(error: RunstateError) -> bool:
+def is_transient(error: RunstateError) -> bool:
     """Return whether an error is transient, so that a caller that is waiting can retry.
 
     Rate limits, busy resources and node failures are transient. The error of a closed client has status 0, and is not.
@@ -385,6 +385,9 @@ def passes(error: RunstateError) -> bool:
         or isinstance(error, InternalError)
         or (isinstance(error, UnavailableError) and error.status > 0)
     )
+
+
+passes = is_transient  # its name in earlier releases
 
 
 class RecordedFailure(Exception):

@@ -97,7 +97,7 @@ class Agent:
             seconds = self._timing.poll_seconds * random.uniform(*POLL_SHARE)
             body, key = {**admit, "waitMs": round(1000 * seconds)}, self.transport.keys.new()
             try:
-                await self.transport.post("/tasks/admit-many", body, key, hold_seconds=seconds)
+                await self.transport.post("/tasks/admit-many", body, key, long_poll_seconds=seconds)
             except RequestFailed as error:
                 await self._back_off(error)
 

@@ -68,19 +68,19 @@ class Transport:
         body: object,
         key: str,
         within_seconds: float = DEFAULT_TIMEOUT_SECONDS,
-        hold_seconds: float = 0,
+        long_poll_seconds: float = 0,
     ) -> Any:
         """Send a request and return the decoded response, or None for a 204. Raises RequestFailed.
 
         Args:
             key: The idempotency key.
-            hold_seconds: How long the node may hold a long poll. It is added to the timeouts.
+            long_poll_seconds: How long the node may hold a long poll. It is added to the timeouts.
         """
         content = msgspec.json.encode(body)
         head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}Idempotency-Key: {key}\r\n"
         head += "Idempotency-Attempt: 1\r\n"
         request = b"%bContent-Length: %d\r\n\r\n%b" % (head.encode(), len(content), content)
-        deadline, attempt_seconds = self._time() + within_seconds + hold_seconds, FIRST_ATTEMPT_SECONDS
+        deadline, attempt_seconds = self._time() + within_seconds + long_poll_seconds, FIRST_ATTEMPT_SECONDS
         tried: set[Endpoint] = set()
         while (left := deadline - self._time()) > 0:
             endpoint = self._endpoints.pick(tried)
@@ -89,7 +89,7 @@ class Transport:
                 tried.clear()
                 continue
             tried.add(endpoint)
-            if response := await self._attempt(endpoint, request, min(attempt_seconds + hold_seconds, left)):
+            if response := await self._attempt(endpoint, request, min(attempt_seconds + long_poll_seconds, left)):
                 status, content = response
                 if status >= 300:
                     raise RequestFailed(f"HTTP {status}: {msgspec.json.decode(content)['error']['code']}", status)

@@ -188,12 +188,12 @@ async def _acquire_once(
     request: AcquireRequest,
     body: Mapping[str, Any],
     cleanups: list[asyncio.Task[None]],
-    hold_seconds: float = 0.0,
+    long_poll_seconds: float = 0.0,
 ) -> Acquisition:
     """Send one acquire request. If its response is missed, add the task that cleans up after it to `cleanups`."""
     idempotency_key = space.new_key()
     try:
-        acquisition = await _send_acquire(space, request, body, idempotency_key, hold_seconds=hold_seconds)
+        acquisition = await _send_acquire(space, request, body, idempotency_key, long_poll_seconds=long_poll_seconds)
     except (asyncio.CancelledError, RunstateError) as error:
         if _needs_cleanup(request, error):
             cleanups.append(asyncio.create_task(_clean_up(space, request, body, idempotency_key)))
@@ -232,7 +232,7 @@ async def _send_acquire(
         if clock.now() >= waiter_expires_at:  # another request would create a new waiter
             expired = f"{request.label}: the position in the wait queue expired"
             raise ConflictError(expired, code=request.busy_code, details=reply.body.get("shortage"))
-        if clock.now() - reply.sent_at < options["hold_seconds"] - EARLY_SECONDS:
+        if clock.now() - reply.sent_at < options["long_poll_seconds"] - EARLY_SECONDS:
             await asyncio.sleep(random.uniform(0.05, 0.2))
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
     seconds = body.get("leaseSeconds", LEASE_SECONDS)
@@ -259,7 +259,7 @@ async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[s
     if "ttlSeconds" in body:
         # The waiter can persist between long polls. Resume the poll and disconnect, which removes the waiter.
         with suppress(asyncio.TimeoutError, RunstateError):
-            again = _send_acquire(space, request, body, idempotency_key, hold_seconds=WAIT_SECONDS_MAX)
+            again = _send_acquire(space, request, body, idempotency_key, long_poll_seconds=WAIT_SECONDS_MAX)
             await release_quietly(await asyncio.wait_for(again, REJOIN_SECONDS))
             return
     for seconds in ORPHAN_CHECK_SECONDS:
@@ -275,7 +275,7 @@ async def _release_orphan(space: Space, request: AcquireRequest, body: Mapping[s
                 # which would otherwise become another orphan.
                 waits = body.get("waitMs", 0) / 1000
                 resent = _send_acquire(
-                    space, request, body, idempotency_key, within_seconds=RETRY_TIMEOUT_SECONDS, hold_seconds=waits
+                    space, request, body, idempotency_key, within_seconds=RETRY_TIMEOUT_SECONDS, long_poll_seconds=waits
                 )
                 await release_quietly(await resent)
                 return
@@ -399,7 +399,7 @@ class AsyncLease(LeaseView):
             UnavailableError: No node served the request in time. The client keeps retrying in the background, and you
                 can also call `release` again.
         """
-        await run_async(release(self._acquisition, observation), insist=True)
+        await run_async(release(self._acquisition, observation), shield=True)
 
     async def aclose(self) -> None:
         """Stop renewing the lease and let it expire, without releasing it."""
@@ -416,7 +416,7 @@ class AsyncLease(LeaseView):
         assert self._guard is not None
         self._hold.__exit__()
         loss = self._lease.lost_error() if self._guard.leave(kind) else None
-        await run_async(release_quietly(self._acquisition), insist=True)
+        await run_async(release_quietly(self._acquisition), shield=True)
         if loss is not None:
             raise loss from loss.__cause__
 
@@ -434,7 +434,7 @@ class BlockingLease(LeaseView):
 
     def release(self, observation: Any = None) -> None:
         """Release the lease. See `AsyncLease.release`."""
-        run_sync(release(self._acquisition, observation), insist=True)
+        run_sync(release(self._acquisition, observation), shield=True)
 
     def close(self) -> None:
         """Stop renewing the lease and let it expire, without releasing it."""
@@ -449,6 +449,6 @@ class BlockingLease(LeaseView):
     ) -> None:
         self._hold.__exit__()
         loss = self._lease.lost_error() if kind is None and self._lease.is_lost else None
-        run_sync(release_quietly(self._acquisition), insist=True)
+        run_sync(release_quietly(self._acquisition), shield=True)
         if loss is not None:
             raise loss from loss.__cause__

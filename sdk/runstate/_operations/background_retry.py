@@ -16,7 +16,7 @@ from typing import Any
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply
-from runstate.errors import RunstateError, UnavailableError, passes
+from runstate.errors import RunstateError, UnavailableError, is_transient
 
 RETRY_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
 CHARGE_RETRY_SECONDS = (1.0, 5.0, 30.0)  # the last one repeats
@@ -76,7 +76,7 @@ async def send_with_retries(call: Call, failure: str, pauses: Sequence[float] = 
     try:
         await call()
     except UnavailableError as error:
-        if pauses and passes(error):
+        if pauses and is_transient(error):
             private_loop().spawn(_retry_later(call, failure, pauses))
         else:
             logger.warning("%s: %s", failure, error)
@@ -100,7 +100,7 @@ async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failu
             await call(in_doubt)
         except RunstateError as error:
             in_doubt |= isinstance(error, UnavailableError) and error.outcome_unknown
-            if passes(error) or error.code in LASTING_CODES:
+            if is_transient(error) or error.code in LASTING_CODES:
                 return error
             logger.warning("%s: %s", failure, error)
         return None

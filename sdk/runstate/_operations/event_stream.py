@@ -76,7 +76,7 @@ async def next_page(
     parameters = {**query, "cursor": cursor, "waitSeconds": seconds}
 
     async def fetch() -> Page:
-        return (await space.request("GET", "/watch", query=parameters, hold_seconds=seconds)).body
+        return (await space.request("GET", "/watch", query=parameters, long_poll_seconds=seconds)).body
 
     return await _run_until_set(stop, fetch() if cursor is None else retry_transient(fetch))
 

@@ -14,11 +14,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from runstate._session.session import Space
-from runstate.errors import RunstateError, passes
+from runstate.errors import RunstateError, is_transient
 
 T = TypeVar("T")
 
-HOLD_SECONDS = 30.0  # the server's limit on a long poll
+LONG_POLL_SECONDS = 30.0  # the server's limit on a long poll
 EARLY_SECONDS = 0.5  # a long poll that returns this much too early came from a node that is shutting down
 BACKOFF_SECONDS = (0.25, 10.0)  # initial and maximum delay after a transient error
 
@@ -39,7 +39,7 @@ async def retry_transient(
             return await send()
         except RunstateError as error:
             wait = (error.retry_after or pause) * random.uniform(1.0, 1.25)
-            if not passes(error) or time() + wait > until:
+            if not is_transient(error) or time() + wait > until:
                 raise
             warn(f"request failed while waiting, retrying: {error}")
             await asyncio.sleep(wait)
@@ -52,11 +52,11 @@ async def poll_while(
     """Long-poll `path` while `waits(body)` is true, until the loop time `until` at most. Return the last body."""
     time = asyncio.get_running_loop().time
     while True:
-        seconds = min(max(until - time(), 0.0), HOLD_SECONDS)
+        seconds = min(max(until - time(), 0.0), LONG_POLL_SECONDS)
         held_until = time() + seconds
         parameters = {**query, "waitMs": math.ceil(seconds * 1000)}
         reply = await retry_transient(
-            partial(space.request, "GET", path, query=parameters, hold_seconds=seconds), until
+            partial(space.request, "GET", path, query=parameters, long_poll_seconds=seconds), until
         )
         if not waits(reply.body) or time() >= until:
             return reply.body

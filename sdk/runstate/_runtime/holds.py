@@ -20,12 +20,12 @@ from typing import Any
 _ENTER = ("__enter__", "__aenter__")
 
 # Weak, so that an abandoned task can still be garbage collected and release its leases. Keyed by the frame's `id`.
-_by_frame: dict[int, tuple[weakref.ref[Hold], ...]] = {}
+_by_frame: dict[int, tuple[weakref.ref[FrameLease], ...]] = {}
 _held: set[object] = set()
 _inherited: ContextVar[tuple[object, ...]] = ContextVar("runstate_leases", default=())
 
 
-class Hold:
+class FrameLease:
     """A context manager that records that the calling code holds a lease until the end of the block.
 
     Inside an `__enter__` method or a `contextmanager` generator, the lease belongs to the frame that entered that
@@ -69,7 +69,7 @@ def _is_contextlib_enter(frame: FrameType | None) -> bool:
 
 def leases_of(frame: FrameType) -> list[Any]:
     """Return the leases that a frame holds, outermost first."""
-    return [hold.lease for ref in _by_frame.get(id(frame), ()) if (hold := ref()) is not None]
+    return [entry.lease for ref in _by_frame.get(id(frame), ()) if (entry := ref()) is not None]
 
 
 def inherited_leases() -> list[Any]:

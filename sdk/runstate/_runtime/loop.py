@@ -5,7 +5,7 @@ Because it is separate, a caller that blocks or computes cannot delay a renewal.
 
 When a caller is cancelled or interrupted by Ctrl-C, it cancels the coroutine and waits for it to end. A result that can
 no longer be delivered is passed to `undelivered`. Coroutines must therefore end promptly on cancellation, and leave any
-cleanup request to `PrivateLoop.spawn`. A call that must complete regardless, such as a release, uses `insist=True`: it
+cleanup request to `PrivateLoop.spawn`. A call that must complete regardless, such as a release, uses `shield=True`: it
 outlives its caller, and the process waits for it at exit.
 
 The thread starts on first use, and a forked process starts its own. At exit, background tasks get `EXIT_SECONDS` to
@@ -203,21 +203,21 @@ class _CrossThreadCall(Generic[T]):
         self,
         call: Call[T],
         undelivered: Callable[[T], None] | None,
-        insist: bool,
+        shield: bool,
         notify: Callable[[], None],
         caller_loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         """`notify` wakes the caller. It runs on `caller_loop`, or on the private loop if the caller blocks."""
         self._private = private_loop()
         if _native.thread_id() == self._private.thread_id:
-            _detach_or_close(call, insist)
+            _detach_or_close(call, shield)
             raise RuntimeError(
                 "cannot call the client from its background thread, such as in a signal callback, because the thread "
                 "would wait for itself; make the call from another thread"
             )
         self._call = call
         self._undelivered = undelivered
-        self._insist = insist
+        self._shield = shield
         self._notify = notify
         self._caller_loop = caller_loop
         self.ended = self._abandoned = False
@@ -230,7 +230,7 @@ class _CrossThreadCall(Generic[T]):
 
     def _begin(self) -> asyncio.Task[T]:
         task = self._task = self._private.loop.create_task(self._call)
-        if self._insist:
+        if self._shield:
             self._private.track(task)
         task.add_done_callback(self._on_done)
         return task
@@ -262,7 +262,7 @@ class _CrossThreadCall(Generic[T]):
         return task.result()
 
     def abandon(self) -> None:
-        """Give up on the result, and cancel the call unless `insist` is set."""
+        """Give up on the result, and cancel the call unless `shield` is set."""
         if not self.ended or self._undelivered is not None:
             self._private.post(self._abandon)
 
@@ -271,33 +271,33 @@ class _CrossThreadCall(Generic[T]):
         self._abandoned = True
         if self.ended:
             self._dispose_result()
-        elif not self._insist:
+        elif not self._shield:
             task.cancel()
 
 
-def _detach_or_close(call: Call[Any], insist: bool) -> None:
+def _detach_or_close(call: Call[Any], shield: bool) -> None:
     """Dispose of a call that cannot be waited for in this thread.
 
     The garbage collector can finalize an unfinished coroutine in any thread, and its leases must still be released.
     """
-    if insist:
+    if shield:
         spawn_threadsafe(call)
     else:
         call.close()
 
 
-async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
+async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = None, *, shield: bool = False) -> T:
     """Run a coroutine on the private loop, and await its result from another event loop.
 
     Args:
         call: The coroutine.
         undelivered: Called on the private loop with the result, if the caller is gone before it can receive it.
-        insist: Keep the call running if the caller is cancelled.
+        shield: Keep the call running if the caller is cancelled.
     """
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
-        _detach_or_close(call, insist)
+        _detach_or_close(call, shield)
         raise
     done: asyncio.Future[None] = loop.create_future()
     notified = False
@@ -308,36 +308,36 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
         if not done.done():
             done.set_result(None)
 
-    pending = _CrossThreadCall(call, undelivered, insist, notify, loop)
+    pending = _CrossThreadCall(call, undelivered, shield, notify, loop)
     try:
         pending.begin()
         await done
         return pending.result()
     except BaseException as error:
         pending.abandon()
-        if isinstance(error, asyncio.CancelledError) and not (insist or notified):  # a closed coroutine cannot await
+        if isinstance(error, asyncio.CancelledError) and not (shield or notified):  # a closed coroutine cannot await
             done = loop.create_future()
             await done
         raise
 
 
-def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, insist: bool = False) -> T:
+def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, shield: bool = False) -> T:
     """Run a coroutine on the private loop, and block until it ends. The arguments are those of `run_async`."""
     done = _native.new_latch()
-    pending = _CrossThreadCall(call, undelivered, insist, done.open, None)
+    pending = _CrossThreadCall(call, undelivered, shield, done.open, None)
     try:
         pending.begin()
         done.wait()
         return pending.result()
     except BaseException:
         pending.abandon()
-        if not (insist or pending.ended):
+        if not (shield or pending.ended):
             done.wait(CANCEL_SECONDS)
         raise
 
 
 def hand_off(call: Call[Any], loop: asyncio.AbstractEventLoop, on_done: Callable[[BaseException | None], None]) -> None:
-    """Start a coroutine as with `insist`, without waiting. `on_done` gets its exception, if any, on `loop`."""
+    """Start a coroutine as with `shield`, without waiting. `on_done` gets its exception, if any, on `loop`."""
 
     def notify() -> None:
         try:

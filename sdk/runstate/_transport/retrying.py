@@ -87,7 +87,7 @@ class Transport:
         *,
         query: Mapping[str, Any] | None = None,
         idempotency_key: str | None = None,
-        hold_seconds: float = 0.0,
+        long_poll_seconds: float = 0.0,
         within_seconds: float | None = None,
         attempt_seconds: float = FIRST_ATTEMPT_SECONDS,
     ) -> Reply:
@@ -99,7 +99,7 @@ class Transport:
             body: The JSON body, if any.
             query: The query parameters. Those that are None are omitted.
             idempotency_key: The key of a write. Generated if None.
-            hold_seconds: How long the server may hold a long poll. Added to both timeouts.
+            long_poll_seconds: How long the server may hold a long poll. Added to both timeouts.
             within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
             attempt_seconds: The timeout of the first attempt. Slow attempts double it, up to `Config.attempt_seconds`.
 
@@ -116,11 +116,20 @@ class Transport:
         if method != "GET":
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
-        coalescer = None if method == "GET" or hold_seconds else self._coalescer
+        coalescer = None if method == "GET" or long_poll_seconds else self._coalescer
         if coalescer is None:
             require_ids(path)
         return await _RetryLoop(
-            self._endpoints, self._http, self._config, self.keys, method, target, headers, data, hold_seconds, coalescer
+            self._endpoints,
+            self._http,
+            self._config,
+            self.keys,
+            method,
+            target,
+            headers,
+            data,
+            long_poll_seconds,
+            coalescer,
         ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
 
     async def request_with_backoff(
@@ -198,7 +207,7 @@ class _RetryLoop:
         target: str,
         headers: Mapping[str, str],
         data: bytes | None,
-        hold_seconds: float,
+        long_poll_seconds: float,
         coalescer: Coalescer | None,
     ) -> None:
         """Only the first attempt is coalesced. Retries are sent individually, so calls fail independently."""
@@ -211,14 +220,14 @@ class _RetryLoop:
         self._target = target
         self._headers = headers
         self._data = data
-        self._hold_seconds = hold_seconds
+        self._long_poll_seconds = long_poll_seconds
         self._send = http.send if coalescer is None else coalescer.send
         self._resend = http.send if coalescer is None else coalescer.send_alone
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
 
     async def run(self, within_seconds: float, attempt_seconds: float) -> Reply:
-        deadline = self._time() + within_seconds + self._hold_seconds
+        deadline = self._time() + within_seconds + self._long_poll_seconds
         sent_at = clock.now()
         attempts, tried = 0, set[Endpoint]()
         permanent: dict[Endpoint, AttemptError] = {}
@@ -232,7 +241,7 @@ class _RetryLoop:
                 assert endpoint is not None
             tried.add(endpoint)
             attempt_seconds = min(attempt_seconds, self._config.attempt_seconds)
-            timeout, began = attempt_seconds + self._hold_seconds, self._time()
+            timeout, began = attempt_seconds + self._long_poll_seconds, self._time()
             response = await self._attempt(endpoint, max(min(timeout, deadline - began), 0.05))
             if isinstance(response, Response):
                 return _reply(response, sent_at, self._in_doubt)

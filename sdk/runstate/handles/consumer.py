@@ -154,13 +154,13 @@ async def consume(
         try:
             if unpaid:  # charge first: returning a job frees its reservation for other workers
                 taking.cancel()
-                paying = loop.create_task(run_async(charges.pay_unfinished(unpaid), insist=True))
+                paying = loop.create_task(run_async(charges.pay_unfinished(unpaid), shield=True))
                 await asyncio.wait([paying], timeout=CHARGE_WAIT_SECONDS)
                 paying.cancel()  # the charges continue on the private loop
         finally:
             await _cancel_and_wait([taking, *left])
         for received in left.values():  # includes handlers that never started or that ignore cancellation
-            await run_async(received.give_up(asyncio.CancelledError()), insist=True)
+            await run_async(received.give_up(asyncio.CancelledError()), shield=True)
     if fatal:
         raise fatal[0]
     if not taking.cancelled():
@@ -235,7 +235,7 @@ async def handle_in_thread(received: LeasedMessage, handler: Callable[..., Any],
     try:
         await run_in_thread(work)
     except asyncio.CancelledError as error:
-        await run_async(received.give_up(error), insist=True)
+        await run_async(received.give_up(error), shield=True)
         raise
 
 

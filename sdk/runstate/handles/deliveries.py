@@ -94,7 +94,7 @@ class Delivery(DeliveryView):
         Raises:
             LeaseLostError: The lease was lost, so another worker may have the delivery. The result was not recorded.
         """
-        await run_async(self._received.complete(result), insist=True)
+        await run_async(self._received.complete(result), shield=True)
 
     async def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
         """Fail this attempt and return the message or task to the queue.
@@ -107,7 +107,7 @@ class Delivery(DeliveryView):
             error: The cause, which the cluster records as the last error.
         """
         text = None if error is None else format_error(error)
-        await run_async(self._received.retry(delaySeconds=delay_seconds, error=text), insist=True)
+        await run_async(self._received.retry(delaySeconds=delay_seconds, error=text), shield=True)
 
     async def reject(self, error: BaseException | str | None = None) -> None:
         """Fail permanently, without another attempt. A task becomes `FAILED` and a message becomes a dead letter.
@@ -119,7 +119,7 @@ class Delivery(DeliveryView):
             LeaseLostError: The lease was lost.
         """
         text = None if error is None else format_error(error)
-        await run_async(self._received.finish("nack", retry=False, error=text), insist=True)
+        await run_async(self._received.finish("nack", retry=False, error=text), shield=True)
 
     async def renew(self, lease_seconds: int | None = None) -> None:
         """Extend the lease, and that of any slots admitted with the task.
@@ -137,7 +137,7 @@ class Delivery(DeliveryView):
             if self._must_start_renewing:
                 await run_async(self._received.start_renewing())
         except asyncio.CancelledError as error:  # __aexit__ will not run
-            await run_async(self._received.give_up(error), insist=True)
+            await run_async(self._received.give_up(error), shield=True)
             raise
         self._block = LeaseGuard(self._lease)
         self._hold = deadlocks.holding(self._lease)
@@ -151,11 +151,11 @@ class Delivery(DeliveryView):
         loss = self._lease.lost_error() if self._block.leave(kind) else None
         failure = error if loss is None else loss
         if failure is None:
-            await run_async(self._received.complete(), insist=True)
+            await run_async(self._received.complete(), shield=True)
             return
         if self._received.from_consumer and self._block.cancelled:
             self._received.interrupt()
-        await run_async(self._received.give_up(failure), insist=True)
+        await run_async(self._received.give_up(failure), shield=True)
         if loss is not None:
             raise loss from loss.__cause__
 
@@ -165,17 +165,17 @@ class BlockingDelivery(DeliveryView):
 
     def complete(self, result: Mapping[str, Any] | None = None) -> None:
         """Mark the delivery as successful. See `Delivery.complete`."""
-        run_sync(self._received.complete(result), insist=True)
+        run_sync(self._received.complete(result), shield=True)
 
     def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
         """Fail this attempt and return the message or task to the queue. See `Delivery.retry`."""
         text = None if error is None else format_error(error)
-        run_sync(self._received.retry(delaySeconds=delay_seconds, error=text), insist=True)
+        run_sync(self._received.retry(delaySeconds=delay_seconds, error=text), shield=True)
 
     def reject(self, error: BaseException | str | None = None) -> None:
         """Fail permanently, without another attempt. See `Delivery.reject`."""
         text = None if error is None else format_error(error)
-        run_sync(self._received.finish("nack", retry=False, error=text), insist=True)
+        run_sync(self._received.finish("nack", retry=False, error=text), shield=True)
 
     def renew(self, lease_seconds: int | None = None) -> None:
         """Extend the lease, and that of any slots admitted with the task. See `Delivery.renew`."""
@@ -188,7 +188,7 @@ class BlockingDelivery(DeliveryView):
         except Exception:
             raise
         except BaseException as error:  # Ctrl-C; __exit__ will not run
-            run_sync(self._received.give_up(error), insist=True)
+            run_sync(self._received.give_up(error), shield=True)
             raise
         self._hold = deadlocks.holding(self._lease)
         self._hold.__enter__()
@@ -201,9 +201,9 @@ class BlockingDelivery(DeliveryView):
         loss = self._lease.lost_error() if error is None and self._lease.is_lost else None
         failure = error if loss is None else loss
         if failure is None:
-            run_sync(self._received.complete(), insist=True)
+            run_sync(self._received.complete(), shield=True)
             return
-        run_sync(self._received.give_up(failure), insist=True)
+        run_sync(self._received.give_up(failure), shield=True)
         if loss is not None:
             raise loss from loss.__cause__
 

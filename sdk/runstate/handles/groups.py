@@ -242,7 +242,7 @@ class GroupHandle(_Group):
 
     async def close(self) -> GroupStatus:
         """Close the group to new tasks, and return its status. Does nothing if it is already closed or finalized."""
-        return await run_async(self._post("close"), insist=True)
+        return await run_async(self._post("close"), shield=True)
 
     async def seal(self) -> GroupStatus:
         """Close the group like `close`, but fail if it is already finalized.
@@ -327,7 +327,7 @@ class BlockingGroupHandle(_Group):
 
     def close(self) -> GroupStatus:
         """Close the group to new tasks. See `GroupHandle.close`."""
-        return run_sync(self._post("close"), insist=True)
+        return run_sync(self._post("close"), shield=True)
 
     def seal(self) -> GroupStatus:
         """Close the group like `close`, but fail if it is already finalized. See `GroupHandle.seal`."""

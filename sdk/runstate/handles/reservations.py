@@ -116,7 +116,7 @@ class BudgetReservation(_Reservation):
                 that.
             ConfigError: `amount` is invalid, or `final` is used at feature level 1.
         """
-        return await run_async(self._settle(amount, usage_key, allow_overrun, final), insist=True)
+        return await run_async(self._settle(amount, usage_key, allow_overrun, final), shield=True)
 
     async def void(self, *, usage_key: str) -> Voided:
         """Release the amount that is still reserved, and end the reservation.
@@ -127,7 +127,7 @@ class BudgetReservation(_Reservation):
         Raises:
             ConflictError: The reservation has already ended.
         """
-        return await run_async(self._void(usage_key), insist=True)
+        return await run_async(self._void(usage_key), shield=True)
 
 
 class BlockingBudgetReservation(_Reservation):
@@ -135,8 +135,8 @@ class BlockingBudgetReservation(_Reservation):
 
     def settle(self, *, amount: Amount, usage_key: str, allow_overrun: bool = False, final: bool = False) -> Settled:
         """Charge an amount to the reservation. See `BudgetReservation.settle`."""
-        return run_sync(self._settle(amount, usage_key, allow_overrun, final), insist=True)
+        return run_sync(self._settle(amount, usage_key, allow_overrun, final), shield=True)
 
     def void(self, *, usage_key: str) -> Voided:
         """Release the amount that is still reserved, and end the reservation. See `BudgetReservation.void`."""
-        return run_sync(self._void(usage_key), insist=True)
+        return run_sync(self._void(usage_key), shield=True)

@@ -169,7 +169,7 @@ class TaskTicket(_Ticket):
         Args:
             reason: The reason to record.
         """
-        return await run_async(self._post("cancel", reason=reason), insist=True)
+        return await run_async(self._post("cancel", reason=reason), shield=True)
 
     async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task, and return its status.
@@ -182,7 +182,7 @@ class TaskTicket(_Ticket):
 
     async def detach(self, subscriber_id: str) -> TaskStatus:
         """Remove a subscriber, and return the task's status. The task continues even without subscribers."""
-        return await run_async(self._post("detach", subscriberId=subscriber_id), insist=True)
+        return await run_async(self._post("detach", subscriberId=subscriber_id), shield=True)
 
 
 class BlockingTaskTicket(_Ticket):
@@ -202,7 +202,7 @@ class BlockingTaskTicket(_Ticket):
 
     def cancel(self, reason: str | None = None) -> TaskStatus:
         """Cancel the task. See `TaskTicket.cancel`."""
-        return run_sync(self._post("cancel", reason=reason), insist=True)
+        return run_sync(self._post("cancel", reason=reason), shield=True)
 
     def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task. See `TaskTicket.join`."""
@@ -210,4 +210,4 @@ class BlockingTaskTicket(_Ticket):
 
     def detach(self, subscriber_id: str) -> TaskStatus:
         """Remove a subscriber. See `TaskTicket.detach`."""
-        return run_sync(self._post("detach", subscriberId=subscriber_id), insist=True)
+        return run_sync(self._post("detach", subscriberId=subscriber_id), shield=True)

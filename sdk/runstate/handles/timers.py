@@ -112,7 +112,7 @@ class TimerHandle(_Handle):
 
     async def cancel(self) -> TimerStatus:
         """Cancel the timer and any pending firing, and return its status. Does nothing if the timer is `ACKED`."""
-        return await run_async(_cancel(self._space, self.id), insist=True)
+        return await run_async(_cancel(self._space, self.id), shield=True)
 
     async def status(self) -> TimerStatus:
         """Return the timer's current status."""
@@ -128,7 +128,7 @@ class BlockingTimerHandle(_Handle):
 
     def cancel(self) -> TimerStatus:
         """Cancel the timer and any pending firing. See `TimerHandle.cancel`."""
-        return run_sync(_cancel(self._space, self.id), insist=True)
+        return run_sync(_cancel(self._space, self.id), shield=True)
 
     def status(self) -> TimerStatus:
         """Return the timer's current status. See `TimerHandle.status`."""

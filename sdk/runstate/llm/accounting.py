@@ -95,12 +95,12 @@ class Ticket:
         if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a dropped stream
             self.abandon()
         else:
-            run_sync(self._settle(), insist=True)
+            run_sync(self._settle(), shield=True)
 
     async def asettle(self) -> None:
         """Async version of `settle`."""
         if self._is_open():
-            await run_async(self._settle(), insist=True)
+            await run_async(self._settle(), shield=True)
 
     def abandon(self) -> None:
         """Settle in the background. Safe in a finalizer, and at exit, after which `settle` no longer needs the loop."""

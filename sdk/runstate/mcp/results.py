@@ -69,7 +69,7 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
                 "hint": "Another agent is doing this work. Call once_begin again, with wait_seconds, for its result.",
             }
         query = {**target, "waitMs": int(seconds * 1000) + 1}
-        await run_async(space.request("GET", "/once", query=query, hold_seconds=seconds))
+        await run_async(space.request("GET", "/once", query=query, long_poll_seconds=seconds))
     return yours
 
 

@@ -96,7 +96,7 @@ class _Calls:
             return self.blocking(args, kwargs, in_loop, stack)
         finally:
             if stack.must_finish:
-                run_sync(stack.finish(), insist=True)
+                run_sync(stack.finish(), shield=True)
 
     async def call_async(self, args: Args, kwargs: Kwargs) -> Any:
         """Call an async function."""
@@ -107,7 +107,7 @@ class _Calls:
             return await self.waiting(args, kwargs, _invoke, awaited=True, stack=stack)
         finally:
             if stack.must_finish:
-                await run_async(stack.finish(), insist=True)
+                await run_async(stack.finish(), shield=True)
 
     def predicts_async(self, args: Args, kwargs: Kwargs, in_loop: bool) -> bool:
         """Return whether this wrapper would not block, although an outer one does. Only earlier results can differ."""

@@ -93,7 +93,7 @@ def test_a_blocking_holder_waits_through(name):
     expected, reach = BLOCKING[name]
 
     def case(probe):
-        with holds.Hold(LEASE):
+        with holds.FrameLease(LEASE):
             reach(probe)
 
     check(case, expected)
@@ -163,7 +163,7 @@ def awaiting(name, expected, reach, *marks):
 )
 def test_an_async_holder_waits_through(expected, reach):
     async def case(probe):
-        with holds.Hold(LEASE):
+        with holds.FrameLease(LEASE):
             await reach(probe)
 
     check(case, expected)
@@ -173,13 +173,13 @@ def test_an_async_holder_waits_through(expected, reach):
 @pytest.mark.parametrize("inside", [True, False])
 def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
     async def timeout_inside(probe):
-        with holds.Hold(LEASE):
+        with holds.FrameLease(LEASE):
             async with asyncio.timeout(30):
                 await probe.wait()
 
     async def timeout_outside(probe):
         async with asyncio.timeout(30):
-            with holds.Hold(LEASE):
+            with holds.FrameLease(LEASE):
                 await probe.wait()
 
     check(timeout_inside if inside else timeout_outside, UNCERTAIN if inside else CERTAIN)
@@ -188,7 +188,7 @@ def test_only_a_timeout_inside_the_block_makes_it_uncertain(inside):
 def test_another_task_of_the_loop_does_not_count():
     async def case(probe):
         async def holder():
-            with holds.Hold(LEASE):
+            with holds.FrameLease(LEASE):
                 await asyncio.sleep(30)
 
         other = asyncio.ensure_future(holder())
@@ -203,7 +203,7 @@ def test_another_task_of_the_loop_does_not_count():
 def test_a_generator_counts_only_while_it_runs(expected):
     def blocking(probe):
         def items():
-            with holds.Hold(LEASE):
+            with holds.FrameLease(LEASE):
                 yield probe.block() if expected else None
 
         for _ in items():
@@ -211,7 +211,7 @@ def test_a_generator_counts_only_while_it_runs(expected):
 
     async def awaiting(probe):
         async def items():
-            with holds.Hold(LEASE):
+            with holds.FrameLease(LEASE):
                 yield await probe.wait() if expected else None
 
         async for _ in items():
@@ -223,7 +223,7 @@ def test_a_generator_counts_only_while_it_runs(expected):
 
 @contextmanager
 def wrapped():
-    with holds.Hold(LEASE):
+    with holds.FrameLease(LEASE):
         yield
 
 
@@ -264,5 +264,5 @@ def test_a_block_that_another_thread_could_exit_does_not_count():
 
 def test_holding_a_lease_for_each_step_of_a_stream_does_not_accumulate():
     for _ in range(3):
-        with holds.Hold(LEASE):
+        with holds.FrameLease(LEASE):
             assert holds.inherited_leases() == [LEASE]

@@ -133,7 +133,7 @@ def test_a_call_that_insists_goes_on_when_its_caller_goes_at_whatever_moment() -
 
     async def caller() -> None:
         for number in range(10):
-            task = asyncio.ensure_future(run_async(tell(number), insist=True))
+            task = asyncio.ensure_future(run_async(tell(number), shield=True))
             await asyncio.sleep(0)  # until the call has been submitted
             await asyncio.sleep(number * 0.0005)
             task.cancel()
@@ -230,7 +230,7 @@ def test_a_call_that_insists_is_made_though_its_caller_is_interrupted_while_it_b
     async def tell() -> None:
         done.append(interrupted.line)
 
-    while interrupted.call(lambda: run_sync(tell(), insist=True)):
+    while interrupted.call(lambda: run_sync(tell(), shield=True)):
         run_sync(asyncio.sleep(0))
     # An interrupt in the first few lines comes before the call has started.
     assert done == [*range(done[0], interrupted.line + 1)]
@@ -267,10 +267,10 @@ def test_a_call_that_insists_is_made_where_nobody_can_wait_for_it() -> None:
         done.append(what)
 
     async def in_its_own_thread() -> None:
-        run_sync(tell("own thread"), insist=True)
+        run_sync(tell("own thread"), shield=True)
 
     with pytest.raises(RuntimeError, match="no running event loop"):
-        run_async(tell("no loop"), insist=True).send(None)
+        run_async(tell("no loop"), shield=True).send(None)
     with pytest.raises(RuntimeError, match="wait for itself"):
         run_sync(in_its_own_thread())
     eventually(lambda: done == ["no loop", "own thread"], within_seconds=5, what="told")

@@ -22,7 +22,7 @@ from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none, quote_segment
-from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, passes
+from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, is_transient
 
 RETRY_SECONDS = 1.0
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
@@ -169,7 +169,7 @@ class LeasedMessage:
                 await self.finish("complete", result=result)
                 return
             except UnavailableError as error:
-                if not passes(error):
+                if not is_transient(error):
                     raise
                 logger.warning("failed to record the completion of %s, retrying: %s", self.lease.label, error)
                 self.lease.raise_if_lost()
@@ -340,7 +340,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
         body["mailboxId"] = source.queue_id
     reply = None
     try:
-        reply = await space.request("POST", path, body, idempotency_key=key, hold_seconds=wait_ms / 1000)
+        reply = await space.request("POST", path, body, idempotency_key=key, long_poll_seconds=wait_ms / 1000)
     finally:
         if (reply is None or reply.status == 204) and space.is_in_doubt(key):
             private_loop().spawn(withdraw(space, key))

@@ -34,7 +34,7 @@ def is_refusal(error: BaseException) -> bool:
 def is_temporary(refusal: errors.RunstateError) -> bool:
     """Return whether the refusal can pass without a change to the worker."""
     shortages = (errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError)
-    return isinstance(refusal, shortages) or errors.passes(refusal)
+    return isinstance(refusal, shortages) or errors.is_transient(refusal)
 
 
 class Backoff:

@@ -9,6 +9,6 @@ from runstate._operations.deadlocks.reports import observing
 from runstate._operations.deadlocks.waits import waiting
 from runstate._runtime import holds
 
-holding = holds.Hold
+holding = holds.FrameLease
 
 __all__ = ["holding", "observing", "waiting"]

@@ -239,7 +239,7 @@ async def _finish_async(hooks: CallHooks, hook: Ending, scheduler: Scheduler) ->
     if not hooks.has_ending:
         hook.close()
     elif not scheduler.defer(hook):
-        await run_async(hook, insist=True)
+        await run_async(hook, shield=True)
 
 
 def loss_error(hooks: CallHooks) -> RunstateError:
@@ -305,7 +305,7 @@ def _finish(hooks: CallHooks, hook: Ending, scheduler: Scheduler) -> None:
     if not hooks.has_ending:
         hook.close()
     elif not scheduler.defer(hook):
-        run_sync(hook, insist=True)
+        run_sync(hook, shield=True)
 
 
 def _undelivered(hooks: CallHooks, scheduler: Scheduler) -> Callable[[StoredResult | None], None]:

@@ -104,7 +104,7 @@ class OpenCall:
             raise loss
         if not self._claim():
             return value
-        run_sync(self._finish(self.hooks.end(value)), insist=True)
+        run_sync(self._finish(self.hooks.end(value)), shield=True)
         return self.hooks.restore_result(value)
 
     async def aend(self, value: Any) -> Any:
@@ -117,7 +117,7 @@ class OpenCall:
             raise
         if not self._claim():
             return value
-        await run_async(self._finish(self.hooks.end(value)), insist=True)
+        await run_async(self._finish(self.hooks.end(value)), shield=True)
         return await self.hooks.arestore_result(value)
 
     def fail(self, error: BaseException) -> None:
@@ -127,12 +127,12 @@ class OpenCall:
         if _native.thread_id() == private_loop().thread_id:  # the garbage collector is closing a generator
             self.drop()
         elif self._claim():
-            run_sync(self._finish(stop(self.hooks, error)), insist=True)
+            run_sync(self._finish(stop(self.hooks, error)), shield=True)
 
     async def afail(self, error: BaseException) -> None:
         """Async version of `fail`."""
         if self._claim():
-            await run_async(self._finish(stop(self.hooks, error)), insist=True)
+            await run_async(self._finish(stop(self.hooks, error)), shield=True)
 
     def drop(self) -> None:
         """Finish the call as interrupted, in the background. This never blocks and runs no user code."""

@@ -151,7 +151,7 @@ async def _wait_while_held(space: Space, target: Mapping[str, Any]) -> dict[str,
     """Long-poll a key one time, and return its state."""
     query = {**target, "waitMs": round(WAIT_SECONDS * 1000)}
     with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
-        return (await space.request("GET", "/once", query=query, hold_seconds=WAIT_SECONDS)).body
+        return (await space.request("GET", "/once", query=query, long_poll_seconds=WAIT_SECONDS)).body
 
 
 def check_attempts(attempts: int) -> int:

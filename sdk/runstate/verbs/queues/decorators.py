@@ -24,7 +24,7 @@ R = TypeVar("R")
 ATTEMPTS = 5
 
 
-class WorkVerbs(Verbs):
+class QueueVerbs(Verbs):
     """Mixin that adds `queue` and `serve` to `Runstate`."""
 
     @overload

@@ -132,7 +132,7 @@ class GatherCall:
             for task in (*polling, *evaluating):
                 task.cancel()
             await asyncio.gather(*polling, *evaluating, return_exceptions=True)
-            await run_async(self._group.close(self._verdicts), insist=True)
+            await run_async(self._group.close(self._verdicts), shield=True)
 
     async def _wait_finished(self, until: float) -> list[dict[str, Any]]:
         return await run_async(self._group.wait_finished(self._min_ended, until - asyncio.get_running_loop().time()))

@@ -181,10 +181,10 @@ class Group:
             query["cursor"] = page["nextCursor"]
 
     async def _read(
-        self, path: str, query: Mapping[str, Any] | None = None, hold_seconds: float = 0.0
+        self, path: str, query: Mapping[str, Any] | None = None, long_poll_seconds: float = 0.0
     ) -> dict[str, Any]:
         """Send a GET request, retrying through any outage, because the jobs continue in the meantime."""
-        ask = partial(self.space.request, "GET", path, query=query, hold_seconds=hold_seconds)
+        ask = partial(self.space.request, "GET", path, query=query, long_poll_seconds=long_poll_seconds)
         return (await retry_transient(ask)).body
 
 

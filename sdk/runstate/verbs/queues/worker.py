@@ -121,7 +121,7 @@ async def _run_job(queue: Queue[Any, Any], received: LeasedMessage, attempt: Att
         else:
             await HandlerThread(received, partial(call_with_hooks, run, attempt, plain)).wait(ending)
     except BaseException as error:
-        await run_async(attempt.give_up(error), insist=True)
+        await run_async(attempt.give_up(error), shield=True)
         if not isinstance(error, Exception) or is_refusal(error):
             raise
         if not received.lease.is_lost:  # the lease renewer logs lost leases

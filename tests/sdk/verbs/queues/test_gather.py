@@ -154,7 +154,7 @@ def test_who_waits_outlasts_a_cut_network(
 ) -> None:
     """The outage lasts longer than the client's request timeout. The jobs and their waiters both continue."""
     monkeypatch.setattr(gather_group, "LONG_POLL_SECONDS", 0.2)
-    monkeypatch.setattr(long_poll, "HOLD_SECONDS", 0.2)
+    monkeypatch.setattr(long_poll, "LONG_POLL_SECONDS", 0.2)
     go_on, begun, results = threading.Event(), list[int](), dict[str, Any]()
     queue = f"gather/ü {next(_names)}"
 
