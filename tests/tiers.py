@@ -4,16 +4,16 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from hypothesis import is_hypothesis_test, settings
+from hypothesis import settings
 
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
 SLOW_FOLDERS = {TESTS / "clients", TESTS / "console", TESTS / "frameworks", TESTS / "nginx", TESTS / "ops"}
 
-# Both tiers draw the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.
-_seeded = settings(stateful_step_count=40, deadline=None, print_blob=True, derandomize=True, database=None)
-settings.register_profile("fast", _seeded, max_examples=10)
-settings.register_profile("slow", _seeded, max_examples=60)
+# `seeded` draws the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.
+settings.register_profile(
+    "seeded", max_examples=60, stateful_step_count=40, deadline=None, print_blob=True, derandomize=True, database=None
+)
 settings.register_profile(
     "long", max_examples=2_000, stateful_step_count=60, deadline=None, print_blob=True, derandomize=False
 )
@@ -32,7 +32,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: runs in `make test-slow` instead of `make test`")
     if not config.getoption("--hypothesis-profile"):
-        settings.load_profile(config.getoption("--tier") or "slow")
+        settings.load_profile("seeded")
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -41,11 +41,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if tier := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tier not in _tiers_of(item)])
-        items[:] = [item for item in items if tier in _tiers_of(item)]
+        config.hook.pytest_deselected(items=[item for item in items if _tier_of(item) != tier])
+        items[:] = [item for item in items if _tier_of(item) == tier]
 
 
-def _tiers_of(item: pytest.Item) -> set[str]:
-    if item.get_closest_marker("slow") or any(node.path in SLOW_FOLDERS for node in item.listchain()):
-        return {"slow"}
-    return {"fast", "slow"} if is_hypothesis_test(getattr(item, "obj", None)) else {"fast"}
+def _tier_of(item: pytest.Item) -> str:
+    is_slow = item.get_closest_marker("slow") or any(node.path in SLOW_FOLDERS for node in item.listchain())
+    return "slow" if is_slow else "fast"
