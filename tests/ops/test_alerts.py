@@ -23,19 +23,19 @@ def promtool(*arguments: str | Path) -> None:
 
 
 @needs_promtool
-def test_prometheus_takes_the_configuration_and_the_rules() -> None:
+def test_prometheus_accepts_the_configuration_and_rules() -> None:
     promtool("check", "config", PROMETHEUS / "prometheus.yml", PROMETHEUS / "compose.yml")
 
 
 @needs_promtool
-def test_alerts_speak_when_they_must_and_are_silent_else(tmp_path: Path) -> None:
+def test_alerts_fire_only_in_their_conditions(tmp_path: Path) -> None:
     tests = tmp_path / "alerts.yml"
     cases = Path(__file__).with_name("alerts.yml").read_text()
     tests.write_text(cases.replace("RULES]", f"{PROMETHEUS / 'alerts.yml'}]"))
     promtool("test", "rules", tests)
 
 
-def test_the_runbook_says_what_to_do_at_each_alert_and_at_no_other() -> None:
+def test_runbook_documents_exactly_the_defined_alerts() -> None:
     alerts = re.findall(r"- alert: (\w+)", (PROMETHEUS / "alerts.yml").read_text())
     runbook = (ROOT / "ops/RUNBOOK.md").read_text()
     assert alerts

@@ -18,11 +18,11 @@ NODES = ("n1", "n2", "n3")
 KEY = "/etc/runstate/operator.key"
 
 
-def test_it_is_a_compose_file() -> None:
+def test_file_matches_the_compose_schema() -> None:
     compose_spec.PyCompose.from_json(json.dumps(COMPOSE)).to_spec()
 
 
-def test_all_that_it_names_is_there() -> None:
+def test_referenced_networks_services_and_volumes_exist() -> None:
     for name, service in SERVICES.items():
         assert set(service.get("networks", ())) <= COMPOSE["networks"].keys(), name
         assert set(service.get("depends_on", ())) <= SERVICES.keys(), name
@@ -40,7 +40,7 @@ def test_one_service_builds_the_image_and_none_pulls_it() -> None:
 
 
 @pytest.mark.parametrize("name", [*NODES, "bootstrap"])
-def test_a_container_gets_options_that_a_node_takes(name: str, tmp_path: Path) -> None:
+def test_container_environment_is_a_valid_node_configuration(name: str, tmp_path: Path) -> None:
     (tmp_path / "operator.key").write_text("x")
     environ = SERVICES[name]["environment"] | {"RUNSTATE_NODE_LISTEN": "0.0.0.0:7070"}  # set by the image
     environ["RUNSTATE_NODE_DATA"] = str(tmp_path / "data")
@@ -52,7 +52,7 @@ def test_a_container_gets_options_that_a_node_takes(name: str, tmp_path: Path) -
         assert (config.id, config.peer_listen) == (name, f"{aliases[0]}:7080")
 
 
-def test_members_talk_in_a_network_where_nobody_else_is() -> None:
+def test_peer_network_is_isolated() -> None:
     """The peer network must be isolated, because peer traffic does not use TLS."""
     assert COMPOSE["networks"]["peers"] == {"internal": True}
     assert {name for name, service in SERVICES.items() if "peers" in service.get("networks", ())} == {
@@ -61,7 +61,7 @@ def test_members_talk_in_a_network_where_nobody_else_is() -> None:
     }
 
 
-def test_the_operator_key_is_made_once(tmp_path: Path) -> None:
+def test_operator_key_is_generated_once(tmp_path: Path) -> None:
     service = SERVICES["operator-key"]
     (script,) = service["command"]
 

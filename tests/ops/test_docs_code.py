@@ -59,14 +59,14 @@ needs_curl = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.8
 
 @needs_curl
 @pytest.mark.parametrize("page", [name for name, found in TO_RUN.items() if found])
-def test_it_runs_and_prints_what_the_page_says(shared_cluster: Cluster, tmp_path: Path, page: str) -> None:
+def test_examples_print_the_documented_output(shared_cluster: Cluster, tmp_path: Path, page: str) -> None:
     """Each page gets its own space, so that it cannot depend on what another page declared."""
     environ = reader({**shared_cluster.space(page, DEFAULT_PERMISSIONS).environ(), "PYTHONPATH": str(SDK)}, "default")
     run(TO_RUN[page], environ, tmp_path, BEGIN)
 
 
 @needs_curl
-def test_the_commands_of_the_runbook_do_what_they_say(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_runbook_commands_succeed(shared_cluster: Cluster, tmp_path: Path) -> None:
     """Run every shell block of the runbook, including those for tenants, backups and moving a space."""
     space = shared_cluster.space("research")
     commands = [
@@ -78,7 +78,7 @@ def test_the_commands_of_the_runbook_do_what_they_say(shared_cluster: Cluster, t
 
 
 @needs_curl
-def test_a_node_takes_the_configuration_of_the_runbook(tmp_path: Path) -> None:
+def test_runbook_sample_configuration_is_valid(tmp_path: Path) -> None:
     """Check the sample configuration, with certificates created by the commands in the runbook's text."""
     text = RUNBOOK.read_text(encoding="utf-8")
     ((configuration, *_),) = (blocks for title, blocks in sections(text) if title == "On several machines")
@@ -94,7 +94,7 @@ def test_a_node_takes_the_configuration_of_the_runbook(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
+def test_quickstart_works_as_written(tmp_path: Path) -> None:
     """Follow the first two steps in an empty environment. The command behind `make up` runs on free ports."""
     up, install, research, run_twice = (block for block in SHOWN["quickstart"] if block.note == OWN_CLUSTER)
     assert up.text == "make up\n"
@@ -121,7 +121,7 @@ def test_the_quickstart_works_word_by_word(tmp_path: Path) -> None:
     assert sorted(output.splitlines()) == sorted(run_twice.printed.splitlines())
 
 
-def test_hardly_anything_is_left_out() -> None:
+def test_at_most_three_examples_are_untested() -> None:
     assert all(block.language in ("python", "sh") for found in TO_RUN.values() for block in found)
     left_out = [
         block

@@ -21,7 +21,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_every_page_can_be_found_by_words_and_read_by_models(site: Path) -> None:
+def test_search_index_and_llms_txt_list_every_page(site: Path) -> None:
     index = json.loads((site / "searchindex.js").read_text().removeprefix("Search.setIndex(").removesuffix(")"))
     assert set(index["docnames"]) == set(pages.sources())
     listed = (site / "llms.txt").read_text()
@@ -30,14 +30,14 @@ def test_every_page_can_be_found_by_words_and_read_by_models(site: Path) -> None
     assert "fencing" in (site / "llms-full.txt").read_text()
 
 
-def test_what_lives_elsewhere_is_on_the_site(site: Path) -> None:
+def test_site_includes_guides_from_outside_the_docs_folder(site: Path) -> None:
     """Guides outside ops/docs become pages, and their links stay within the site."""
     assert "Replace a failed node" in (site / "operating.html").read_text()
     assert 'href="node-options.html"' in (site / "operating.html").read_text()
     assert "claims.acquire" in (site / "http-reference.html").read_text()
 
 
-def test_links_lead_somewhere_in_the_repository_too() -> None:
+def test_relative_links_resolve_in_the_repository() -> None:
     listed = subprocess.run(["git", "ls-files", "*.md"], cwd=pages.ROOT, capture_output=True, text=True, check=False)
     for name in listed.stdout.split():
         path = pages.ROOT / name

@@ -91,9 +91,9 @@ def test_the_linter_finds_no_error() -> None:
 @pytest.mark.parametrize(
     ("values", "count"),
     [({}, 6), ({"nodes": 1}, 6), (ALL_OTHERWISE, 7), (ALL_OTHERWISE | RESTORE, 6)],
-    ids=["defaults", "one node", "all otherwise", "restore"],
+    ids=["defaults", "one node", "customized", "restore"],
 )
-def test_kubernetes_takes_all_manifests(values: dict[str, Any], count: int) -> None:
+def test_manifests_match_the_kubernetes_schemas(values: dict[str, Any], count: int) -> None:
     manifests = rendered(values)
     assert len(manifests) == count
     for manifest in manifests.values():
@@ -115,12 +115,12 @@ def test_kubernetes_takes_all_manifests(values: dict[str, Any], count: int) -> N
         {"imagePullSecrets": ["registry"]},
     ],
 )
-def test_values_that_make_no_sense_are_refused(values: dict[str, Any]) -> None:
+def test_invalid_values_are_rejected(values: dict[str, Any]) -> None:
     with pytest.raises(helm.HelmError, match="don't meet the specifications"):
         rendered(values)
 
 
-def test_options_reach_the_node_as_they_are_written() -> None:
+def test_options_reach_the_node_unchanged() -> None:
     options = {"log_kept_entries": 1_000_000, "election_timeout_ms": "500,1000", "local": True}
     (node,) = node_pod(rendered({"options": options}))["containers"]
     environ = environ_of(node, "runstate-0")
@@ -129,7 +129,7 @@ def test_options_reach_the_node_as_they_are_written() -> None:
     assert environ["RUNSTATE_NODE_LOCAL"] == "true"
 
 
-def test_a_job_that_does_something_else_has_another_name() -> None:
+def test_job_name_changes_only_with_its_spec() -> None:
     """A Job is immutable, so a changed Job needs a new name. An unchanged Job must not run again."""
 
     def job(values: dict[str, Any]) -> str:
@@ -139,7 +139,7 @@ def test_a_job_that_does_something_else_has_another_name() -> None:
     assert job({}) == job({"antiAffinity": "preferred"}) != job({"image": {"tag": "0.2.0"}})
 
 
-def test_the_usual_values_reach_both_kinds_of_pod() -> None:
+def test_common_values_apply_to_node_and_job_pods() -> None:
     manifests = rendered(ALL_OTHERWISE)
     for pod in (node_pod(manifests), *job_pods(manifests)):
         (container,) = pod["containers"]
@@ -173,7 +173,7 @@ def test_the_memory_request_defaults_to_the_limit(resources: dict[str, Any], mem
 # ------------------------------------------------------------------ upgrades
 
 
-@pytest.mark.parametrize("values", [{}, ALL_OTHERWISE | RESTORE | {"storage": {}}], ids=["defaults", "all otherwise"])
+@pytest.mark.parametrize("values", [{}, ALL_OTHERWISE | RESTORE | {"storage": {}}], ids=["defaults", "customized"])
 def test_a_release_of_the_first_chart_can_be_upgraded(values: dict[str, Any], tmp_path: Path) -> None:
     folder = shutil.copytree(CHART, tmp_path / "chart")
     defaults = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -284,7 +284,7 @@ def spaces(pods: Pods, pod: str) -> set[str]:
     return {space["name"] for space in listed.body["spaces"]}
 
 
-def test_its_pods_become_a_cluster(pods: Pods) -> None:
+def test_pods_form_a_cluster_and_bootstrap_is_idempotent(pods: Pods) -> None:
     install(pods, 3)
     (job,) = job_pods(rendered({"options": SMALL_DISK}))
     cluster_id = call(pods.url(NAMES[0]), "GET", "/admin/v1/cluster", key=OPERATOR_KEY).body["clusterId"]

@@ -177,7 +177,7 @@ def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
     assert [name for name in names if name.startswith(f"{sdk}typescript/")] == []
 
 
-def test_the_client_alone_is_a_wheel_that_needs_nothing_of_the_cluster(tmp_path: Path) -> None:
+def test_sdk_wheel_installs_without_the_server(tmp_path: Path) -> None:
     source, built = tmp_path / "sdk", tmp_path / "built"
     shutil.copytree(ROOT / "sdk", source, ignore=shutil.ignore_patterns("__pycache__", "typescript"))
     run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", built, source], tmp_path)

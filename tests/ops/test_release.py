@@ -40,7 +40,7 @@ def test_every_dependency_is_pinned_within_its_bounds(name: str, needed: list[st
         assert requirement.specifier.contains(versions[requirement.name]), f"{requirement}: run `make pins`"
 
 
-def test_the_list_of_changes_has_its_form() -> None:
+def test_changelog_headings_are_well_formed() -> None:
     headings = re.findall(r"^(##+) (.+)$", release.changelog(), re.MULTILINE)
     releases = [text for level, text in headings if level == "##"]
     assert {text for level, text in headings if level == "###"} <= KINDS
@@ -48,7 +48,7 @@ def test_the_list_of_changes_has_its_form() -> None:
     assert all(re.fullmatch(r"\[\d+\.\d+\.\d+\] - \d{4}-\d\d-\d\d", text) for text in dated)
 
 
-def test_what_is_left_to_do_before_a_release_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_release_check_reports_unfinished_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(release, "ROOT", tmp_path)
 
     def git(*arguments: str) -> None:

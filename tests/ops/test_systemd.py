@@ -27,7 +27,7 @@ def test_the_unit_is_valid(tmp_path: Path) -> None:
     assert UNIT.name not in ran.stderr, ran.stderr
 
 
-def test_it_is_given_little() -> None:
+def test_unit_has_a_low_exposure_score() -> None:
     command = ["systemd-analyze", "security", "--offline=true", "--no-pager", str(UNIT)]
     said = subprocess.run(command, capture_output=True, text=True, check=False, env={"LC_ALL": "C.UTF-8"}).stdout
     found = re.search(r"Overall exposure level for \S+: ([\d.]+)", said)

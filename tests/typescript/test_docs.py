@@ -37,7 +37,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_it_runs_and_prints_what_the_page_says(project: Path, name: str) -> None:
+def test_examples_print_the_documented_output(project: Path, name: str) -> None:
     with runstate.testing.server() as server:
         run(EXAMPLES[name], reader(server.environ(), "default"), project / name)
 

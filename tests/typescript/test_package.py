@@ -133,7 +133,7 @@ def test_the_package_has_no_runtime_dependencies(project: Path) -> None:
     assert manifest["peerDependenciesMeta"] == {name: {"optional": True} for name in manifest["peerDependencies"]}
 
 
-def test_without_the_prices_package_a_meter_with_a_budget_names_it(project: Path) -> None:
+def test_meter_with_a_budget_reports_the_missing_prices_package(project: Path) -> None:
     call = f"new (require('{NAME}').Meter)('openai', {{ budget: 5 }}).call('gpt-4o', Number, {{ inputTokens: 1 }})"
     printed = run("node", "--eval", f"{call}.catch((error) => console.log(error.message))", cwd=project)
     assert printed.endswith("or install @pydantic/genai-prices.\n")
@@ -147,9 +147,7 @@ def test_require_gets_the_es_module_unless_the_loader_cannot_load_one(project: P
 
 
 @pytest.mark.parametrize("version", ["installed", "20.19.0", "22"])
-def test_imported_required_and_bundled_it_renews_a_lease_while_the_event_loop_is_blocked(
-    programs: list[Path], version: str
-) -> None:
+def test_every_module_format_renews_leases_while_the_event_loop_is_blocked(programs: list[Path], version: str) -> None:
     node = "node" if version == "installed" else other_node(version)
     clean = {name: value for name, value in os.environ.items() if not name.startswith(("NODE_", "RUNSTATE_"))}
     with runstate.testing.server() as server, ThreadPoolExecutor(len(programs)) as pool:

@@ -25,6 +25,6 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_it_compiles_and_its_assertions_hold(project: Path, name: str) -> None:
+def test_example_compiles_and_runs(project: Path, name: str) -> None:
     with runstate.testing.server() as server:
         run(PROGRAMS[name], reader(server.environ(), "default"), project / name)

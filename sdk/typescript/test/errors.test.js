@@ -67,7 +67,7 @@ test('an outage is transient, but the error of a closed client is not', () => {
   assert.deepEqual(errors.map(isTransient), [true, true, true, false, false]);
 });
 
-test('a write may have been applied after an abort or an unknown outcome, but not after a refusal', () => {
+test('a write may have been applied after an abort or an unknown outcome, but not after a rejection', () => {
   const signal = AbortSignal.abort('shutdown');
   const errors = [
     'shutdown',

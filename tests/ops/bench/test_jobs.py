@@ -45,13 +45,13 @@ def test_counts_the_requests_and_log_operations_of_a_serial_worker() -> None:
 
 
 @pytest.mark.usefixtures("peers")
-def test_a_worker_that_exits_fails_the_turn_with_its_output() -> None:
+def test_a_worker_that_exits_fails_the_measurement_with_its_output() -> None:
     with pytest.raises(RuntimeError, match=r"(?s)the worker of with_celery exited.*no-such-pool"):
         celery_turn(["--pool=no-such-pool"], SIZES)
 
 
 @pytest.mark.parametrize("results", [[0, 1], [0, 2, 1], [0, 1, None]], ids=["lost", "swapped", "empty"])
-def test_a_wrong_result_fails_the_turn(results: list[int | None]) -> None:
+def test_a_wrong_result_fails_the_measurement(results: list[int | None]) -> None:
     class Caller:
         def ask(self, *arguments: Any, **options: Any) -> Reply:
             return Reply(results, seconds=1.0)

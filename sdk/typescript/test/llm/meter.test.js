@@ -130,7 +130,7 @@ describe('meter.fetch', { concurrency: true }, () => {
     });
   }
 
-  it('refuses a call before the provider sees it', async (t) => {
+  it('rejects a call before the provider sees it', async (t) => {
     const { rs, post, provider } = await start(t);
     const refused = async (...args) => String(refusalOf(await post(...args)));
     assert.match(await refused({ model: 'unheard-of' }), /^ConfigError: model 'unheard-of' has no known price/);

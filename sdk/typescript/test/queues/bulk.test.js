@@ -158,7 +158,7 @@ describe('jobs that were admitted together', { concurrency: true }, () => {
     assert.deepEqual(await results(), [1, 1, 1, 1, 1]);
   });
 
-  it('keep their attempts if a wrapper refuses them, after which the worker takes one at a time', async (t) => {
+  it('keep their attempts if a wrapper rejects them, after which the worker takes one at a time', async (t) => {
     const { rs, client, work, results, sent, warned } = await startWithJobs(t, range(5));
     await rs.setup({ budgets: { llm: { limit: 1 } } });
     const llm = rs.scope(await rs.runId()).budget('llm');

@@ -101,7 +101,7 @@ describe('a queue call', { concurrency: true }, () => {
     await assert.rejects(review('c.ts'), StoppedError);
   });
 
-  it("waits for room in a full backlog, for up to the client's timeout", async (t) => {
+  it("waits while the backlog is full, for up to the client's timeout", async (t) => {
     const { server, rs, serve, proxied } = await start(t);
     await rs.mailboxes.ensure('reviews', { backlogLimit: 1 });
     await rs.queue('reviews', (path) => path).send('a.ts');

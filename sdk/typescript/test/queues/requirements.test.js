@@ -198,7 +198,7 @@ for (const kind of ['serve', 'consume']) {
 
   describe(`a wrapped handler of ${kind}`, { concurrency: true }, () => {
     for (const verb of ['budget', 'slots']) {
-      it(`uses no attempt while ${verb} refuses it, and is retried after growing pauses`, async (t) => {
+      it(`uses no attempt while ${verb} rejects it, and is retried after growing pauses`, async (t) => {
         const { rs, run, work, warned } = await startWithTask(t);
         await rs.setup({ slots: { gpu: { max: 1 } } });
         const [money, slot] = [await run.budget('llm').reserve({ amount: 1 }), await run.pool('gpu').acquire()];
@@ -218,7 +218,7 @@ for (const kind of ['serve', 'consume']) {
       assert.equal(await work(rs.budget('llm', String, { reserve: 1 })), 'SUCCEEDED');
     });
 
-    it('uses an attempt if the refusal comes from inside the handler', async (t) => {
+    it('uses an attempt if the rejection comes from inside the handler', async (t) => {
       const { rs, work } = await startWithTask(t);
       assert.equal(await work(() => rs.budget('llm', String, { reserve: 2 })()), 'FAILED');
     });

@@ -217,7 +217,7 @@ describe('a failed job', () => {
     await assert.rejects(job.retry(), { name: 'ConflictError' });
   });
 
-  it('has its place in an aligned gather, is listed, and is retried with the others', async (t) => {
+  it('keeps its position in an aligned gather, is listed, and is retried with the others', async (t) => {
     const { pages, bug } = await crawler(t);
     const inputs = range(70).map((page) => ({ page }));
     const outcomes = await pages.gather(inputs, { returnExceptions: true });

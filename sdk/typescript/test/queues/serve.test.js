@@ -64,7 +64,7 @@ describe('a worker process', { concurrency: true }, () => {
     assert.equal(await job.result({ timeout: 20 }), 1);
   });
 
-  it('exits after a third Ctrl-C if the cluster does not answer', async (t) => {
+  it('exits after a third Ctrl-C if the cluster does not respond', async (t) => {
     const { server, rs, proxied } = await start(t);
     const { proxy } = await proxied();
     await rs.queue('reviews', { attempts: 1 }).send('a.ts');

@@ -26,7 +26,7 @@ describe('purging', { concurrency: true }, () => {
     assert.equal((await rs.scopes.purge()).purged, 1);
   });
 
-  test('clients that missed the end of a purged run stop and repeat no work', async (t) => {
+  test('clients that missed the end of a purged run stop and rerun no work', async (t) => {
     const server = await startServer(t);
     const clients = Array.from({ length: 4 }, () => server.client({ run: 'nightly' }));
     const [owner, caller, worker, finisher] = clients;

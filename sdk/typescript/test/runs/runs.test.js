@@ -62,7 +62,7 @@ describe('runs', { concurrency: true }, () => {
     });
   }
 
-  test('a client learns from a refused call that another one stopped the run', async (t) => {
+  test('a client learns from a rejected call that another one stopped the run', async (t) => {
     const server = await startServer(t);
     const worker = server.client();
     await worker.runId();

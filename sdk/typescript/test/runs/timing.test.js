@@ -219,7 +219,7 @@ describe('timers', { concurrency: true }, () => {
 });
 
 describe('barriers', { concurrency: true }, () => {
-  test('a key counts once, and a new key after the release is refused', async (t) => {
+  test('a key counts once, and a new key after the release is rejected', async (t) => {
     const { barriers } = await (await startServer(t)).client().scopes.create();
     const barrier = await barriers.create({ target: 2 });
     await barrier.arrive({ key: 'a' });

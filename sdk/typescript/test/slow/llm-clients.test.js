@@ -141,7 +141,7 @@ for (const api of ['chat', 'messages']) {
   const call = CALLS[api];
 
   describe(`the ${api} client`, () => {
-    it('throws a refusal without retrying it', async (t) => {
+    it('throws the error of the meter without retrying', async (t) => {
       const started = await start(t, { budget: '0.01' });
       for (const stream of [false, true]) {
         const error = await call(started, { max_tokens: 20_000, stream }).catch((error) => error);
@@ -154,7 +154,7 @@ for (const api of ['chat', 'messages']) {
       assert.deepEqual([started.attempts.length, (await stats()).requests], [3, 0]);
     });
 
-    it('gets a refusal after half of its timeout, and can abort the wait', async (t) => {
+    it('is rejected by the meter after half of its timeout, and can abort the wait', async (t) => {
       const started = await start(t, { concurrency: 1 });
       const free = await occupy(started.meter);
       const refusal = await call(started, {}, { timeout: 4000 }).catch(refusalOf);

@@ -19,7 +19,7 @@ async function startRawNode(t, handler) {
 
 describe('failover', { concurrency: true }, () => {
   for (const fault of ['reset', 'hang', { status: 502 }, { status: 503 }, { status: 504 }]) {
-    it(`repeats a write on another node with the same key after ${fault.status ?? fault}`, async (t) => {
+    it(`retries a write on another node with the same key after ${fault.status ?? fault}`, async (t) => {
       const [bad, good] = [await startNode(t, () => fault), await startNode(t, () => json(201, { id: 'r1' }))];
       const reply = await transportTo(t, [bad, good]).request(WRITE);
       assert.deepEqual([reply.body, reply.inDoubt], [{ id: 'r1' }, true]);
@@ -28,7 +28,7 @@ describe('failover', { concurrency: true }, () => {
     });
   }
 
-  it('repeats a request whose response was cut off', async (t) => {
+  it('retries a request whose response was cut off', async (t) => {
     const bad = await startRawNode(t, (_, response) => {
       response.writeHead(200, { 'content-length': 100 }).write('{"id":', () => response.destroy());
     });
@@ -63,7 +63,7 @@ describe('failover', { concurrency: true }, () => {
     assert.equal((await transport.request(WRITE)).inDoubt, false);
   });
 
-  it('does not repeat a request that a node rejected', async (t) => {
+  it('does not retry a request that a node rejected', async (t) => {
     const error = { code: 'RATE_LIMITED', message: 'slow down', requestId: 'q1', details: { limit: 5 } };
     const node = await startNode(t, () => json(429, { error }, { 'retry-after': '1.5' }));
     const expected = { ...error, name: 'RateLimitError', status: 429, retryAfter: 1.5, outcomeUnknown: false };

@@ -41,7 +41,7 @@ describe('a cached lookup', { concurrency: true }, () => {
     import { SingleFlightCache } from './dist/runtime/single-flight.js';
     const cache = new SingleFlightCache();`;
 
-  it('is shared, survives the abort of one caller, and is repeated after a failure', async () => {
+  it('is shared, survives the abort of one caller, and is retried after a failure', async () => {
     const [cache, controller, found] = [new SingleFlightCache(), new AbortController(), deferred()];
     await assert.rejects(cache.get(['gpu'], () => Promise.reject(new Error('outage'))));
     const [first, second] = [

@@ -20,7 +20,7 @@ async function exhaust(call) {
 }
 
 for (const featureLevel of ['highest', 1]) {
-  describe(`budget: what a call is charged at feature level ${featureLevel}`, { concurrency: true }, () => {
+  describe(`budget: the charge of a call at feature level ${featureLevel}`, { concurrency: true }, () => {
     const reporting = (amounts, end) => () => (amounts.forEach((amount) => reportCost(amount)), end());
     const respond = (usd) => () => ({ usd });
     const throwing = (error) => () => Promise.reject(error);

@@ -8,7 +8,7 @@ import { gated, startClient } from '../support/verbs.js';
 const daily = { max: 5, per: 'day', mode: 'SLIDING' };
 
 describe('limit and take', { concurrency: true }, () => {
-  it('delays a call until the window has room', async (t) => {
+  it('delays a call until the window has capacity', async (t) => {
     const { rs, server, holds } = await startClient(t);
     const search = rs.limit('search', (query) => query, { max: 2, per: 'minute', mode: 'SLIDING', timeout: '10m' });
     assert.deepEqual(await Promise.all(['a', 'b'].map(search)), ['a', 'b']);

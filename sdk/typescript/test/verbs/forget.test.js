@@ -42,7 +42,7 @@ describe('forget', () => {
   });
 });
 
-describe('once does not repeat, until it is forgotten, work that', () => {
+describe('once does not rerun, until forget is called, work that', () => {
   for (const [what, work, name] of [
     ['threw NonRetryableError', () => Promise.reject(new NonRetryableError('gone')), 'OnceFailedError'],
     ['returned too much', () => 'x'.repeat(70_000), 'ResultTooLargeError'],

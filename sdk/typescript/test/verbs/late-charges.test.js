@@ -30,7 +30,7 @@ describe('a late charge', { concurrency: true }, () => {
     await server.advance(90_000);
   }
 
-  it('needs no new work if its reservation is gone', async (t) => {
+  it('succeeds without a new reservation if its own is gone', async (t) => {
     const fault = on(/\/(reserve|scopes)$/, rejection(507, 'RESOURCE_EXHAUSTED'));
     const { balance, server } = await call(t, { fault, before: outlastReservation });
     assert.deepEqual([await balance(), server.warnings], [{ spent: 3, reserved: 0 }, []]);
@@ -69,7 +69,7 @@ describe('a late charge', { concurrency: true }, () => {
     }
   }
 
-  it('is made without the hold if the reservation of that is gone', async (t) => {
+  it('is sent without the hold if the reservation is gone', async (t) => {
     const fault = on(/settle$/, rejection(404, 'NOT_FOUND'));
     const { balance } = await call(t, {
       options: { onExpiry: 'charge' },

@@ -127,7 +127,7 @@ describe('a merged request that gets no response', { concurrency: true }, () => 
   });
 
   for (const fault of ['reset', 'lose-response']) {
-    it(`to end is repeated after a ${fault}, and charges once`, async (t) => {
+    it(`to end is retried after a ${fault}, and charges once`, async (t) => {
       const fn = t.mock.fn(() => RESULT);
       const { wrapper, proxy, holds, balance } = await startStack(t, ALL, fn, { retries: 0 });
       proxy.fault = nextRequest('/calls/end', fault);

@@ -25,7 +25,7 @@ describe('once: which calls share a result', { concurrency: true }, () => {
     for (const id of [...ids, ...ids]) assert.deepEqual(await load(id), { id });
   });
 
-  it('tells an object apart by its position, but not by the order of its properties', async (t) => {
+  it('keys an object by its argument position, but not by its property order', async (t) => {
     const { rs } = await startClient(t);
     let calls = 0;
     const find = rs.once(() => ++calls, { name });
@@ -355,7 +355,7 @@ describe('once: faults and the end of the run', { concurrency: true }, () => {
     assert.deepEqual(await Promise.all([first, second]), ['found', 'found']);
   });
 
-  it('pauses between polls that a node answers immediately', async (t) => {
+  it('pauses between polls that return immediately', async (t) => {
     const { rs, proxied } = await startClient(t);
     const [work, { proxy, client }] = [gated(), await proxied()];
     const first = rs.once(work, { name })();
