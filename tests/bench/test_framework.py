@@ -24,7 +24,7 @@ def rates(*values: float) -> Turn:
     return lambda: {"rate": next(remaining)}
 
 
-def test_sides_take_turns_in_alternating_order_with_the_control_between_them() -> None:
+def test_sides_alternate_with_the_control_between_them() -> None:
     order: list[str] = []
 
     def note(name: str, value: object) -> Callable:

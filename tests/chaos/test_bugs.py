@@ -30,7 +30,7 @@ assert changed and not added, (changed, added)
 
 
 @pytest.mark.parametrize("name", BUGS)
-def test_a_bug_replaces_a_function_that_is_there(name: str) -> None:
+def test_each_bug_patches_an_existing_function(name: str) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", CHANGED, name], env=tree_environ(), capture_output=True, text=True, check=False
     )

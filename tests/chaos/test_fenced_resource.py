@@ -6,7 +6,7 @@ from chaos.testbed.background_loop import BackgroundLoop
 from chaos.testbed.fenced_resource import FencedResource, write
 
 
-def test_it_accepts_only_generations_that_do_not_fall() -> None:
+def test_rejects_writes_with_a_lower_generation() -> None:
     with BackgroundLoop() as background:
         guard = FencedResource(background)
         asked = [("k", 2, "a"), ("k", 1, "b"), ("k", 2, "a"), ("other", 1, "b"), ("k", 3, "b")]

@@ -52,7 +52,7 @@ THEN = [acquired(B, 35, 60, 2, 0), released(B, 70, 80, 2, 0)]
         ),
     ],
 )
-def test_it_finds_an_order(history: list[Request]) -> None:
+def test_accepts_linearizable_claim_histories(history: list[Request]) -> None:
     assert not list(claims_are_linearizable(map(of_the_key, history)))
 
 
@@ -70,7 +70,7 @@ def test_it_finds_an_order(history: list[Request]) -> None:
         pytest.param([FIRST[1], acquired(A, 60, 70, 1, 0)], id="released before it was acquired"),
     ],
 )
-def test_it_finds_none_where_there_is_none(history: list[Request]) -> None:
+def test_rejects_non_linearizable_claim_histories(history: list[Request]) -> None:
     assert len(list(claims_are_linearizable(map(of_the_key, history)))) == 1
 
 
@@ -81,7 +81,7 @@ OPERATIONS = st.lists(
 
 
 @given(OPERATIONS)
-def test_it_agrees_with_trying_every_order(drawn: list[tuple[int, int, bool, int]]) -> None:
+def test_search_agrees_with_brute_force(drawn: list[tuple[int, int, bool, int]]) -> None:
     def write(value: int) -> Any:
         return lambda state: value
 
@@ -103,7 +103,7 @@ def test_it_agrees_with_trying_every_order(drawn: list[tuple[int, int, bool, int
     assert (find_violation(history, 0) is None) == any(map(explains, permutations(history)))
 
 
-def test_a_long_history_takes_no_long_time() -> None:
+def test_search_handles_thousands_of_operations() -> None:
     """Four busy clients on one register produce thousands of operations, few of which overlap."""
     history = [Operation(at, at + 35, lambda state, value=at: value) for at in range(0, 20_000, 10)]  # type: ignore[misc]
     assert find_violation(history, 0) is None

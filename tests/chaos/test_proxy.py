@@ -53,7 +53,7 @@ def hears_nothing(end: socket.socket) -> bool:
         end.settimeout(10)
 
 
-def test_a_cut_way_keeps_what_it_is_given_and_the_other_way_goes_on(link: Link, server: socket.socket) -> None:
+def test_one_way_partition_delays_only_that_direction(link: Link, server: socket.socket) -> None:
     with dial(link) as near, server.accept()[0] as far:
         far.settimeout(10)
         near.sendall(b"one")
@@ -77,7 +77,7 @@ def test_a_stalled_request_arrives_whole_after_its_client_is_disconnected(link: 
         assert late.recv(1000, socket.MSG_WAITALL) == request
 
 
-def test_nobody_gets_through_a_cut_wire(link: Link, server: socket.socket) -> None:
+def test_partition_closes_new_connections(link: Link, server: socket.socket) -> None:
     link.downstream.cut()
     with dial(link) as near:
         near.sendall(b"hello")
@@ -87,7 +87,7 @@ def test_nobody_gets_through_a_cut_wire(link: Link, server: socket.socket) -> No
         assert hears_nothing(far)  # no data from the earlier connection
 
 
-def test_a_lossy_way_is_slow_and_loses_nothing(link: Link, server: socket.socket) -> None:
+def test_packet_loss_drops_no_data(link: Link, server: socket.socket) -> None:
     link.upstream.loss, link.upstream.delay_s = 0.3, 0.001
     sent = bytes(range(256)) * 400
     with dial(link) as near, server.accept()[0] as far:
@@ -129,7 +129,7 @@ def test_a_partition_of_two_nodes_cuts_every_path_between_them(tmp_path: Path) -
                     assert far.recv(len(frame), socket.MSG_WAITALL) == frame
 
 
-def test_no_connection_outlives_the_loop_that_serves_it() -> None:
+def test_stopping_the_loop_closes_its_connections() -> None:
     kept: list[asyncio.StreamWriter] = []
     handled = threading.Event()
 

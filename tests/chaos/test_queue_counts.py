@@ -8,7 +8,7 @@ from runstate_statemachine.primitives.queues.records import FAILURE_COUNTS, READ
 from tests.statemachine.support.driver import Driver
 
 
-def test_a_sum_that_is_wrong_is_told() -> None:
+def test_detects_a_wrong_message_count() -> None:
     driver, recount = Driver(), QueueCountChecker()
     box = driver.do("mailboxes.create", name="jobs")["id"]
     run, over = (driver.do("scopes.create")["id"] for _ in range(2))

@@ -43,7 +43,7 @@ def outcome(*verdicts: Verdict) -> Outcome:
     )
 
 
-def test_it_tells_the_run_in_numbers() -> None:
+def test_summary_reports_faults_throughput_and_leadership() -> None:
     facts = summary(outcome(Verdict("all is well", [])))
     assert facts["held"]
     assert facts["command"] == 'python -m chaos --seed 7 --seconds 60 --faults "leader killed" --bug lose-a-wake'
@@ -53,7 +53,7 @@ def test_it_tells_the_run_in_numbers() -> None:
     assert [(one["state"], one["to"]) for one in facts["leadership"]["n1"]] == [("leads", 1.0), ("silent", 2.0)]
 
 
-def test_the_picture_is_a_picture_and_the_page_quotes_what_it_shows(tmp_path: Path) -> None:
+def test_timeline_is_well_formed_and_violations_are_escaped(tmp_path: Path) -> None:
     broken = outcome(Verdict("all is well", ["<script>alert(1)</script>"]))
     ElementTree.fromstring(timeline_svg(summary(broken)))
     page = write_report(broken, tmp_path).read_text()
@@ -62,7 +62,7 @@ def test_the_picture_is_a_picture_and_the_page_quotes_what_it_shows(tmp_path: Pa
     assert json.loads((tmp_path / "report.json").read_text())["held"] is False
 
 
-def test_both_reports_say_what_was_skipped(tmp_path: Path) -> None:
+def test_html_and_json_reports_list_skipped_workers(tmp_path: Path) -> None:
     without_node = outcome(Verdict("all is well", []))
     without_node.skipped.append("the Node worker: node is not on PATH")
     assert "Skipped the Node worker: node is not on PATH" in write_report(without_node, tmp_path).read_text()
@@ -70,7 +70,7 @@ def test_both_reports_say_what_was_skipped(tmp_path: Path) -> None:
     assert (facts["held"], facts["skipped"]) == (True, without_node.skipped)
 
 
-def test_a_verdict_takes_lines_and_failed_assertions() -> None:
+def test_verdict_collects_violations_and_exceptions() -> None:
     def fails() -> None:
         raise AssertionError("two owners")
 

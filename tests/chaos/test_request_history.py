@@ -107,7 +107,7 @@ TASKS = [
         pytest.param([request(A, "scope.create", 1, 2, key=None)], id="an unknown outcome without a key"),
     ],
 )
-def test_it_accepts_what_may_happen(history: list[Request]) -> None:
+def test_accepts_valid_histories(history: list[Request]) -> None:
     check_history(history)
 
 
@@ -142,6 +142,6 @@ def test_it_accepts_what_may_happen(history: list[Request]) -> None:
         ),
     ],
 )
-def test_it_sees_what_must_not_happen(history: list[Request]) -> None:
+def test_rejects_invalid_histories(history: list[Request]) -> None:
     with pytest.raises(AssertionError):
         check_history(history)

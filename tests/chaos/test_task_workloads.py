@@ -20,7 +20,7 @@ def ended(at: float, task: str) -> Observation:
     return fact(at, "admission.gave", task=task, hold=task)
 
 
-def test_tasks_one_after_the_other_pass_no_ceiling() -> None:
+def test_accepts_sequential_admissions() -> None:
     facts = [one for number in range(5) for one in (began(number, f"t{number}"), ended(number + 0.9, f"t{number}"))]
     assert not list(admission.check(evidence(*facts)))
 
@@ -46,7 +46,7 @@ def test_tasks_one_after_the_other_pass_no_ceiling() -> None:
         ),
     ],
 )
-def test_a_ceiling_that_is_passed_is_seen(said: str, facts: list[Observation]) -> None:
+def test_detects_admission_beyond_a_limit(said: str, facts: list[Observation]) -> None:
     found = list(admission.check(evidence(*facts)))
     assert any(said in one for one in found), found
 
@@ -66,7 +66,7 @@ def given(at: float, asked: float) -> Observation:
     return fact(at, "groups.given", task="c", asked_ns=int(asked * SECOND))
 
 
-def test_a_group_that_is_decided_with_enough_is_no_anomaly() -> None:
+def test_accepts_a_group_decided_at_its_threshold() -> None:
     assert not list(groups.check(evidence(*MEMBERS, *ENOUGH, decided(3), decided(4), given(3.1, asked=2.9))))
 
 
@@ -81,7 +81,7 @@ def test_a_group_that_is_decided_with_enough_is_no_anomaly() -> None:
         pytest.param([*ENOUGH, decided(3), given(5, asked=4)], id="handed out after the end"),
     ],
 )
-def test_a_group_that_ends_wrongly_is_seen(facts: list[Observation]) -> None:
+def test_detects_a_wrong_group_decision(facts: list[Observation]) -> None:
     assert list(groups.check(evidence(*MEMBERS, *facts)))
 
 
@@ -104,19 +104,19 @@ ASKED = fact(1, "timers.asked", name="wake")
         pytest.param([fired(5), fired(5, timer="u")], False, id="two timers of one name"),
     ],
 )
-def test_a_timer_that_fires_wrongly_is_seen(facts: list[Observation], held: bool) -> None:
+def test_detects_early_or_inconsistent_timer_firings(facts: list[Observation], held: bool) -> None:
     found = list(timers.check(evidence(ASKED, *facts)))
     assert (not found) == held, found
 
 
-def test_a_wall_clock_that_was_put_forward_wakes_early() -> None:
+def test_accepts_an_early_firing_after_a_forward_clock_step() -> None:
     early = fired(3)
     stepped = replace(early, wall_ahead_ns=2 * SECOND)
     assert list(timers.check(evidence(ASKED, early)))
     assert not list(timers.check(evidence(ASKED, stepped)))
 
 
-def test_a_second_firing_is_seen_by_its_event() -> None:
+def test_detects_a_duplicate_timer_event() -> None:
     event = {"type": "timer.fired", "aggregate": {"id": "t"}}
     assert not list(timers.check(evidence(events=[event])))
     assert list(timers.check(evidence(events=[event, event])))

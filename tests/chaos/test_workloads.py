@@ -39,7 +39,7 @@ def refused(at: float, owner: str, believes: bool) -> Observation:
 TAKEN_OVER = [owned(1, "a", 1), wrote(2, "a", 1), owned(5, "b", 2), wrote(6, "b", 2), wrote(7, "a", 1, accepted=False)]
 
 
-def test_a_late_owner_that_is_refused_is_no_anomaly() -> None:
+def test_accepts_a_fenced_former_owner() -> None:
     assert not list(claims.check(evidence(*TAKEN_OVER, refused(7, "a", believes=False))))
 
 
@@ -53,7 +53,7 @@ def test_a_late_owner_that_is_refused_is_no_anomaly() -> None:
         pytest.param([*TAKEN_OVER, refused(7, "a", believes=True)], id="taken from a living owner"),
     ],
 )
-def test_two_owners_are_seen(facts: list[Observation]) -> None:
+def test_detects_two_owners_of_a_claim(facts: list[Observation]) -> None:
     assert list(claims.check(evidence(*facts)))
 
 
@@ -69,18 +69,18 @@ def result(at: float, kind: str, who: str) -> Observation:
 
 
 @pytest.mark.parametrize(("kind", "check"), [("once", once.check), ("queue", queue.check)])
-def test_one_result_is_all_that_counts(kind: str, check: Any) -> None:
+def test_allows_reexecution_but_only_one_result(kind: str, check: Any) -> None:
     again = [did(1, kind, "dies"), did(2, kind, "b", 2), result(3, kind, "b"), result(9, kind, "b")]
     assert not list(check(evidence(*again)))
     assert list(check(evidence(*again, result(10, kind, "dies")))), "two results"
     assert list(check(evidence(did(1, kind, "a"), result(2, kind, "x")))), "a result without an execution"
 
 
-def test_an_attempt_in_two_hands_is_seen() -> None:
+def test_detects_an_attempt_delivered_twice() -> None:
     assert list(queue.check(evidence(did(1, "queue", "a"), did(2, "queue", "b"))))
 
 
-def test_a_task_that_is_handed_out_after_its_end_was_told_is_seen() -> None:
+def test_detects_delivery_after_an_acknowledged_cancellation() -> None:
     told = fact(2, "cancel.told", task="t")
     assert not list(cancel.check(evidence(told, fact(3, "cancel.given", task="t", asked_ns=int(1.9 * SECOND)))))
     assert not list(cancel.check(evidence(told, fact(3, "cancel.given", task="other", asked_ns=3 * SECOND))))
@@ -98,7 +98,7 @@ def gave(at: float, hold: str) -> Observation:
     return fact(at, "pool.gave", hold=hold)
 
 
-def test_a_pool_that_gives_too_much_is_seen() -> None:
+def test_detects_an_exceeded_pool_capacity() -> None:
     full = [took(1, "a", 2), took(1, "b", 1)]
     assert not list(pool.check(evidence(*full, gave(2, "a"), took(2.1, "c", 2))))
     assert list(pool.check(evidence(*full, took(1.5, "c", 1), gave(2, "a"))))
@@ -114,7 +114,7 @@ def units(number: int, asked: float, at: float) -> list[Observation]:
     return [fact(at, "quota.took", asked_ns=int(asked * SECOND)) for _ in range(number)]
 
 
-def test_a_quota_that_gives_too_much_is_seen() -> None:
+def test_detects_an_exceeded_quota() -> None:
     window = units(quota.UNITS, 1, 1.1)
     assert not list(quota.check(evidence(*window, *units(quota.UNITS, 1.2, 5.2))))
     assert list(quota.check(evidence(*window, *units(1, 1.2, 2))))
@@ -142,12 +142,12 @@ def spends(use: str, at: float, minor: int | None, known: bool = True) -> list[O
         pytest.param(40, [*spends("a", 1, 30), *spends("b", 2, 20, known=False)], False, id="died, charged in part"),
     ],
 )
-def test_the_books_balance(spent: int, facts: list[Observation], held: bool) -> None:
+def test_budget_spending_must_match_the_charges(spent: int, facts: list[Observation], held: bool) -> None:
     found = list(budget.check(evidence(*facts, budgets={"b": {"spentMinor": str(spent)}})))
     assert (not found) == held, found
 
 
-def test_more_than_there_is_in_a_budget_is_seen() -> None:
+def test_detects_an_exceeded_budget() -> None:
     def found(facts: list[Observation], spent: int) -> list[str]:
         return list(budget.check(evidence(*facts, budgets={"b": {"spentMinor": str(spent)}})))
 
@@ -157,7 +157,7 @@ def test_more_than_there_is_in_a_budget_is_seen() -> None:
     assert found([one for number in range(14) for one in spends(f"pays {number}", number, 39)], 14 * 39)
 
 
-def test_a_budget_that_the_cluster_forgot_is_seen() -> None:
+def test_detects_a_lost_budget() -> None:
     assert list(budget.check(evidence(*spends("a", 1, 30))))
 
 
@@ -177,13 +177,13 @@ EVENTS.insert(3, {"eventId": "evt_3x", "type": "task.started"})  # outside the w
         ("23", True),  # its worker died
     ],
 )
-def test_a_stream_with_a_gap_a_double_or_a_step_back_is_seen(seen: str, held: bool) -> None:
+def test_detects_lost_duplicated_or_reordered_events(seen: str, held: bool) -> None:
     facts = [fact(at, "watch.saw", event=f"evt_{number}") for at, number in enumerate(seen)]
     found = list(watch.check(evidence(*facts, events=EVENTS)))
     assert (not found) == held, found
 
 
-def test_an_event_that_never_happened_is_seen() -> None:
+def test_detects_an_invented_event() -> None:
     facts = [fact(at, "watch.saw", event=event) for at, event in enumerate(["evt_2", "evt_2x", "evt_3"])]
     assert list(watch.check(evidence(*facts, events=EVENTS)))
 
@@ -195,7 +195,7 @@ def ended(kind: str, began: float, at: float, trouble: str = "") -> Observation:
     return fact(at, "round.ended", kind=kind, lane=0, began_ns=int(began * SECOND), trouble=trouble)
 
 
-def test_who_stands_still_after_the_faults_is_seen() -> None:
+def test_detects_a_workload_stalled_after_the_faults() -> None:
     well, healed_ns = [ended(kind, 11, 12) for kind in ROUNDS], 10 * SECOND
     assert list(check_liveness(evidence(*well, healed_ns=healed_ns))), "no events"
     well.append(fact(11, "watch.saw", event="evt_1"))
@@ -234,5 +234,5 @@ def test_results_must_cross_languages_in_both_directions(results: list[tuple[str
     assert len(list(node_worker.check(evidence(*facts)))) == violations
 
 
-def test_an_answer_that_no_fault_explains_is_seen() -> None:
+def test_detects_an_unexpected_error() -> None:
     assert list(check_expected_errors(evidence(fact(1, "round.surprise", kind="once", error="InternalError()"))))
