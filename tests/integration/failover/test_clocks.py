@@ -88,7 +88,7 @@ class Timed:
 
 @pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS, YEARS_MS], ids=["+1 h", "-1 h", "+75 years"])
 @pytest.mark.parametrize("when", ["at election", "within a term"])
-def test_a_leader_whose_clock_is_wrong_ends_nothing(tmp_path: Path, step_ms: int, when: str) -> None:
+def test_wrong_leader_clock_expires_nothing_early(tmp_path: Path, step_ms: int, when: str) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         wrong = cluster.nodes[0]
         if when == "at election":

@@ -21,7 +21,7 @@ DEATHS = 4
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
-def test_no_event_is_lost_doubled_or_reordered(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_no_event_is_lost_duplicated_or_reordered(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     start = space.do(cluster.leader(), "GET", "/watch?waitSeconds=0")["nextCursor"]
     with (
         Load(space, tmp_path / "load", idle_ms=0) as load,

@@ -59,7 +59,7 @@ SHORT_LOG = {"log_kept_entries": 0}
     ],
     indirect=["cluster"],
 )
-def test_nothing_acknowledged_is_lost(
+def test_acknowledged_writes_survive_kills(
     cluster: Cluster, space: Space, tmp_path: Path, choices: Sequence[Choice], times: int
 ) -> None:
     with Load(space, tmp_path / "load") as load:
@@ -97,7 +97,7 @@ AT_APPLY = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("points", [AT_COMMIT, AT_APPLY], ids=["commit", "apply"])
-def test_nothing_is_lost_by_death_at_the_worst_moment(
+def test_acknowledged_writes_survive_crashes_at_failpoints(
     cluster: Cluster, space: Space, tmp_path: Path, points: dict[str, str]
 ) -> None:
     with Load(space, tmp_path / "load", idle_ms=0) as load:

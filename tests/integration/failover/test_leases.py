@@ -36,7 +36,7 @@ def _acquire(scope: str, key: str) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(600)
-def test_thousands_lapse_and_the_renewed_are_kept_over_a_leaders_death(cluster: Cluster, space: Space) -> None:
+def test_renewed_leases_survive_mass_expiry_during_failover(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     first, second = (node for node in cluster.nodes if node is not leader)
     scope = space.do(first, "PUT", "/runs/leases", {})["id"]
@@ -70,9 +70,7 @@ def test_thousands_lapse_and_the_renewed_are_kept_over_a_leaders_death(cluster: 
 
 
 @pytest.mark.timeout(600)
-def test_over_many_failovers_a_renewed_lease_is_never_lost_and_an_unrenewed_one_ends_in_time(
-    cluster: Cluster, space: Space
-) -> None:
+def test_only_unrenewed_lease_expires_across_repeated_failovers(cluster: Cluster, space: Space) -> None:
     scope = space.do(cluster.nodes[0], "PUT", "/runs/failovers", {})["id"]
     owner = {"scopeId": scope, "holder": "h", "holderSession": "s"}
     kept = space.do(cluster.nodes[0], "POST", "/claims", {**owner, "key": "kept", "leaseSeconds": SHORT_SECONDS})

@@ -50,7 +50,7 @@ def _answers(connections: list[OpenConnection]) -> list[Reply]:
     return answers
 
 
-def test_a_woken_leader_serves_no_stale_read_and_takes_no_write_alone(cluster: Cluster, space: Space) -> None:
+def test_resumed_leader_serves_no_stale_read_and_commits_nothing_alone(cluster: Cluster, space: Space) -> None:
     paused = cluster.leader()
     others = [node for node in cluster.nodes if node is not paused]
     scope = space.do(paused, "PUT", "/runs/pause", {})["id"]
@@ -81,7 +81,7 @@ def test_a_woken_leader_serves_no_stale_read_and_takes_no_write_alone(cluster: C
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_a_leader_alone_acknowledges_nothing_and_answers_no_read(cluster: Cluster, space: Space) -> None:
+def test_leader_without_quorum_serves_no_write_or_read(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     followers = [node for node in cluster.nodes if node is not leader]
     scope = space.do(leader, "PUT", "/runs/alone", {})["id"]
@@ -105,7 +105,7 @@ def test_a_leader_alone_acknowledges_nothing_and_answers_no_read(cluster: Cluste
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_a_lease_renewed_through_a_follower_outlives_the_leaders_pause(cluster: Cluster, space: Space) -> None:
+def test_lease_renewed_through_follower_survives_leader_pause(cluster: Cluster, space: Space) -> None:
     paused = cluster.leader()
     others = [node for node in cluster.nodes if node is not paused]
     scope = space.do(paused, "PUT", "/runs/pause", {})["id"]

@@ -20,7 +20,7 @@ def _ask(pool: ThreadPoolExecutor, space: Space, node: Node, method: str, path: 
     return pool.submit(space.call, node, method, path, body, within_seconds=WAIT_MS / 1000 + 10)
 
 
-def test_polls_outlive_the_leader(cluster: Cluster, space: Space) -> None:
+def test_long_polls_survive_failover(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     first, second = (node for node in cluster.nodes if node is not leader)
     scope = space.do(leader, "PUT", "/runs/polls", {})["id"]
@@ -40,7 +40,7 @@ def test_polls_outlive_the_leader(cluster: Cluster, space: Space) -> None:
         assert [event["type"] for event in events.result(5).body["events"]] == ["once.completed"]
 
 
-def test_a_line_outlives_the_leader_and_passes_over_the_dead(cluster: Cluster, space: Space) -> None:
+def test_wait_queue_survives_failover_and_skips_dead_waiters(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     first, second = (node for node in cluster.nodes if node is not leader)
     scope = space.do(leader, "PUT", "/runs/lines", {})["id"]

@@ -39,7 +39,7 @@ def term(nodes: list[Node]) -> int:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_stall_is_no_election_storm_and_loses_nothing(
+def test_stall_causes_no_election_storm_or_lost_write(
     cluster: Cluster, space: Space, tmp_path: Path, role: str
 ) -> None:
     victim = cluster.followers()[0]

@@ -51,9 +51,7 @@ def settled(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_leader_that_dies_at_the_due_time_fires_nothing_twice_and_leaves_nothing_out(
-    cluster: Cluster, space: Space
-) -> None:
+def test_timers_fire_once_when_leader_dies_at_due_time(cluster: Cluster, space: Space) -> None:
     """The leader is killed within 50 ms of the due time of many timers, which no client polls."""
     for offset_s in (-0.03, 0.0, 0.03):
         leader = cluster.leader()
@@ -84,7 +82,7 @@ def fire_many(cluster: Cluster, space: Space, leader: Node, other: Node, offset_
     assert Counter(one[0] for one in fired()) == dict.fromkeys(ids, 1)
 
 
-def test_armed_and_fired_ones_outlive_a_stop_of_all_nodes(cluster: Cluster, space: Space) -> None:
+def test_timers_survive_full_cluster_restart(cluster: Cluster, space: Space) -> None:
     node = cluster.nodes[0]
     fired = arm(space, node, afterSeconds=0)
     armed = arm(space, node, afterSeconds=20)
@@ -109,7 +107,7 @@ def test_armed_and_fired_ones_outlive_a_stop_of_all_nodes(cluster: Cluster, spac
 
 
 @pytest.mark.timeout(600)
-def test_a_timer_that_recurs_misses_no_beat_over_leaders_that_die(cluster: Cluster, space: Space) -> None:
+def test_recurring_timer_misses_no_firing_across_failover(cluster: Cluster, space: Space) -> None:
     made = arm(space, cluster.nodes[0], everySeconds=1, missed="CATCH_UP")
 
     def beats(node: Node) -> list[tuple[str, str, str]]:
@@ -143,7 +141,7 @@ def skew_to(wall_s: float) -> int:
 
 
 @pytest.mark.timeout(600)
-def test_a_leader_that_dies_between_a_firing_and_the_next_time(cluster: Cluster, space: Space) -> None:
+def test_cron_timer_is_rescheduled_when_leader_dies_after_firing(cluster: Cluster, space: Space) -> None:
     """Each leader with the failpoint crashes when it proposes the next firing time, until one without it leads."""
     made = arm(space, cluster.nodes[0], cron=every_minute_later(), missed="CATCH_UP")
     assert at(made["fireAt"]) % 60 == 0
@@ -170,7 +168,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time(cluster: Cluster,
 
 
 @pytest.mark.timeout(600)
-def test_an_hour_without_a_cluster(cluster: Cluster, space: Space) -> None:
+def test_missed_firings_follow_policy_after_hour_long_outage(cluster: Cluster, space: Space) -> None:
     """CATCH_UP fires for every missed time and SKIP fires once. All timers then continue on schedule."""
     node, cron = cluster.nodes[0], every_minute_later()
     crons = {missed: arm(space, node, cron=cron, missed=missed) for missed in ("CATCH_UP", "SKIP")}

@@ -14,7 +14,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 TRANSFERS = 12
 
 
-def test_nothing_is_lost_and_every_transfer_is_one_election(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_transfer_under_load_takes_one_election_and_fails_no_request(
+    cluster: Cluster, space: Space, tmp_path: Path
+) -> None:
     with Load(space, tmp_path / "load", idle_ms=0) as load:
         asked = cycle(cluster.nodes)
         terms = [cluster.leader().readiness()["term"]]

@@ -91,7 +91,7 @@ def test_a_node_joins_from_a_snapshot_and_is_admitted_after_losing_its_disk(sing
     assert_intact(single, space, run_id)
 
 
-def test_a_node_that_was_down_finds_a_leader_that_it_does_not_know(cluster: Cluster, space: Space) -> None:
+def test_returning_node_finds_leader_added_while_it_was_down(cluster: Cluster, space: Space) -> None:
     """The new members' IDs sort lower, so they never dial it, and no member that it knows is left."""
     first, second, absent = cluster.nodes
     run_id = create_run(space, first, "kept")

@@ -63,7 +63,7 @@ def resize(cluster: Cluster, load: Load) -> None:
     load.wait_for_more(30)
 
 
-def test_one_three_five_three_nodes_lose_no_write_or_lease(cluster: Cluster, tmp_path: Path) -> None:
+def test_growing_and_shrinking_loses_no_write_or_lease(cluster: Cluster, tmp_path: Path) -> None:
     agents, requests = cluster.space("agents"), cluster.space("requests")
     settings = {"settings": {"eventCount": 10_000_000}}
     assert cluster.nodes[0].operator_call("PATCH", f"/spaces/{agents.id}", settings).status == 200

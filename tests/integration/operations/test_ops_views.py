@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 WHO = {"holderSession": "s"}
 
 
-def test_each_node_tells_what_became_of_a_dead_worker(cluster: Cluster, space: Space) -> None:
+def test_every_node_reports_dead_worker_and_takeover(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     scope = space.do(leader, "PUT", "/runs/views", {})["id"]
     box = space.do(leader, "PUT", "/mailboxes/by-name/jobs", {})["id"]
@@ -44,7 +44,7 @@ def test_each_node_tells_what_became_of_a_dead_worker(cluster: Cluster, space: S
         assert (worker["holder"], worker["holds"][0]["id"]) == ("bob", taken["taskId"])
 
 
-def test_how_the_cluster_does_is_told_also_by_the_last_node(cluster: Cluster, space: Space) -> None:
+def test_last_surviving_node_reports_cluster_health(cluster: Cluster, space: Space) -> None:
     first, second, last = cluster.nodes
 
     def health() -> Any:

@@ -150,7 +150,7 @@ def test_every_alert_and_every_graph_has_data(watched: tuple[Space, Prometheus])
     eventually(look, within_seconds=40, what=lambda: "data for\n" + "\n".join(sorted(wanted)))
 
 
-def test_alerts_are_raised_by_name(watched: tuple[Space, Prometheus]) -> None:
+def test_firing_alerts_name_the_resource(watched: tuple[Space, Prometheus]) -> None:
     """This cluster's certificates expire tomorrow and its budget is nearly spent."""
     _, prometheus = watched
 

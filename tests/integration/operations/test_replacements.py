@@ -54,7 +54,7 @@ def damage_journal(cluster: Cluster, node: Node) -> None:
     assert admitted.status == 0, admitted
 
 
-def test_each_node_in_turn(tmp_path: Path) -> None:
+def test_moving_and_repairing_nodes_under_load_loses_no_write(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
             node.supervised = False  # supervised nodes leave SIGHUP to their supervisor

@@ -34,7 +34,7 @@ def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Spa
     replay.check_no_duplicates(requests)
 
 
-def test_a_leader_that_is_asked_to_go_hands_over_first(cluster: Cluster, space: Space) -> None:
+def test_leader_transfers_leadership_on_sigterm(cluster: Cluster, space: Space) -> None:
     old = cluster.leader()
     term = old.readiness()["term"]
     assert old.program.terminate() == 0, old.program.log_tail()
@@ -45,7 +45,7 @@ def test_a_leader_that_is_asked_to_go_hands_over_first(cluster: Cluster, space: 
     assert space.call(new, "PUT", "/runs/after", {}).status == 201
 
 
-def test_all_data_is_there_after_a_full_stop(cluster: Cluster, space: Space) -> None:
+def test_data_survives_full_cluster_restart(cluster: Cluster, space: Space) -> None:
     run = space.do(cluster.nodes[0], "PUT", "/runs/kept", {})
     body = {"key": "lock", "scopeId": run["id"], "holder": "h", "holderSession": "s", "leaseSeconds": 600}
     held = space.do(cluster.nodes[1], "POST", "/claims", body, idempotency_key="k")

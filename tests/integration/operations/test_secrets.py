@@ -54,7 +54,7 @@ def space(cluster: Cluster) -> Space:
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0", "0.3.0", OURS])
-def test_clients_work_over_https_with_a_private_authority(
+def test_clients_work_over_https_with_a_private_ca(
     cluster: Cluster, space: Space, tmp_path: Path, version: str
 ) -> None:
     first, second, _ = cluster.nodes
@@ -127,7 +127,7 @@ def leaks(outputs: Mapping[Any, bytes], used: dict[str, str]) -> dict[Any, list[
     return {where: what for where, what in found.items() if what}
 
 
-def test_no_secret_comes_out(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_secrets_never_appear_in_output_or_files(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     used, said = use(cluster, space, tmp_path)
     told = {**used, "a payload": PAYLOAD}
     page = ""

@@ -79,12 +79,12 @@ def hello_of(node_id: str) -> bytes:
     return encode_frame(hello_frame(PeerInfo(PROTOCOL, "guessed", node_id, 1, 1, 1, "http://x", None)))
 
 
-def test_they_are_a_cluster(encrypted: Encrypted) -> None:
+def test_every_node_serves_writes_with_mtls(encrypted: Encrypted) -> None:
     for node in encrypted.cluster.nodes:
         encrypted.works(node, f"through-{node.id}")
 
 
-def test_who_has_no_certificate_is_not_answered(encrypted: Encrypted) -> None:
+def test_peer_without_certificate_gets_no_response(encrypted: Encrypted) -> None:
     node = encrypted.cluster.nodes[0]
     assert FrameReader(1 << 20).feed(_without_alert(greet(encrypted, node, None, hello_of("n2")))) == []
     stranger = ssl.create_default_context(cafile=str(encrypted.authority.certificate))
@@ -98,7 +98,7 @@ def _without_alert(received: bytes) -> bytes:
     return b"" if received[:1] == b"\x15" else received
 
 
-def test_a_certificate_speaks_for_its_own_node_alone(encrypted: Encrypted) -> None:
+def test_rejects_peer_with_another_nodes_certificate(encrypted: Encrypted) -> None:
     one, two, _ = encrypted.cluster.nodes
     _, context = peer_contexts(*encrypted.files(two))
     cluster_id = one.operator_call("GET", "/cluster").body["clusterId"]
@@ -107,7 +107,7 @@ def test_a_certificate_speaks_for_its_own_node_alone(encrypted: Encrypted) -> No
     assert answer == [REFUSED, "the peer claims to be n3, but its certificate is issued to: n2"]
 
 
-def test_another_authority_lets_nobody_in(encrypted: Encrypted, tmp_path: Path) -> None:
+def test_node_with_untrusted_ca_cannot_join(encrypted: Encrypted, tmp_path: Path) -> None:
     """The node's files are consistent, so it starts, but its peers do not trust its CA."""
     three = encrypted.cluster.node("n3")
     three.program.terminate()
@@ -124,7 +124,7 @@ def test_another_authority_lets_nobody_in(encrypted: Encrypted, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("wrong", ["name", "expired"])
-def test_a_node_does_not_start_with_what_others_would_refuse(encrypted: Encrypted, wrong: str) -> None:
+def test_node_does_not_start_with_invalid_certificate(encrypted: Encrypted, wrong: str) -> None:
     three = encrypted.cluster.node("n3")
     three.program.terminate()
     signed = encrypted.authority.sign("n2") if wrong == "name" else encrypted.authority.sign("n3", days=-1)
@@ -139,7 +139,7 @@ def test_a_node_does_not_start_with_what_others_would_refuse(encrypted: Encrypte
     encrypted.cluster.restart([three])
 
 
-def test_replaced_files_are_used_without_a_restart(encrypted: Encrypted, tmp_path: Path) -> None:
+def test_reloads_certificates_without_restart(encrypted: Encrypted, tmp_path: Path) -> None:
     """The CA changes too. Existing connections continue, and a restarted node's handshakes use the new files."""
     cluster = encrypted.cluster
     pids = {node.id: node.program.pid for node in cluster.nodes}
@@ -156,7 +156,7 @@ def test_replaced_files_are_used_without_a_restart(encrypted: Encrypted, tmp_pat
     encrypted.works(cluster.nodes[1], "after-new-connections")
 
 
-def test_files_that_cannot_be_used_change_nothing(encrypted: Encrypted) -> None:
+def test_failed_reload_keeps_previous_certificates(encrypted: Encrypted) -> None:
     cluster = encrypted.cluster
     two = cluster.node("n2")
     _, _, key = encrypted.files(two)

@@ -79,7 +79,7 @@ def _hold(environment: dict[str, str], url: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("nodes", [3, 1])
-def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None:
+def test_up_stops_on_ctrl_c_and_resumes_with_its_data(tmp_path: Path, nodes: int) -> None:
     with PortBlock() as block:
         port = block.ports[0]
         urls = [f"http://{HOST}:{port + number}" for number in range(nodes)]
@@ -111,7 +111,7 @@ def test_ready_stopped_by_ctrl_c_and_resumed(tmp_path: Path, nodes: int) -> None
                 assert renewed["generation"] == held["generation"]
 
 
-def test_over_https_with_an_authority_of_its_own(tmp_path: Path) -> None:
+def test_up_serves_https_with_its_own_ca(tmp_path: Path) -> None:
     """The commands find the CA in the directory. A client that trusts only public CAs cannot connect."""
     with PortBlock() as block, up(tmp_path, block.ports[0], "--nodes", "1", "--https") as started:
         environment = started.wait_ready()
@@ -124,7 +124,7 @@ def test_over_https_with_an_authority_of_its_own(tmp_path: Path) -> None:
         assert "its certificate is not accepted" in stranger.err
 
 
-def test_a_killed_node_is_started_again_and_a_killed_up_leaves_none(tmp_path: Path) -> None:
+def test_up_restarts_killed_node_and_leaves_no_orphans(tmp_path: Path) -> None:
     with PortBlock() as block, up(tmp_path, block.ports[0]) as running:
         environment = running.wait_ready()
         urls = environment["RUNSTATE_ENDPOINTS"].split(",")
@@ -152,7 +152,7 @@ def test_a_killed_node_is_started_again_and_a_killed_up_leaves_none(tmp_path: Pa
         assert not alive
 
 
-def test_it_makes_a_new_key_when_the_file_is_gone(tmp_path: Path) -> None:
+def test_up_creates_new_key_when_env_file_is_missing(tmp_path: Path) -> None:
     with PortBlock() as block:
         with up(tmp_path, block.ports[0], "--nodes", "1") as first:
             before = first.wait_ready()
@@ -167,7 +167,7 @@ def test_it_makes_a_new_key_when_the_file_is_gone(tmp_path: Path) -> None:
             assert _do(after, after["RUNSTATE_BASE_URL"], "PUT", "/runs/kept", {}) == run
 
 
-def test_a_recovered_cluster_is_taken_up(tmp_path: Path) -> None:
+def test_up_runs_a_recovered_cluster(tmp_path: Path) -> None:
     """`up` runs the cluster that `runstate recover` created from the last of three disks."""
     with PortBlock() as block:
         port = block.ports[0]

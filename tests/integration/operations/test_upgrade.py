@@ -110,7 +110,7 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_the_next_release_takes_over_and_what_is_new_comes_with_the_level(
+def test_next_release_enables_new_features_only_after_level_is_raised(
     begun: Callable[[Build], Cluster], tmp_path: Path
 ) -> None:
     cluster = begun(THIS)

@@ -12,7 +12,7 @@ AT_ONCE = 48
 
 
 @pytest.mark.parametrize("dies", [False, True], ids=["in peace", "while the leader dies"])
-def test_the_same_key_at_once_through_all_nodes_is_one_execution(cluster: Cluster, space: Space, dies: bool) -> None:
+def test_concurrent_requests_with_one_key_execute_once(cluster: Cluster, space: Space, dies: bool) -> None:
     scope = space.do(cluster.nodes[0], "PUT", "/runs/keys", {})["id"]
     leader = cluster.leader()
 
@@ -40,7 +40,7 @@ def test_the_same_key_at_once_through_all_nodes_is_one_execution(cluster: Cluste
         assert [one["name"] for one in listed] == ["made once"]
 
 
-def test_another_request_under_a_used_key_is_refused_everywhere(cluster: Cluster, space: Space) -> None:
+def test_every_node_rejects_key_reuse_with_different_request(cluster: Cluster, space: Space) -> None:
     made = space.call(cluster.nodes[0], "POST", "/scopes", {"name": "a"}, idempotency_key="k")
     assert made.status == 201, made
     for node in cluster.nodes:

@@ -100,7 +100,7 @@ def names_in(command: bytes) -> list[str]:
 
 
 @pytest.mark.timeout(600)
-def test_two_thousand_that_wait_write_nothing(cluster: Cluster, space: Space) -> None:
+def test_idle_long_polls_write_no_log_entries(cluster: Cluster, space: Space) -> None:
     node = cluster.nodes[0]
     scope = space.do(node, "PUT", "/runs/idle", {})["id"]
     resting = space.do(

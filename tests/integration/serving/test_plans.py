@@ -11,7 +11,7 @@ ASKED, ALLOWED = 60, 25
 TASKS = 30
 
 
-def test_a_months_operations_are_exact_through_all_nodes(shared_cluster: Cluster) -> None:
+def test_monthly_operation_limit_is_exact_across_nodes(shared_cluster: Cluster) -> None:
     """Each request is sent through two nodes at once, with one idempotency key."""
     nodes = shared_cluster.nodes
     plan = {"operationsPerMonth": ALLOWED}
@@ -32,7 +32,7 @@ def test_a_months_operations_are_exact_through_all_nodes(shared_cluster: Cluster
         assert usage["organization"]["operations"] == {"used": ALLOWED, "limit": ALLOWED}
 
 
-def test_more_workers_than_may_work_at_once_do_all_the_work(shared_cluster: Cluster) -> None:
+def test_excess_workers_finish_all_tasks_within_agent_limit(shared_cluster: Cluster) -> None:
     """Workers poll all nodes for the same tasks, and the number of active workers never exceeds the plan's limit."""
     nodes = shared_cluster.nodes
     made = nodes[0].operator_call("POST", "/organizations", {"name": "acme", "plan": {"agentsAtOnce": 2}})

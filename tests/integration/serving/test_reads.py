@@ -6,7 +6,7 @@ from chaos.harness.cluster import Cluster, Space
 from tests.integration.support.shared import cluster as cluster
 
 
-def test_a_write_through_one_node_is_seen_through_another_at_once(cluster: Cluster, space: Space) -> None:
+def test_read_reflects_write_through_another_node(cluster: Cluster, space: Space) -> None:
     scope = space.do(cluster.nodes[0], "PUT", "/runs/reads", {})["id"]
     for number in range(20):
         for writer, reader in permutations(cluster.nodes, 2):
@@ -19,7 +19,7 @@ def test_a_write_through_one_node_is_seen_through_another_at_once(cluster: Clust
             assert read.index[0] >= written.index[0]
 
 
-def test_a_key_revoked_at_one_node_is_refused_at_all(cluster: Cluster, space: Space) -> None:
+def test_every_node_rejects_revoked_key(cluster: Cluster, space: Space) -> None:
     made = (
         cluster.nodes[0]
         .operator_call("POST", f"/spaces/{space.id}/keys", {"name": "short", "permissions": ["read"]})

@@ -121,7 +121,7 @@ def test_each_message_goes_to_one_worker_and_costs_few_entries(cluster: Cluster,
     assert found[204] <= messages * (len(cluster.nodes) - 1), "at most one empty receive per other node"
 
 
-def test_in_order_of_arrival_and_who_goes_takes_nothing(cluster: Cluster, space: Space) -> None:
+def test_delivers_in_arrival_order_and_skips_disconnected_worker(cluster: Cluster, space: Space) -> None:
     box = Box(space)
     node, other = cluster.followers()
     with pooled() as pool:
@@ -141,7 +141,7 @@ def test_in_order_of_arrival_and_who_goes_takes_nothing(cluster: Cluster, space:
     assert receives(cluster) == {200: 5}, "no empty receives without waiters on other nodes"
 
 
-def test_a_wait_outlives_the_leader_and_a_repeat_finds_its_delivery(cluster: Cluster, space: Space) -> None:
+def test_receive_survives_failover_and_retry_replays_its_delivery(cluster: Cluster, space: Space) -> None:
     box = Box(space)
     leader = cluster.leader()
     first, second = cluster.followers()
@@ -158,7 +158,7 @@ def test_a_wait_outlives_the_leader_and_a_repeat_finds_its_delivery(cluster: Clu
     assert (repeat.body, repeat.replayed) == (answers[0].body, True)
 
 
-def test_a_node_that_stops_answers_early_and_a_cancelled_run_ends_all(cluster: Cluster, space: Space) -> None:
+def test_node_shutdown_and_run_cancellation_end_long_polls(cluster: Cluster, space: Space) -> None:
     box = Box(space)
     stopping, *others = cluster.nodes
     with pooled() as pool:

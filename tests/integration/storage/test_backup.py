@@ -93,7 +93,7 @@ def alone(lost: Lost, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Spac
         yield Space(restored(cluster, lost.file), lost.space.id, lost.space.key)
 
 
-def test_a_backup_under_load_is_the_state_behind_one_entry_of_the_log(lost: Lost) -> None:
+def test_backup_under_load_equals_state_at_one_log_index(lost: Lost) -> None:
     with lost.file.open("rb") as source:
         reader = Reader(source)
         assert sum(1 for _ in reader) == reader.head.records
@@ -107,7 +107,7 @@ def test_a_backup_under_load_is_the_state_behind_one_entry_of_the_log(lost: Lost
     assert 0 < max(answered) <= head.index < lost.log[-1][1]
 
 
-def test_whoever_held_something_is_refused_and_the_next_generation_is_higher(lost: Lost, alone: Space) -> None:
+def test_restore_fences_old_holders_and_raises_generations(lost: Lost, alone: Space) -> None:
     (node,) = alone.cluster.nodes
     for known in (lost.held, lost.later):  # one is in the backup, and one was created after it
         refused = alone.call(node, "POST", f"/claims/{known['key']}/renew", {"token": known["token"]})
@@ -120,14 +120,14 @@ def test_whoever_held_something_is_refused_and_the_next_generation_is_higher(los
         assert key == "held" or taken["claimId"] not in ids
 
 
-def test_readers_of_events_go_on_or_are_told_that_they_cannot(lost: Lost, alone: Space) -> None:
+def test_restore_expires_only_cursors_newer_than_backup(lost: Lost, alone: Space) -> None:
     (node,) = alone.cluster.nodes
     assert alone.do(node, "GET", f"/events?cursor={lost.early}")["events"]
     for path in (f"/events?cursor={lost.late}", f"/watch?waitSeconds=0&cursor={lost.late}"):
         assert alone.call(node, "GET", path).code == "CURSOR_EXPIRED"
 
 
-def test_what_was_answered_is_answered_again(lost: Lost, alone: Space) -> None:
+def test_restore_keeps_idempotency_records(lost: Lost, alone: Space) -> None:
     (node,) = alone.cluster.nodes
     before = [one for one in lost.requests if one.ended_ns < lost.began_ns]
     kept = [one for one in before if one.kind == "scope.create" and one.key and one.succeeded]
@@ -137,7 +137,7 @@ def test_what_was_answered_is_answered_again(lost: Lost, alone: Space) -> None:
         assert (again.status, again.body, again.replayed) == (one.status, one.reply, True)
 
 
-def test_one_node_becomes_three(alone: Space, tmp_path: Path) -> None:
+def test_single_node_backup_restores_to_three_nodes(alone: Space, tmp_path: Path) -> None:
     (node,) = alone.cluster.nodes
     made = alone.do(node, "PUT", "/runs/before-it-grew")["id"]
     back_up(alone.cluster, node, tmp_path / "backup")
@@ -155,7 +155,7 @@ def test_one_node_becomes_three(alone: Space, tmp_path: Path) -> None:
         assert space.retry_while_unavailable(lambda: space.call(left, "PUT", "/runs/before-it-grew")).body["id"] == made
 
 
-def test_a_node_takes_backups_by_itself(alone: Space) -> None:
+def test_node_takes_scheduled_backups(alone: Space) -> None:
     (node,) = alone.cluster.nodes
     assert node.operator_call("GET", "/cluster").body["backupMinutes"] == 60
     written = eventually(
@@ -165,7 +165,7 @@ def test_a_node_takes_backups_by_itself(alone: Space) -> None:
     eventually(lambda: node.operator_call("GET", "/cluster").body["lastBackupAt"], within_seconds=30, what="it is told")
 
 
-def test_one_flipped_bit_and_nothing_is_restored(lost: Lost, tmp_path: Path) -> None:
+def test_verify_and_restore_reject_corrupt_backup(lost: Lost, tmp_path: Path) -> None:
     """`tests/cluster/backup/test_format.py` covers other kinds of corruption."""
     flipped = bytearray(lost.file.read_bytes())
     flipped[len(flipped) // 2] ^= 1

@@ -54,7 +54,7 @@ def held_by_all(space: Space, scope: str, key: str) -> set[tuple[str, int]]:
     return {(one["state"], one["generation"]) for one in shown}
 
 
-def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(cluster: Cluster, space: Space) -> None:
+def test_low_disk_rejects_new_work_but_serves_existing_leases(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     scope = space.do(leader, "PUT", "/runs/full", {})["id"]
     held = {key: space.do(leader, "POST", "/claims", claim(scope, key))["token"] for key in ("kept", "given-back")}
@@ -92,7 +92,7 @@ def test_below_the_low_mark_what_is_held_goes_on_and_new_work_waits_for_room(clu
         )
 
 
-def test_the_ballast_is_real_room_that_is_given_up_and_taken_again(cluster: Cluster, space: Space) -> None:
+def test_ballast_is_allocated_released_and_recreated(cluster: Cluster, space: Space) -> None:
     leader = cluster.leader()
     ballast = leader.data / "ballast"
     assert ballast.stat().st_size == SIZE * MIB
@@ -108,7 +108,7 @@ def test_the_ballast_is_real_room_that_is_given_up_and_taken_again(cluster: Clus
     assert not exhausted(space, leader, scope, "new")
 
 
-def test_one_full_follower_keeps_nobody_from_working(cluster: Cluster, space: Space) -> None:
+def test_full_follower_exits_without_blocking_writes(cluster: Cluster, space: Space) -> None:
     leader, (full, other) = cluster.leader(), cluster.followers()
     scope = space.do(leader, "PUT", "/runs/full", {})["id"]
     fill(full.data, 0)
@@ -120,9 +120,7 @@ def test_one_full_follower_keeps_nobody_from_working(cluster: Cluster, space: Sp
     assert held_by_all(space, scope, "new") == {("HELD", 1)}
 
 
-def test_a_full_leader_stops_by_itself_and_nothing_acknowledged_is_lost(
-    cluster: Cluster, space: Space, tmp_path: Path
-) -> None:
+def test_full_leader_exits_and_loses_no_acknowledged_write(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load") as load:
         for _ in range(3):
             load.wait_for_more(100)

@@ -45,7 +45,7 @@ def write(cluster: Cluster, space: Space, node: Node, count: int, name: str) -> 
 # ------------------------------------------------------------------ a lost disk
 
 
-def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cluster, space: Space) -> None:
+def test_empty_disk_does_not_count_toward_quorum_until_admitted(cluster: Cluster, space: Space) -> None:
     leader, (replaced, other) = cluster.leader(), cluster.followers()
     replaced.program.kill()
     shutil.rmtree(replaced.data)
@@ -69,9 +69,7 @@ def test_a_new_disk_helps_nobody_to_a_majority_before_it_is_admitted(cluster: Cl
 # ------------------------------------------------------------------ a rolled-back disk
 
 
-def test_a_disk_of_earlier_in_this_term_is_refused_by_the_leader(
-    cluster: Cluster, space: Space, tmp_path: Path
-) -> None:
+def test_leader_detects_disk_rollback_within_its_term(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     """The copy is taken while the node runs, like a VM snapshot. Nothing in it shows that it is outdated."""
     leader, old = cluster.leader(), cluster.followers()[0]
     write(cluster, space, leader, 5, "before")
@@ -120,7 +118,7 @@ def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])  # n1 accepts its peer connections, and n3 dials them
-def test_yesterdays_disk_is_refused_also_after_all_have_restarted(
+def test_detects_disk_rollback_after_all_nodes_restart(
     cluster: Cluster, space: Space, tmp_path: Path, name: str
 ) -> None:
     """The node ran again after the copy was taken. Its peers have persisted that later boot."""
@@ -136,7 +134,7 @@ def test_yesterdays_disk_is_refused_also_after_all_have_restarted(
     stays_out(cluster, old, f"{name} was rolled back to an older copy from before boot 2", tmp_path)
 
 
-def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_detects_disk_rollback_to_earlier_term(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     """The copy is taken while the node runs. A later leader cannot know what the node had acknowledged."""
     leader, (old, other) = cluster.leader(), cluster.followers()
     old.program.pause()
@@ -150,7 +148,7 @@ def test_a_disk_of_an_earlier_term_is_refused(cluster: Cluster, space: Space, tm
     stays_out(cluster, old, f"{old.id} was rolled back to an older copy (from term ", tmp_path)
 
 
-def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Cluster, space: Space) -> None:
+def test_moved_data_directory_is_accepted(cluster: Cluster, space: Space) -> None:
     """The same holds for a directory that was started many times without contacting a peer."""
     moved = cluster.nodes[2]
     assert moved.program.terminate() == 0
@@ -168,7 +166,7 @@ def test_a_directory_that_moved_to_another_machine_is_the_same_disk(cluster: Clu
 # ------------------------------------------------------------------ another node's disk
 
 
-def test_another_clusters_disk_is_refused_by_both(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_both_peers_reject_disk_of_another_cluster(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Cluster(tmp_path / "other", options={"journal_archive": str(tmp_path / "other-archive")}) as other:
         other.start()
         other.stop()
@@ -187,7 +185,7 @@ def test_another_clusters_disk_is_refused_by_both(cluster: Cluster, space: Space
     assert "check `peers` and `data` of each" in refused.err
 
 
-def test_another_nodes_directory_is_refused_and_left_as_it_is(cluster: Cluster, space: Space) -> None:
+def test_rejects_another_nodes_directory_without_changing_it(cluster: Cluster, space: Space) -> None:
     one, other = cluster.nodes[:2]
     one.program.terminate()
     other.program.terminate()
@@ -199,7 +197,7 @@ def test_another_nodes_directory_is_refused_and_left_as_it_is(cluster: Cluster, 
     assert space.do(one, "PUT", "/runs/after", {})
 
 
-def test_two_processes_on_one_directory(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_second_process_cannot_open_data_directory(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     node = cluster.nodes[0]
     (listen,) = free_addresses(1)
     config = str(node.config_path)
@@ -220,7 +218,7 @@ def test_two_processes_on_one_directory(cluster: Cluster, space: Space, tmp_path
 # ------------------------------------------------------------------ bootstrap
 
 
-def test_a_bootstrap_that_broke_off_is_ended_with_the_same_cluster(tmp_path: Path) -> None:
+def test_interrupted_bootstrap_resumes_with_same_cluster_id(tmp_path: Path) -> None:
     """One node has its genesis and the others wait. They get the same genesis, whichever node delivers it."""
     with Cluster(tmp_path / "cluster") as cluster:
         incarnations = {}
@@ -239,7 +237,7 @@ def test_a_bootstrap_that_broke_off_is_ended_with_the_same_cluster(tmp_path: Pat
         assert cluster.nodes[2].operator_call("GET", "/cluster").body["clusterId"] == "begun-before"
 
 
-def test_a_bootstrap_of_fewer_nodes_than_its_cluster_has_is_refused(cluster: Cluster) -> None:
+def test_bootstrap_rejects_peer_list_that_omits_members(cluster: Cluster) -> None:
     left = cluster.nodes[1]
     peers = left.config_path.read_text().partition("[peers]")[2].splitlines()
     alone = next(line.replace(" ", "").replace('"', "") for line in peers if line.startswith("n2"))

@@ -55,9 +55,7 @@ def die(node: Node) -> None:
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
-def test_killed_at_every_step_of_an_install_it_catches_up_and_loses_nothing(
-    cluster: Cluster, space: Space, tmp_path: Path
-) -> None:
+def test_follower_killed_during_install_catches_up(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load") as load:
         late = cluster.followers()[0]
         for point in STEPS_OF_AN_INSTALL:
@@ -76,9 +74,7 @@ def test_killed_at_every_step_of_an_install_it_catches_up_and_loses_nothing(
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
-def test_all_nodes_killed_around_a_save_start_again_from_their_images(
-    cluster: Cluster, space: Space, tmp_path: Path
-) -> None:
+def test_nodes_killed_during_save_restart_from_snapshots(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     points = [f"{snapshot.BEFORE_COMMIT}=kill@3", f"{snapshot.AFTER_COMMIT}=kill@2", f"{snapshot.RECORD}=kill@150"]
     with Load(space, tmp_path / "load") as load:
         for turn in range(3):

@@ -39,7 +39,7 @@ def await_flushes(cluster: Cluster, more: int = FLUSHES) -> Node:
     [{"failpoints": [SLOW_DISK, "journal.flush=stall:0.03@1-100000"], "log_kept_entries": 0}],
     indirect=True,
 )
-def test_nodes_that_end_in_a_flush_lose_nothing(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_crash_during_background_sync_loses_no_write(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     """A sync is almost always in progress while leaders are killed, paused or stopped, and when all are killed."""
     with Load(space, tmp_path / "load", processes=5) as load:
         for number in range(3):
@@ -96,7 +96,7 @@ def lead(node: Node) -> None:
         ("stall:0.4", "stalling for 0.4 s"),
     ],
 )
-def test_a_flush_that_fails_hangs_or_takes_seconds_loses_nothing(
+def test_failed_hung_or_slow_sync_loses_no_write(
     cluster: Cluster, space: Space, tmp_path: Path, fault: str, words: str
 ) -> None:
     node = with_fault(cluster, fault)
@@ -114,7 +114,7 @@ def test_a_flush_that_fails_hangs_or_takes_seconds_loses_nothing(
     check_final_state(cluster, space, load.scope_id, requests)
 
 
-def test_a_node_that_is_told_to_stop_while_its_flush_hangs_ends(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_node_exits_on_sigterm_while_sync_hangs(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     node = with_fault(cluster, "hang")
     with Load(space, tmp_path / "load") as load:
         lead(node)
