@@ -57,7 +57,7 @@ def files() -> dict[Path, Said]:
     return {path: said(path) for path in sorted(TESTS.rglob("test_*.py")) if path != Path(__file__)}
 
 
-def test_every_fault_of_the_library_has_a_test_with_its_name() -> None:
+def test_every_pysyncobj_fault_has_a_named_test() -> None:
     """In the name (test_f1_…) or at the beginning of the docstring (F1: …)."""
     tested = {
         int(match[1])
@@ -103,7 +103,7 @@ def rows(document: str, heading: str) -> Iterator[list[tuple[str, str]]]:
         yield found
 
 
-def test_every_rule_that_is_asserted_is_asserted_where_the_table_says() -> None:
+def test_every_listed_invariant_has_a_check_in_the_named_function() -> None:
     places = [place for row in rows("cluster/INVARIANTS.md", "What is asserted while running") for place in row]
     assert len(places) > 30
     assert [(file, function) for file, function in places if not _has_check(parse(Path(file)), function)] == []

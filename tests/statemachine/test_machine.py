@@ -30,7 +30,7 @@ def runs(driver: Driver, specimens: SimpleNamespace) -> dict[str, int]:
 # ---------------------------------------------------------------------- genesis
 
 
-def test_genesis_says_who_the_cluster_is(driver: Driver) -> None:
+def test_genesis_sets_cluster_id_level_and_members(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
     assert driver.first.feature_level == FEATURE_LEVEL
     assert driver.first.members() == {"n1": 101, "n2": 102, "n3": 103}
@@ -54,7 +54,7 @@ def test_a_second_genesis_is_undone(driver: Driver) -> None:
 # ---------------------------------------------------------------------- outcomes
 
 
-def test_one_outcome_an_operation_in_order_each_seeing_those_before(driver: Driver) -> None:
+def test_operations_of_an_entry_apply_in_order(driver: Driver) -> None:
     first, second, third = driver.apply(
         [driver.operation("specimens.put", id="a"), driver.operation("specimens.put", id="a"),
          driver.operation("specimens.remove", id="a")]
@@ -67,9 +67,7 @@ def test_one_outcome_an_operation_in_order_each_seeing_those_before(driver: Driv
 
 
 @pytest.mark.parametrize("fault", ["arithmetic", "assertion", "attribute", "index", "key", "type", "value"])
-def test_a_defect_is_undone_and_internal_on_all_replicas(
-    driver: Driver, specimens: SimpleNamespace, fault: str
-) -> None:
+def test_internal_error_is_rolled_back_on_all_replicas(driver: Driver, specimens: SimpleNamespace, fault: str) -> None:
     defects = driver.first.internal_errors
     with driver.expecting_defects() as met:
         before, bad, after = driver.apply(
@@ -83,7 +81,7 @@ def test_a_defect_is_undone_and_internal_on_all_replicas(
     assert sorted(runs(driver, specimens)) == ["a", "c"]
 
 
-def test_the_class_of_a_defect_is_part_of_the_chain(driver: Driver) -> None:
+def test_chain_covers_the_class_of_an_internal_error(driver: Driver) -> None:
     other = Driver()
     for each, fault in ((driver, "key"), (other, "value")):
         with each.expecting_defects():
@@ -92,15 +90,15 @@ def test_the_class_of_a_defect_is_part_of_the_chain(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize(("fault", "error"), [("memory", MemoryError), ("recursion", RecursionError), ("os", OSError)])
-def test_what_another_replica_may_not_have_ends_the_process(
-    driver: Driver, fault: str, error: type[BaseException]
-) -> None:
+def test_nondeterministic_error_is_fatal(driver: Driver, fault: str, error: type[BaseException]) -> None:
     with pytest.raises(error):
         driver.do("specimens.put", id="a", fault=fault)
 
 
 @pytest.mark.parametrize("amount", [1 << 64, -(1 << 63) - 1])
-def test_a_record_that_no_image_could_hold_is_a_defect(driver: Driver, specimens: SimpleNamespace, amount: int) -> None:
+def test_record_that_cannot_be_snapshotted_is_an_internal_error(
+    driver: Driver, specimens: SimpleNamespace, amount: int
+) -> None:
     """Otherwise the cluster would accept it, and every node would crash at its next snapshot, even after a restart."""
     with driver.expecting_defects():
         assert driver.do("specimens.put", id="a", amount=amount).code == "INTERNAL"
@@ -108,7 +106,7 @@ def test_a_record_that_no_image_could_hold_is_a_defect(driver: Driver, specimens
     assert driver.do("specimens.put", id="a", amount=(1 << 64) - 1).status == 201
 
 
-def test_a_broken_rule_of_an_index_is_a_defect_like_any_other(driver: Driver) -> None:
+def test_index_violation_is_an_internal_error(driver: Driver) -> None:
     driver.do("specimens.put", id="a", alias="taken", group="g", rank=1)
     with driver.expecting_defects():
         assert driver.do("specimens.put", id="b", alias="taken", group="g").code == "INTERNAL"
@@ -116,7 +114,7 @@ def test_a_broken_rule_of_an_index_is_a_defect_like_any_other(driver: Driver) ->
     assert driver.do("specimens.put", id="b", alias="free", group="g", rank=2).status == 201
 
 
-def test_a_refusal_after_a_change_leaves_nothing(driver: Driver, specimens: SimpleNamespace) -> None:
+def test_rejection_rolls_back_earlier_changes(driver: Driver, specimens: SimpleNamespace) -> None:
     driver.do("specimens.put", id="a", amount=5, group="g")
     before = snapshot(driver.first.store)
     result = driver.do("specimens.put", id="a", amount=9, group="h", fault="refused")
@@ -125,12 +123,12 @@ def test_a_refusal_after_a_change_leaves_nothing(driver: Driver, specimens: Simp
     assert not differences(before, snapshot(driver.first.store))
 
 
-def test_an_unknown_format_ends_the_process(driver: Driver) -> None:
+def test_unknown_entry_format_is_fatal(driver: Driver) -> None:
     with pytest.raises(FormatError):
         driver.append(b"\x96\x02\x00\x00\xc4\x00\x90\x90")
 
 
-def test_arguments_that_do_not_fit_are_refused_by_name(driver: Driver) -> None:
+def test_invalid_arguments_are_rejected_by_name(driver: Driver) -> None:
     cases = {
         b'{"id":7}': "$.id",
         b"{}": "id",
@@ -147,7 +145,7 @@ def test_arguments_that_do_not_fit_are_refused_by_name(driver: Driver) -> None:
         assert named in result.message, (raw, result.message)
 
 
-def test_touched_topics_name_what_changed(driver: Driver) -> None:
+def test_touched_topics_list_the_changed_records(driver: Driver) -> None:
     driver.do("specimens.put", id="a")
     assert ("specimens", "a") in driver.applied.touched
     assert ("events", driver.space) in driver.applied.touched
@@ -200,7 +198,7 @@ def test_due_work_comes_before_operations_lease_clock_first_oldest_first(driver:
     assert outcome.status == 201
 
 
-def test_due_at_now_is_due(driver: Driver, specimens: SimpleNamespace) -> None:
+def test_item_is_due_exactly_at_its_deadline(driver: Driver, specimens: SimpleNamespace) -> None:
     driver.do("specimens.put", id="a", leaseAtMs=10)
     driver.apply(lease_ms=9)
     assert runs(driver, specimens) == {"a": 0}
@@ -210,7 +208,7 @@ def test_due_at_now_is_due(driver: Driver, specimens: SimpleNamespace) -> None:
     assert driver.first.due_lease_ms is None
 
 
-def test_a_sweep_is_bounded_and_the_rest_comes_next(driver: Driver, specimens: SimpleNamespace) -> None:
+def test_bounded_sweep_continues_in_the_next_entry(driver: Driver, specimens: SimpleNamespace) -> None:
     count = SWEPT_MAX + 3
     for number in range(count):
         driver.write(specimens.table, Specimen(id=f"s{number:04}", space=driver.space, lease_at_ms=10))
@@ -222,7 +220,7 @@ def test_a_sweep_is_bounded_and_the_rest_comes_next(driver: Driver, specimens: S
     assert driver.first.due_lease_ms is None
 
 
-def test_a_sweep_stops_early_when_it_changes_much(
+def test_sweep_stops_at_the_change_limit(
     driver: Driver, specimens: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert CHANGED_MAX > SWEPT_MAX
@@ -235,7 +233,7 @@ def test_a_sweep_stops_early_when_it_changes_much(
     assert sum(runs(driver, specimens).values()) == 5
 
 
-def test_each_clock_has_its_own_measure_of_changes(
+def test_each_clock_has_its_own_change_limit(
     driver: Driver, specimens: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runstate_statemachine.machine.CHANGED_MAX", 2)
@@ -247,7 +245,7 @@ def test_each_clock_has_its_own_measure_of_changes(
 
 
 @pytest.mark.parametrize("fault", ["arithmetic", "assertion", "key", "stays", "too large"])
-def test_a_due_item_with_a_defect_is_undone_and_does_not_stop_the_others(
+def test_failing_due_item_is_rolled_back_and_does_not_block_others(
     driver: Driver, specimens: SimpleNamespace, fault: str
 ) -> None:
     driver.write(specimens.table, Specimen(id="a", space=driver.space, lease_at_ms=10, fault=fault))
@@ -261,9 +259,7 @@ def test_a_due_item_with_a_defect_is_undone_and_does_not_stop_the_others(
     assert runs(driver, specimens) == {"a": 0, "b": 1}
 
 
-def test_a_due_item_with_a_defect_whose_record_another_one_removes_is_gone(
-    driver: Driver, specimens: SimpleNamespace
-) -> None:
+def test_failing_due_item_is_dropped_when_its_record_is_deleted(driver: Driver, specimens: SimpleNamespace) -> None:
     driver.write(specimens.table, Specimen(id="a", space=driver.space, lease_at_ms=10, fault="key"))
     driver.write(specimens.table, Specimen(id="b", space=driver.space, lease_at_ms=11, fault="remove:a"))
     with driver.expecting_defects():
@@ -276,7 +272,7 @@ def test_a_due_item_with_a_defect_whose_record_another_one_removes_is_gone(
 # ---------------------------------------------------------------------- space bounds
 
 
-def test_new_work_in_a_full_space_is_refused_and_hand_backs_go_on(driver: Driver) -> None:
+def test_full_space_rejects_new_work_but_allows_reads_and_releases(driver: Driver) -> None:
     small = driver.new_space("small", max_records=3)
     actor = driver.key("small-key", "work", space=small)
     envelope = {"space": small, "actor": actor}
@@ -292,7 +288,7 @@ def test_new_work_in_a_full_space_is_refused_and_hand_backs_go_on(driver: Driver
 # ---------------------------------------------------------------------- constants
 
 
-def test_numbers_that_outcomes_follow_from_are_those_of_this_feature_level() -> None:
+def test_constants_that_affect_outcomes_keep_their_values() -> None:
     """These constants affect outcomes, so a change must be gated by a feature level."""
     assert (SWEPT_MAX, CHANGED_MAX) == (256, 16_384)
     assert (idempotency.RETENTION_MS, idempotency.RETENTION_MIN_MS, idempotency.BYTES_MAX) == (900_000, 120_000, 2**28)
@@ -302,7 +298,7 @@ def test_numbers_that_outcomes_follow_from_are_those_of_this_feature_level() -> 
 # ---------------------------------------------------------------------- chain
 
 
-def test_the_chain_goes_over_every_entry_and_outcome(driver: Driver) -> None:
+def test_chain_covers_every_entry_and_outcome(driver: Driver) -> None:
     seen = {driver.first.chain}
     for arguments in ({}, {"id": "a"}, {"id": "a"}, {"id": "b", "fault": "refused"}):
         if arguments:
@@ -313,7 +309,7 @@ def test_the_chain_goes_over_every_entry_and_outcome(driver: Driver) -> None:
         seen.add(driver.first.chain)
 
 
-def test_the_chain_goes_over_clocks_and_due_work(specimens: SimpleNamespace) -> None:
+def test_chain_covers_clocks_and_due_work(specimens: SimpleNamespace) -> None:
     chains = set()
     for lease_ms, wall_ms, lease_at_ms in ((5, 5, None), (6, 5, None), (5, 6, None), (5, 5, 5)):
         driver = Driver()

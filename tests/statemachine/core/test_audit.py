@@ -24,7 +24,7 @@ def driver() -> Driver:
     return driver
 
 
-def test_a_row_says_who_did_what_with_which_entry(driver: Driver) -> None:
+def test_row_records_actor_request_response_and_log_index(driver: Driver) -> None:
     made = driver.do("spaces.create", name="staging", settings={"maxLapses": 3})
     (row,) = driver.ask("audit.list")["audit"]
     assert row == {
@@ -42,7 +42,7 @@ def test_a_row_says_who_did_what_with_which_entry(driver: Driver) -> None:
     assert row["id"].startswith("aud_")
 
 
-def test_a_key_is_named_by_its_id(driver: Driver) -> None:
+def test_row_identifies_an_api_key_by_its_id(driver: Driver) -> None:
     admin = driver.key("admin", "admin")
     admin_id = driver.ask("whoami", actor=admin)["keyId"]
     made = driver.do("keys.create", actor=admin, name="ci", hash=b64encode(b"x" * 32).decode())
@@ -52,7 +52,7 @@ def test_a_key_is_named_by_its_id(driver: Driver) -> None:
     assert row["answer"]["id"] == made["id"]
 
 
-def test_what_changed_nothing_leaves_no_row(driver: Driver) -> None:
+def test_no_op_and_rejected_operations_are_not_audited(driver: Driver) -> None:
     space = driver.do("spaces.create", name="staging")["id"]
     driver.do("spaces.change", space_id=space)
     driver.do("spaces.change", space_id=space, suspended=False)
@@ -63,13 +63,13 @@ def test_what_changed_nothing_leaves_no_row(driver: Driver) -> None:
     assert [row["operation"] for row in driver.ask("audit.list")["audit"]] == ["spaces.create"]
 
 
-def test_a_repeat_leaves_no_second_row(driver: Driver) -> None:
+def test_idempotent_retry_is_not_audited_again(driver: Driver) -> None:
     for _ in range(2):
         driver.do("spaces.create", name="staging", idempotency=("k", b"same request"))
     assert len(driver.ask("audit.list")["audit"]) == 1
 
 
-def test_newest_first_in_pages_of_one_space_or_all(driver: Driver) -> None:
+def test_list_pages_newest_first_and_filters_by_space(driver: Driver) -> None:
     one = driver.do("spaces.create", name="one")["id"]
     two = driver.do("spaces.create", name="two")["id"]
     for space, lapses in ((one, 1), (two, 2), (one, 3), (one, 4)):
@@ -93,7 +93,7 @@ def test_rows_are_kept_for_ninety_days(driver: Driver) -> None:
     assert driver.ask("audit.list")["audit"] == []
 
 
-def test_and_no_more_of_them_than_the_bound(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_rows_are_evicted_at_the_row_limit(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "ROWS_MAX", 3)
     for number in range(5):
         driver.do("spaces.create", name=f"s{number}")
@@ -101,7 +101,7 @@ def test_and_no_more_of_them_than_the_bound(driver: Driver, monkeypatch: pytest.
     assert names == ["s4", "s3", "s2"]
 
 
-def test_a_key_cannot_push_out_the_rows_of_others(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_space_at_its_row_limit_evicts_only_its_own_rows(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "ROWS_OF_SPACE_MAX", 2)
     driver.do("spaces.create", name="staging")
     for number in range(5):
@@ -110,7 +110,7 @@ def test_a_key_cannot_push_out_the_rows_of_others(driver: Driver, monkeypatch: p
     assert names == ["b4", "b3", "staging"]
 
 
-def test_what_people_do_by_force_is_audited(driver: Driver) -> None:
+def test_manual_cancel_discard_and_requeue_are_audited(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.declare", name="jobs", max_attempts=1)["id"]
     for _ in range(2):
@@ -133,16 +133,16 @@ def test_a_deleted_space_keeps_its_rows(driver: Driver) -> None:
     assert [row["operation"] for row in driver.ask("audit.list", space_id=space)["audit"]] == ["spaces.delete"]
 
 
-def test_nobody_but_the_operator_reads_it(driver: Driver) -> None:
+def test_list_requires_the_operator(driver: Driver) -> None:
     assert driver.ask("audit.list", actor=driver.key("admin", "admin", "read")).code == "FORBIDDEN"
 
 
-def test_no_space_pays_for_it(driver: Driver) -> None:
+def test_rows_are_not_charged_to_a_space(driver: Driver) -> None:
     assert AUDIT.space is None
 
 
 @pytest.mark.parametrize("name", sorted(OPERATIONS))
-def test_what_only_the_operator_or_an_admin_may_do_is_audited(name: str) -> None:
+def test_operator_and_admin_operations_are_audited(name: str) -> None:
     declared = OPERATIONS[name]
     if declared.access is Access.OPERATOR or declared.permissions == ADMIN:
         assert declared.audited

@@ -10,7 +10,7 @@ from runstate_statemachine.schema.errors import ERRORS
 from tests.source_files import modules, parse
 
 
-def test_errors_that_the_machine_raises_are_rows_of_the_table() -> None:
+def test_raised_errors_are_in_the_error_table() -> None:
     for path in modules("statemachine"):
         for line, raised in refusals(parse(path)):
             assert raised in ERRORS, f"{path}:{line}: {raised}"
@@ -24,7 +24,7 @@ def refusals(tree: ast.AST) -> Iterator[tuple[int, str]]:
                 yield node.lineno, code
 
 
-def test_events_that_the_machine_emits_are_in_the_catalogue_and_the_other_way_round() -> None:
+def test_emitted_events_match_the_catalogue() -> None:
     """Event types built at run time cannot be found in the source. The test driver checks those."""
     written = {constant for path in modules("statemachine") for constant in constants(parse(path))}
     put_together = {"scope.cancelled", "scope.completed", "scope.expired"}  # f"scope.{state}"

@@ -48,7 +48,7 @@ def test_steps_share_the_budget_in_the_order_of_their_names(specimens: SimpleNam
     assert set(have.values()) == {0}
 
 
-def test_a_primitive_need_not_care_for_endings(specimens: SimpleNamespace) -> None:
+def test_end_hook_is_optional(specimens: SimpleNamespace) -> None:
     log: list[tuple[str, int]] = []
     cleanup_hooks.register_run("a", remove=steps({"a": 1}, log)("a"))
     at = context(Store())
@@ -57,7 +57,7 @@ def test_a_primitive_need_not_care_for_endings(specimens: SimpleNamespace) -> No
     assert cleanup_hooks.purge_run(at, "scp_1", 5) == 1
 
 
-def test_a_name_is_taken_once(specimens: SimpleNamespace) -> None:
+def test_duplicate_hook_name_is_rejected(specimens: SimpleNamespace) -> None:
     step = steps({}, [])("a")
     cleanup_hooks.register_run("a", remove=step)
     cleanup_hooks.register_space("a", step)
@@ -67,7 +67,7 @@ def test_a_name_is_taken_once(specimens: SimpleNamespace) -> None:
         cleanup_hooks.register_space("a", step)
 
 
-def test_deleting_a_group_in_order(specimens: SimpleNamespace) -> None:
+def test_delete_step_removes_a_group_in_index_order(specimens: SimpleNamespace) -> None:
     store = Store()
     rows = store.rows(specimens.table)
     for number in range(5):

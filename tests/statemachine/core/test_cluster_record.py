@@ -24,14 +24,14 @@ from runstate_statemachine.store.tables import Store
 from tests.statemachine.support.driver import Driver
 
 
-def test_before_genesis_there_is_no_cluster() -> None:
+def test_numbering_has_no_offset_before_genesis() -> None:
     store = Store()
     assert generation_floor(store) == 0
     assert entry_number(store, 7) == 7
     assert not was_lost(store, 7)
 
 
-def test_the_first_epoch_counts_from_nothing(driver: Driver) -> None:
+def test_numbering_has_no_offset_in_the_first_epoch(driver: Driver) -> None:
     store = driver.first.store
     assert driver.first.store.rows(CLUSTER)["cluster"].epoch == 0
     assert generation_floor(store) == 0
@@ -39,7 +39,7 @@ def test_the_first_epoch_counts_from_nothing(driver: Driver) -> None:
     assert not any(was_lost(store, index) for index in (0, 1, 7, 1 << 40))
 
 
-def test_each_further_epoch_is_above_all_that_the_one_before_can_have_had(driver: Driver) -> None:
+def test_each_recovery_numbers_above_the_previous_epoch(driver: Driver) -> None:
     for epoch in (1, 2, 3):
         driver.apply([recover_operation(f"cls_{epoch}", "n1", epoch)])
         store, index = driver.first.store, driver.first.index
@@ -50,7 +50,7 @@ def test_each_further_epoch_is_above_all_that_the_one_before_can_have_had(driver
         assert [was_lost(store, at) for at in (before, before + 1, first - 1, first)] == [False, True, True, False]
 
 
-def test_an_epoch_that_knows_its_time_is_above_all_that_came_of_the_same_past(driver: Driver) -> None:
+def test_later_restore_of_a_backup_numbers_above_an_earlier_restore(driver: Driver) -> None:
     """Restore one state twice, an hour apart. The second cluster must not reissue the first one's numbers."""
     store, then_ms, hour_ms = driver.first.store, driver.wall_ms, 3_600_000
     backup = store.rows(CLUSTER)["cluster"]
@@ -69,7 +69,7 @@ def test_an_epoch_that_knows_its_time_is_above_all_that_came_of_the_same_past(dr
     assert (generation_floor(store), entry_number(store, 10)) >= given
 
 
-def test_an_epoch_rises_also_with_a_clock_that_went_back(driver: Driver) -> None:
+def test_new_epoch_numbers_higher_after_the_clock_goes_back(driver: Driver) -> None:
     store, now_ms = driver.first.store, driver.wall_ms
     driver.write(CLUSTER, begin_epoch(store, 10, now_ms, now_ms + 1_000_000))
     floor, first = generation_floor(store), entry_number(store, 11)
@@ -78,7 +78,7 @@ def test_an_epoch_rises_also_with_a_clock_that_went_back(driver: Driver) -> None
     assert entry_number(store, 11) > first
 
 
-def test_a_state_of_an_earlier_build_goes_on_above_the_numbers_that_it_has(driver: Driver) -> None:
+def test_event_positions_keep_rising_after_loading_an_earlier_builds_state(driver: Driver) -> None:
     """That build used 28 bits for an entry's numbers, and did not store the width in the cluster record."""
     stored = msgspec.to_builtins(driver.first.store.rows(CLUSTER)["cluster"])
     del stored["spread"]
@@ -95,7 +95,7 @@ def test_a_state_of_an_earlier_build_goes_on_above_the_numbers_that_it_has(drive
     assert [event["type"] for event in driver.ask("events.list", cursor=cursor)["events"]] == ["scope.created"] * 2
 
 
-def test_numbers_have_room_however_old_the_state_is(driver: Driver) -> None:
+def test_numbers_fit_their_integer_limits_until_year_9999(driver: Driver) -> None:
     """Records hold at most 64 bits, many programs 63, and some JSON clients only integers up to 2^53."""
     store, year_9999_ms = driver.first.store, 253_402_300_800_000
     for index in range(10, 30):

@@ -34,12 +34,12 @@ def wire_fields(request: type[Request]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", DECLARED)
-def test_names_say_primitive_and_verb(name: str) -> None:
+def test_names_have_the_form_primitive_dot_verb(name: str) -> None:
     assert name == "whoami" or re.fullmatch(r"[a-z]+(-[a-z]+)*\.[a-z]+(-[a-z]+)*", name)
 
 
 @pytest.mark.parametrize("name", ROUTED)
-def test_a_path_names_fields_of_its_request_and_requires_them(name: str) -> None:
+def test_path_placeholders_are_required_request_fields(name: str) -> None:
     declared = ROUTED[name]
     assert declared.path.startswith("/")
     fields = wire_fields(declared.request)
@@ -57,13 +57,13 @@ def test_no_two_calls_share_method_and_path() -> None:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_an_operation_is_no_read_and_a_query_is(name: str) -> None:
+def test_operation_is_neither_a_get_nor_a_query(name: str) -> None:
     assert OPERATIONS[name].method in ("", "POST", "PUT", "PATCH", "DELETE")
     assert name not in QUERIES
 
 
 @pytest.mark.parametrize("name", QUERIES)
-def test_a_query_that_waits_says_on_what_and_until_when(name: str) -> None:
+def test_query_is_a_read_and_declares_topics_if_it_waits(name: str) -> None:
     declared = QUERIES[name]
     assert declared.method == "GET" or declared.path.endswith(("/verify", "/poll"))
     waits = {"waitMs", "waitSeconds"} & wire_fields(declared.request).keys()
@@ -71,7 +71,7 @@ def test_a_query_that_waits_says_on_what_and_until_when(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECLARED)
-def test_errors_and_permissions_are_of_their_tables(name: str) -> None:
+def test_declared_errors_and_permissions_are_valid(name: str) -> None:
     declared = DECLARED[name]
     assert all(ERRORS[error.code] is error for error in declared.errors)
     assert len(set(declared.errors)) == len(declared.errors)
@@ -81,7 +81,7 @@ def test_errors_and_permissions_are_of_their_tables(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECLARED)
-def test_everything_has_its_sentence(name: str) -> None:
+def test_declaration_has_a_summary_and_request_and_response_types(name: str) -> None:
     declared = DECLARED[name]
     assert declared.doc.strip().splitlines()[0].endswith(".")
     assert issubclass(declared.request, Request)
@@ -89,7 +89,7 @@ def test_everything_has_its_sentence(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_what_waits_resumes_an_internal_operation(name: str) -> None:
+def test_waiting_operation_resumes_through_an_internal_operation(name: str) -> None:
     wait = OPERATIONS[name].wait
     if wait is not None:
         take = OPERATIONS[wait.take]
@@ -98,7 +98,7 @@ def test_what_waits_resumes_an_internal_operation(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_what_is_handed_out_is_taken_back_by_whom_it_was_for(name: str) -> None:
+def test_parked_operation_declares_a_matching_rollback(name: str) -> None:
     park = OPERATIONS[name].park
     if park is not None:
         back = OPERATIONS[park.rollback]
@@ -134,11 +134,11 @@ def integers(info: Any, name: str = "") -> Iterator[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("name", DECLARED)
-def test_every_integer_of_a_request_is_one_that_a_record_can_keep(name: str) -> None:
+def test_request_integers_are_bounded_to_fit_a_record(name: str) -> None:
     """A record accepts an integer of more than 64 bits, but then no dump or snapshot can be written."""
     for field, integer in integers(msgspec.inspect.type_info(DECLARED[name].request)):
         assert integer.ge is not None, field
-        if field in ("waitMs", "waitSeconds"):  # clamped; see `test_a_wait_of_any_length_is_cut`
+        if field in ("waitMs", "waitSeconds"):  # clamped; see `test_huge_wait_is_clamped`
             continue
         assert integer.le is not None, field
         msgspec.msgpack.encode((integer.ge, integer.le))
@@ -155,7 +155,7 @@ def test_every_integer_of_a_request_is_one_that_a_record_can_keep(name: str) -> 
         ("allowances.wait", {"units": 1, "holder": "bob", "ttl_seconds": 5}),
     ],
 )
-def test_a_wait_of_any_length_is_cut(driver: Driver, name: str, arguments: dict[str, Any]) -> None:
+def test_huge_wait_is_clamped(driver: Driver, name: str, arguments: dict[str, Any]) -> None:
     run = driver.do("scopes.create")["id"]
     driver.do("claims.acquire", key="k", scope_id=run, holder="ann", holder_session="s")
     pool = driver.do("permits.create", name="p", units=1)["id"]
@@ -176,7 +176,7 @@ def test_event_types_are_an_aggregate_and_a_past_participle() -> None:
 
 
 @pytest.mark.parametrize("name", TABLES)
-def test_a_table_holds_frozen_records_that_read_back(name: str) -> None:
+def test_table_records_are_frozen_and_decodable(name: str) -> None:
     table = TABLES[name]
     assert issubclass(table.record, Record)
     assert table.record.__struct_config__.frozen
@@ -194,7 +194,7 @@ def test_due_kinds_name_their_table() -> None:
 
 
 @pytest.mark.usefixtures("specimens")
-def test_a_name_is_declared_once() -> None:
+def test_duplicate_names_and_undeclared_events_are_rejected() -> None:
     def again(context: Any, request: Put) -> Done:
         """Again."""
         raise NotImplementedError

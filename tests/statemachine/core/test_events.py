@@ -38,7 +38,7 @@ def put(driver: Driver, count: int, **envelope: object) -> None:
         )
 
 
-def test_an_event_is_of_its_entry_and_in_order(driver: Driver) -> None:
+def test_events_of_one_entry_are_ordered_and_share_its_time(driver: Driver) -> None:
     first, second = driver.apply([driver.operation("specimens.put", id="a"), driver.operation("specimens.put", id="b")])
     events = kept(driver)
     assert [(event.type, event.aggregate_type, event.aggregate_id) for event in events] == [
@@ -50,7 +50,7 @@ def test_an_event_is_of_its_entry_and_in_order(driver: Driver) -> None:
     assert first.index == second.index
 
 
-def test_a_refused_operation_leaves_no_event(driver: Driver) -> None:
+def test_rejected_operation_emits_no_event(driver: Driver) -> None:
     driver.do("specimens.put", id="a", fault="refused")
     assert kept(driver) == []
 
@@ -64,7 +64,7 @@ def test_an_event_of_due_work_belongs_to_the_space_of_its_record(driver: Driver)
 
 
 @pytest.mark.usefixtures("specimens")
-def test_the_oldest_go_when_there_are_too_many() -> None:
+def test_oldest_events_are_purged_above_the_count_limit() -> None:
     """The events of one entry are purged together, and at least the space's event limit always remains."""
     driver = Driver(checked=False, reload_every=5)
     small = driver.new_space("small", event_count=70)
@@ -80,7 +80,7 @@ def test_the_oldest_go_when_there_are_too_many() -> None:
 
 
 @pytest.mark.usefixtures("specimens")
-def test_an_entry_that_tells_much_is_read_from_anywhere() -> None:
+def test_events_in_several_chunks_are_readable_from_any_position() -> None:
     driver = Driver(checked=False)
     count = 2 * CHUNK_EVENTS + 3
     driver.apply([driver.operation("specimens.put", id=f"s{number}") for number in range(count)])
@@ -98,7 +98,7 @@ def test_an_entry_that_tells_much_is_read_from_anywhere() -> None:
         assert list(events_before(store, space, positions[place])) == events[:place][::-1]
 
 
-def test_who_looks_for_milestones_reads_no_other_events(driver: Driver) -> None:
+def test_notable_event_scan_decodes_no_other_events(driver: Driver) -> None:
     """An entry of a busy cluster emits hundreds of events, and few of them are notable."""
     run = driver.do("scopes.create")["id"]
     puts = [driver.operation("specimens.put", id=f"s{number}") for number in range(20)]
@@ -109,7 +109,7 @@ def test_who_looks_for_milestones_reads_no_other_events(driver: Driver) -> None:
     assert [(event.type, event.aggregate_id) for event in found] == [("scope.completed", run)]
 
 
-def test_what_led_to_a_refusal_in_the_midst_of_an_entry_is_told_of_nobody(driver: Driver) -> None:
+def test_rejection_within_an_entry_discards_only_its_own_events(driver: Driver) -> None:
     driver.apply(
         [
             driver.operation("specimens.put", id="a"),
@@ -120,7 +120,7 @@ def test_what_led_to_a_refusal_in_the_midst_of_an_entry_is_told_of_nobody(driver
     assert [event.aggregate_id for event in kept(driver)] == ["a", "c"]
 
 
-def test_the_old_ones_go_after_their_days(driver: Driver) -> None:
+def test_events_are_purged_after_the_retention_period(driver: Driver) -> None:
     old = driver.new_space("old", event_days=2)
     envelope = {"space": old, "actor": driver.key("old-key", "work", space=old)}
     put(driver, 3, **envelope)
@@ -134,7 +134,7 @@ def test_the_old_ones_go_after_their_days(driver: Driver) -> None:
 
 
 @pytest.mark.usefixtures("specimens")
-def test_many_old_ones_go_in_bounded_steps() -> None:
+def test_expired_events_are_purged_in_bounded_steps() -> None:
     driver = Driver(checked=False, reload_every=3)
     old = driver.new_space("old", event_days=1)
     envelope = {"space": old, "actor": driver.key("old-key", "work", space=old)}

@@ -30,7 +30,7 @@ def starving(driver: Driver, count: int) -> list[str]:
     return names
 
 
-def test_it_ripens_although_nothing_happens(driver: Driver) -> None:
+def test_alert_fires_without_new_entries(driver: Driver) -> None:
     """A cluster in which all clients wait proposes no entries, so the state machine's clocks stop."""
     starving(driver, 1)
     assert not told(driver)
@@ -41,7 +41,7 @@ def test_it_ripens_although_nothing_happens(driver: Driver) -> None:
     assert one["heldBy"][0]["holder"] == "ann"
 
 
-def test_of_many_the_oldest_are_told_and_all_are_counted(driver: Driver) -> None:
+def test_lists_the_oldest_alerts_and_counts_all(driver: Driver) -> None:
     driver.first.checked = driver.checked = False
     names = starving(driver, ALERTS_PER_KIND_MAX + 3)
     driver.apply(advance_ms=60_000)
@@ -50,7 +50,7 @@ def test_of_many_the_oldest_are_told_and_all_are_counted(driver: Driver) -> None
     assert answer["counts"] == {"STARVED": len(names)}
 
 
-def test_who_looks_at_a_part_says_so(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_is_partial_at_the_scan_limit(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(alert_rules, "SCAN_MAX", 1)
     run = driver.do("scopes.create")["id"]
     for name in ("one", "two"):
@@ -62,7 +62,7 @@ def test_who_looks_at_a_part_says_so(driver: Driver, monkeypatch: pytest.MonkeyP
     assert answer["partial"]
 
 
-def test_a_deep_queue_that_moves_needs_nobody(driver: Driver) -> None:
+def test_deep_queue_raises_no_alert_while_it_makes_progress(driver: Driver) -> None:
     """This holds even when no units are held and the first waiter has waited a long time."""
     run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.create", name="jobs")["id"]
     for number in range(30):
@@ -78,7 +78,7 @@ def test_a_deep_queue_that_moves_needs_nobody(driver: Driver) -> None:
     assert [one["kind"] for one in told(driver)] == ["NO_WORKER"]
 
 
-def test_the_usual_length_is_the_median_of_the_last_ones(driver: Driver) -> None:
+def test_usual_duration_is_the_median_of_recent_attempts(driver: Driver) -> None:
     run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.create", name="jobs")["id"]
 
     def work(ms: int) -> None:

@@ -67,7 +67,7 @@ def queues() -> Lines:
     return Lines()
 
 
-def test_what_is_told_of_a_place(queues: Lines) -> None:
+def test_describes_a_waiter(queues: Lines) -> None:
     waiter = queues.join("pool", units=2)
     told = queues.told(waiter)
     del told["reasons"]
@@ -88,7 +88,7 @@ def test_what_is_told_of_a_place(queues: Lines) -> None:
     )
 
 
-def test_units_of_a_pool_come_when_leases_end_at_the_latest(queues: Lines) -> None:
+def test_pool_waiter_estimate_follows_lease_expiries(queues: Lines) -> None:
     first, second = queues.join("pool", units=2), queues.join("pool", units=2)
     assert queues.reasons(first) == [{"code": "UNITS", "free": 1, "missing": 1, "until": queues.after(60_000)}]
     assert queues.reasons(second) == [
@@ -101,7 +101,7 @@ def test_units_of_a_pool_come_when_leases_end_at_the_latest(queues: Lines) -> No
     )
 
 
-def test_units_set_aside_are_to_be_taken(queues: Lines) -> None:
+def test_signaled_waiter_must_take_its_reserved_units(queues: Lines) -> None:
     first, second = queues.join("pool", units=2), queues.join("pool", units=1)
     grant = queues.grants[0]
     queues.driver.do("grants.release", grant_id=grant["grantId"], token=grant["token"])
@@ -111,7 +111,7 @@ def test_units_set_aside_are_to_be_taken(queues: Lines) -> None:
     assert queues.reasons(second) == [{"code": "UNITS", "free": 0, "missing": 1, "until": queues.after(120_000)}]
 
 
-def test_units_of_a_quota_come_with_its_windows(queues: Lines) -> None:
+def test_quota_waiter_estimate_follows_the_windows(queues: Lines) -> None:
     first, second = queues.join("quota", units=2), queues.join("quota", units=4)
     day_ms = 86_400_000
     assert queues.reasons(first) == [{"code": "UNITS", "free": 1, "missing": 1, "until": queues.after(day_ms)}]
@@ -121,7 +121,7 @@ def test_units_of_a_quota_come_with_its_windows(queues: Lines) -> None:
     ]
 
 
-def test_what_is_told_of_a_quota_comes_true(queues: Lines) -> None:
+def test_quota_estimate_matches_the_time_of_the_grant(queues: Lines) -> None:
     """The estimated earliest time is exact if no other waiter joins or leaves."""
     driver = queues.driver
     waiting = [queues.join("quota", units=units) for units in (2, 4, 1)]
@@ -138,13 +138,13 @@ def test_what_is_told_of_a_quota_comes_true(queues: Lines) -> None:
     assert [granted[waiter] for waiter in waiting] == until
 
 
-def test_a_cooldown_is_told_also_while_units_are_left(queues: Lines) -> None:
+def test_reports_a_cooldown_while_units_remain(queues: Lines) -> None:
     queues.driver.do("allowances.cool-down", allowance_id=queues.quota, seconds=60)
     waiter = queues.join("quota")
     assert queues.reasons(waiter) == [{"code": "COOLDOWN", "until": queues.after(60_000)}]
 
 
-def test_who_asks_for_more_than_a_lowered_limit_is_passed_over(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_estimate_skips_a_waiter_that_exceeds_a_lowered_limit(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     gone, waiter = queues.join("quota", units=5), queues.join("quota", units=2)
     monkeypatch.setattr("runstate_statemachine.primitives.quotas.state.SERVE_BATCH_MAX", 0)
     queues.driver.do("allowances.change", allowance_id=queues.quota, units_limit=4)
@@ -153,7 +153,7 @@ def test_who_asks_for_more_than_a_lowered_limit_is_passed_over(queues: Lines, mo
     assert queues.reasons(gone)[0]["code"] == "UNITS"
 
 
-def test_a_key_is_owned_and_others_are_before(queues: Lines) -> None:
+def test_claim_waiter_reports_the_owner_and_the_waiters_ahead(queues: Lines) -> None:
     first, second = queues.join("claim"), queues.join("claim", holder="bob")
     owned = {"code": "OWNED", "holder": "own", "until": queues.after(600_000)}
     assert queues.reasons(first) == [owned]
@@ -161,7 +161,7 @@ def test_a_key_is_owned_and_others_are_before(queues: Lines) -> None:
     assert queues.claim["token"] not in str(queues.told(second))
 
 
-def test_who_is_gone_is_not_before_anybody(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_waiter_is_not_counted_before_the_sweep(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     queues.join("pool", units=4, seconds=5)
     waiter = queues.join("pool", units=2)
     assert queues.reasons(waiter)[0] == {"code": "LINE", "ahead": 1, "unitsAhead": 4}
@@ -173,7 +173,7 @@ def test_who_is_gone_is_not_before_anybody(queues: Lines, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("kind", "end"), [("pool", "EXPIRED"), ("quota", "CANCELLED"), ("quota", "GRANTED")])
-def test_how_a_place_ended_is_told(queues: Lines, kind: str, end: str) -> None:
+def test_reports_the_outcome_of_a_finished_waiter(queues: Lines, kind: str, end: str) -> None:
     waiter = queues.join(kind, units=2, seconds=5)
     driver = queues.driver
     match end:
@@ -188,7 +188,7 @@ def test_how_a_place_ended_is_told(queues: Lines, kind: str, end: str) -> None:
     assert (told["state"], told["position"], told["reasons"]) == (end, 0, [])
 
 
-def test_what_is_no_place_is_not_found(queues: Lines) -> None:
+def test_rejects_foreign_ids_run_ids_and_keys_without_read(queues: Lines) -> None:
     driver = queues.driver
     waiter = queues.join("claim")
     other = driver.new_space("other")
@@ -199,7 +199,7 @@ def test_what_is_no_place_is_not_found(queues: Lines) -> None:
     assert driver.ask("ops.explain", id=waiter, actor=worker).code == "FORBIDDEN"
 
 
-def test_how_much_is_looked_at_is_bounded(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_count_of_waiters_ahead_stops_at_the_scan_limit(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(explain, "SCAN_MAX", 3)
     waiting = [queues.join("quota") for _ in range(6)]
     told = queues.told(waiting[5])

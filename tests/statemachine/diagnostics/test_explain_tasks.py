@@ -48,7 +48,7 @@ class Queue:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_one_of_which_it_is_said_that_it_could_start_is_the_one_that_is_admitted(seed: int) -> None:
+def test_task_reported_as_able_to_start_is_admitted_next(seed: int) -> None:
     random, queue = Random(seed), Queue()
     tasks = [
         queue.submit(random.choice(queue.runs), blocked=bool(random.randrange(2)), priority=random.randrange(3))
@@ -75,7 +75,7 @@ def test_the_one_of_which_it_is_said_that_it_could_start_is_the_one_that_is_admi
     assert queue.admit() == first
 
 
-def test_what_is_looked_at_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_position_stops_at_the_lane_scan_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(explain, "LANES_MAX", 3)
     queue = Queue()
     for _ in range(6):
@@ -86,7 +86,7 @@ def test_what_is_looked_at_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert queue.codes(last) == ["TAKE"]
 
 
-def test_one_of_another_space_is_not_known() -> None:
+def test_task_of_another_space_is_not_found() -> None:
     queue = Queue()
     task = queue.submit()
     space = queue.driver.new_space("other")

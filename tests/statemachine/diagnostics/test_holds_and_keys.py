@@ -105,7 +105,7 @@ def test_a_hold_is_a_lease_until_it_is_settled(limits, driver):
     assert limits.reasons(held["holdId"]) == ["its state is SETTLED"]
 
 
-def test_debt_is_part_of_what_a_waiter_is_missing(limits):
+def test_missing_units_include_the_quotas_debt(limits):
     limits.settle(limits.hold("ann", tpm=1), quotas=[{"name": "tpm", "units": 25}])
     bob = limits.hold("bob", tpm=2)
     (place,) = limits.listed()["waitingAllowances"]
@@ -182,7 +182,7 @@ def test_keys_are_counted_instead_of_measured(limits, driver):
 
 
 @pytest.mark.parametrize("on_expiry", ["RELEASE", "CHARGE"])
-def test_the_expiry_of_a_hold_is_a_loss_and_no_sign_of_life(limits, driver, on_expiry):
+def test_hold_expiry_is_a_loss_and_keeps_the_lost_holder_alert(limits, driver, on_expiry):
     driver.do("claims.acquire", key="k", scope_id=limits.run, holder="ann", holder_session="s", lease_seconds=1)
     limits.hold("ann", money="0.1", lease_seconds=2, on_expiry=on_expiry)
     assert [(one["kind"], one["holder"]) for one in limits.alerts(3_000)] == [("LOST", "ann")]

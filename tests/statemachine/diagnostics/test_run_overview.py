@@ -63,7 +63,7 @@ def tree() -> Tree:
 # ---------------------------------------------------------------------- contents
 
 
-def test_the_earliest_end_of_a_lease_is_told(tree: Tree) -> None:
+def test_reports_a_workers_earliest_lease_expiry(tree: Tree) -> None:
     long = tree.claim(tree.root, "a", lease_seconds=3_600)
     short = tree.claim(tree.root, "b", lease_seconds=7)
     (worker,) = tree.look()["workers"]
@@ -81,7 +81,7 @@ def test_each_hold_counts_once(tree: Tree) -> None:
     assert tree.held(child) == {"ann": ["k", "k", "gpus"], "bob": ["gpus"]}
 
 
-def test_what_somebody_holds_is_told_as_a_whole(tree: Tree) -> None:
+def test_lists_every_kind_of_lease_of_a_worker(tree: Tree) -> None:
     claim, grant = tree.claim(tree.root, "a", lease_seconds=60), tree.units(tree.root)
     tree.once(tree.root, "b")
     box = tree.driver.do("mailboxes.create", name="jobs")["id"]
@@ -100,7 +100,7 @@ def test_what_somebody_holds_is_told_as_a_whole(tree: Tree) -> None:
     assert worker["holds"] == [one for one in holders[0]["holds"] if one["scopeId"] == tree.root]
 
 
-def test_what_is_handed_back_is_not_told(tree: Tree) -> None:
+def test_omits_released_leases(tree: Tree) -> None:
     claim, once, grant = tree.claim(tree.root, "a"), tree.once(tree.root, "b"), tree.units(tree.root)
     tree.driver.do("claims.release", key="a", token=claim["token"])
     failed = {"scope_id": tree.root, "key": "b", "token": once["token"], "error": "e", "max_attempts": 2}
@@ -109,7 +109,7 @@ def test_what_is_handed_back_is_not_told(tree: Tree) -> None:
     assert tree.held() == {}
 
 
-def test_a_lapsed_lease_is_not_told_before_the_sweep(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_omits_expired_leases_before_the_sweep(tree: Tree, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     for add in (tree.claim, tree.once):
         add(tree.root, "k")
@@ -130,7 +130,7 @@ def test_a_run_of_another_space_is_not_found(tree: Tree) -> None:
     assert tree.driver.ask("ops.run", scope_id="scp_unheard").code == "NOT_FOUND"
 
 
-def test_of_runs_below_those_that_ended_by_themselves_are_left_out(tree: Tree) -> None:
+def test_omits_descendant_runs_that_ended_on_their_own(tree: Tree) -> None:
     ended, active = tree.child(tree.root), tree.child(tree.root)
     below = tree.child(ended)
     for run, key in ((ended, "ended"), (active, "active"), (below, "below")):
@@ -181,7 +181,7 @@ def told(pages: list[Any]) -> Counter[str]:
 
 
 @pytest.mark.parametrize("limit", [1, 2, 7, 50, 10_000])
-def test_all_pages_tell_everything_once(limit: int) -> None:
+def test_pages_list_every_item_once(limit: int) -> None:
     tree, held = grown(limit)
     pages = tree.pages(limit)
     assert told(pages) == held
@@ -192,7 +192,7 @@ def test_all_pages_tell_everything_once(limit: int) -> None:
         assert page["run"]["id"] == tree.root
 
 
-def test_pages_stay_right_while_things_go(tree: Tree) -> None:
+def test_cursor_survives_a_released_lease_and_an_ended_run(tree: Tree) -> None:
     """A page resumes after the last item scanned, even if that item is gone or its run has ended."""
     first, second = tree.child(tree.root), tree.child(tree.root)
     gone = tree.claim(first, "a")
@@ -205,7 +205,7 @@ def test_pages_stay_right_while_things_go(tree: Tree) -> None:
     assert told([tree.look(cursor=cursor)]) == Counter({"ann b": 1, "ann c": 1})
 
 
-def test_an_answer_looks_at_so_much_and_no_more(tree: Tree) -> None:
+def test_empty_runs_count_toward_the_page_limit(tree: Tree) -> None:
     """Empty runs also count toward the scan limit, so a wide tree costs no more than a full one."""
     for _ in range(30):
         tree.child(tree.root)
@@ -232,7 +232,7 @@ def test_an_answer_looks_at_so_much_and_no_more(tree: Tree) -> None:
         7,
     ],
 )
-def test_a_cursor_that_no_page_gave_is_refused(tree: Tree, position: Any) -> None:
+def test_invalid_cursor_is_rejected(tree: Tree, position: Any) -> None:
     tree.claim(tree.root, "k")
     known = {"$root": tree.root, "$other": tree.child(None)}
     if isinstance(position, tuple):
@@ -243,7 +243,7 @@ def test_a_cursor_that_no_page_gave_is_refused(tree: Tree, position: Any) -> Non
 
 
 @pytest.mark.parametrize("limit", [0, 10_001, -1, 2**70, True, "1", 1.5])
-def test_a_limit_out_of_bounds_is_refused_by_name(tree: Tree, limit: object) -> None:
+def test_out_of_range_limit_is_rejected_by_name(tree: Tree, limit: object) -> None:
     refused = tree.driver.ask("ops.run", scope_id=tree.root, limit=limit)
     assert refused.code == "VALIDATION_FAILED"
     assert "limit" in refused.message

@@ -22,7 +22,7 @@ def found(driver: Driver) -> dict[tuple[str, str], Utilization]:
     return {(kind, level.name): level for kind, level in utilization.scan(partial(now, driver))}
 
 
-def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver) -> None:
+def test_queue_reports_message_counts_and_oldest_age(driver: Driver) -> None:
     box = driver.do("mailboxes.create", name="jobs", max_attempts=1)["id"]
     runs = [driver.do("scopes.create")["id"] for _ in range(3)]
     send = partial(driver.do, "messages.send", mailbox_id=box, payload=1)
@@ -41,7 +41,7 @@ def test_a_queue_tells_what_lies_there_and_how_long_it_has_waited(driver: Driver
     assert level.amounts == {"ready": 2, "delayed": 1, "leased": 1, "dead": 1, "failed": 0, "oldest_ms": 7_000}
 
 
-def test_quotas_pools_and_budgets_tell_what_is_used_and_who_waits(driver: Driver) -> None:
+def test_quotas_pools_and_budgets_report_usage_and_waiters(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     quota = driver.do("allowances.create", name="search", units_limit=3, window_seconds=60)["id"]
     pool = driver.do("permits.create", name="gpus", units=4)["id"]
@@ -60,7 +60,7 @@ def test_quotas_pools_and_budgets_tell_what_is_used_and_who_waits(driver: Driver
     assert utilization.count(now(driver)) == len(told)
 
 
-def test_a_look_goes_on_over_changes_of_the_state(driver: Driver) -> None:
+def test_scan_continues_across_state_changes_and_reloads(driver: Driver) -> None:
     names = [f"q{number}" for number in range(6)]
     for name in names[:4]:
         driver.do("mailboxes.create", name=name)

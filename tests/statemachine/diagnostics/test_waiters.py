@@ -60,7 +60,7 @@ def queues() -> Lines:
     return Lines()
 
 
-def test_every_kind_of_line_is_told(queues: Lines) -> None:
+def test_every_wait_queue_kind_has_a_description(queues: Lines) -> None:
     """A wait queue kind without a description would cause an internal error as soon as it has a waiter."""
     view = queues.driver.first.view(queues.driver.space, queues.driver.actor)
     for kind in ("pool", "quota", "claim", "budget"):
@@ -69,7 +69,7 @@ def test_every_kind_of_line_is_told(queues: Lines) -> None:
     assert sorted(kinds) == sorted(wait_queue.KINDS)
 
 
-def test_all_who_wait_are_told_page_by_page_longest_first(queues: Lines) -> None:
+def test_pages_list_all_waiters_oldest_first(queues: Lines) -> None:
     joined = [(kind, queues.join(kind, f"{kind}-{n}")) for n in range(4) for kind in ("pool", "quota", "claim")]
     found, cursor = [], None
     for _ in range(4):
@@ -82,7 +82,7 @@ def test_all_who_wait_are_told_page_by_page_longest_first(queues: Lines) -> None
     assert len(found) == 12
 
 
-def test_it_is_told_who_stands_behind_whom_and_who_has_it(queues: Lines) -> None:
+def test_reports_each_waiters_position_predecessor_and_holders(queues: Lines) -> None:
     for kind in ("pool", "quota", "claim"):
         queues.join(kind, "first")
         queues.join(kind, "second")
@@ -96,14 +96,14 @@ def test_it_is_told_who_stands_behind_whom_and_who_has_it(queues: Lines) -> None
     assert [(row["free"], row["of"]) for row in (body["waiting"][0], body["waitingAllowances"][0])] == [(0, 2), (0, 1)]
 
 
-def test_a_page_goes_on_behind_one_who_has_left(queues: Lines) -> None:
+def test_cursor_survives_the_departure_of_its_waiter(queues: Lines) -> None:
     first, _, _ = (queues.join("pool", name) for name in ("a", "b", "c"))
     cursor = queues.driver.ask("ops.waits", limit=1)["nextCursor"]
     queues.driver.do("permit-waiters.cancel", waiter_id=first)
     assert queues.told(cursor=cursor) == {"waiting": ["b", "c"]}
 
 
-def test_those_who_wait_no_more_are_not_told_before_the_sweep(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_omits_expired_and_cancelled_waiters_before_the_sweep(queues: Lines, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
     child = queues.driver.do("scopes.create", parent_id=queues.run)["id"]
     grandchild = queues.driver.do("scopes.create", parent_id=child)["id"]
@@ -117,14 +117,14 @@ def test_those_who_wait_no_more_are_not_told_before_the_sweep(queues: Lines, mon
     assert queues.told() == {section: ["long"] for section in SECTIONS}
 
 
-def test_whoever_has_units_set_aside_has_yet_to_take_them(queues: Lines) -> None:
+def test_lists_a_signaled_waiter_until_it_takes_its_units(queues: Lines) -> None:
     queues.join("pool", "next")
     queues.driver.do("grants.release", grant_id=queues.grant["grantId"], token=queues.grant["token"])
     (row,) = queues.driver.ask("ops.waits")["waiting"]
     assert (row["holder"], row["state"], row["permit"]) == ("next", "SIGNALED", "gpus")
 
 
-def test_only_those_of_the_space_are_told(queues: Lines) -> None:
+def test_omits_waiters_of_other_spaces(queues: Lines) -> None:
     queues.join("pool", "ann")
     other = queues.driver.new_space("other")
     actor = queues.driver.key("stranger", "read", space=other)
@@ -133,7 +133,7 @@ def test_only_those_of_the_space_are_told(queues: Lines) -> None:
 
 
 @pytest.mark.parametrize("call", ["ops.waits", "ops.run"])
-def test_it_needs_read(queues: Lines, call: str) -> None:
+def test_requires_read_permission(queues: Lines, call: str) -> None:
     given = {} if call == "ops.waits" else {"scope_id": queues.run}
     for permission in ("work", "resource_config", "admin"):
         actor = queues.driver.key(permission, permission)
@@ -142,7 +142,7 @@ def test_it_needs_read(queues: Lines, call: str) -> None:
 
 
 @pytest.mark.parametrize("cursor", ["", "x", "!!", "gA", "kwECAw", "oWE"])
-def test_a_cursor_that_no_page_gave_is_refused(queues: Lines, cursor: str) -> None:
+def test_invalid_cursor_is_rejected(queues: Lines, cursor: str) -> None:
     queues.join("pool", "ann")
     refused = queues.driver.ask("ops.waits", cursor=cursor)
     assert refused.code == "VALIDATION_FAILED"

@@ -31,7 +31,7 @@ def small_space(driver: Driver, event_count: int = 1) -> tuple[str, bytes]:
     return space, driver.key("small", "work", "read", space=space)
 
 
-def test_an_event_as_it_is_answered(driver: Driver) -> None:
+def test_listed_event_has_the_documented_fields(driver: Driver) -> None:
     scope_id = driver.do("scopes.create", name="crawl")["id"]
     (event,) = driver.ask("events.list")["events"]
     assert event == {
@@ -48,7 +48,7 @@ def test_an_event_as_it_is_answered(driver: Driver) -> None:
 # ---------------------------------------------------------------------- list
 
 
-def test_list_begins_at_the_oldest_and_goes_on_at_its_cursor(driver: Driver) -> None:
+def test_list_starts_at_the_oldest_event_and_resumes_at_its_cursor(driver: Driver) -> None:
     made = runs(driver, 5)
     page = driver.ask("events.list", limit=2)
     assert (subjects(page), page["more"]) == (made[:2], True)
@@ -63,7 +63,7 @@ def test_list_begins_at_the_oldest_and_goes_on_at_its_cursor(driver: Driver) -> 
     assert subjects(driver.ask("events.list", cursor=empty["nextCursor"])) == later
 
 
-def test_an_empty_space_answers_a_cursor(driver: Driver) -> None:
+def test_empty_space_returns_a_usable_cursor(driver: Driver) -> None:
     page = driver.ask("events.list")
     assert page["events"] == []
     assert page["nextCursor"]
@@ -86,7 +86,7 @@ def test_spaces_do_not_see_each_others_events(driver: Driver) -> None:
 # ---------------------------------------------------------------------- watch
 
 
-def test_watch_begins_now(driver: Driver) -> None:
+def test_watch_without_a_cursor_skips_earlier_events(driver: Driver) -> None:
     runs(driver, 2)
     page = driver.ask("events.watch")
     assert page["events"] == []
@@ -94,7 +94,7 @@ def test_watch_begins_now(driver: Driver) -> None:
     assert subjects(driver.ask("events.watch", cursor=page["nextCursor"])) == made
 
 
-def test_a_watcher_asks_again_where_it_was(driver: Driver) -> None:
+def test_unsettled_watch_resumes_at_its_cursor(driver: Driver) -> None:
     """Act like a node serving a long poll: repeat an unsettled query with the cursor that it returned."""
     declared = QUERIES["events.watch"]
     assert declared.settled is not None
@@ -117,7 +117,7 @@ def test_a_watcher_asks_again_where_it_was(driver: Driver) -> None:
     assert [event.type for event in page.events] == ["scope.cancelled"]
 
 
-def test_a_filter_of_types(driver: Driver) -> None:
+def test_filters_by_event_type(driver: Driver) -> None:
     start = driver.ask("events.watch")["nextCursor"]
     made = runs(driver, 2)
     driver.do("scopes.cancel", scope_id=made[0])
@@ -129,7 +129,7 @@ def test_a_filter_of_types(driver: Driver) -> None:
     assert len(driver.ask("events.watch", cursor=start, types="")["events"]) == 4
 
 
-def test_a_filter_of_one_thing(driver: Driver) -> None:
+def test_filters_by_aggregate(driver: Driver) -> None:
     start = driver.ask("events.watch")["nextCursor"]
     made = runs(driver, 2)
     page = driver.ask("events.watch", cursor=start, aggregate=f"scope:{made[1]}")
@@ -138,13 +138,13 @@ def test_a_filter_of_one_thing(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("aggregate", ["", "scope", ":x", "scope:"])
-def test_a_filter_that_names_no_thing(driver: Driver, aggregate: str) -> None:
+def test_malformed_aggregate_filter_is_rejected(driver: Driver, aggregate: str) -> None:
     refused = driver.ask("events.watch", aggregate=aggregate)
     assert refused.code == "VALIDATION_FAILED"
     assert "aggregate" in refused.message
 
 
-def test_a_run_includes_all_below_it(driver: Driver) -> None:
+def test_run_filter_includes_descendants(driver: Driver) -> None:
     start = driver.ask("events.watch")["nextCursor"]
     root, other = runs(driver, 2)
     child = driver.do("scopes.create", parent_id=root)["id"]
@@ -156,7 +156,7 @@ def test_a_run_includes_all_below_it(driver: Driver) -> None:
     assert driver.ask("events.watch", scope_id="scp_none").code == "NOT_FOUND"
 
 
-def test_the_cursor_moves_past_what_does_not_match(driver: Driver) -> None:
+def test_cursor_advances_past_events_that_do_not_match(driver: Driver) -> None:
     start = driver.ask("events.watch")["nextCursor"]
     runs(driver, 3)
     page = driver.ask("events.watch", cursor=start, types="scope.expired")
@@ -165,7 +165,7 @@ def test_the_cursor_moves_past_what_does_not_match(driver: Driver) -> None:
     assert driver.ask("events.watch", cursor=page["nextCursor"])["events"] == []
 
 
-def test_a_call_reads_a_bounded_number(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_call_scans_a_bounded_number_of_events(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runstate_statemachine.diagnostics.watch.EXAMINED_MAX", 3)
     start = driver.ask("events.watch")["nextCursor"]
     made = runs(driver, 7)
@@ -184,7 +184,7 @@ def test_a_call_reads_a_bounded_number(driver: Driver, monkeypatch: pytest.Monke
 # ---------------------------------------------------------------------- expired cursors
 
 
-def test_a_cursor_behind_the_retained_events_has_expired() -> None:
+def test_cursor_before_the_retained_events_has_expired() -> None:
     driver = Driver(reload_every=64, checked=False)
     space, actor = small_space(driver)
     where = {"space": space, "actor": actor}
@@ -203,7 +203,7 @@ def test_a_cursor_behind_the_retained_events_has_expired() -> None:
     assert driver.ask("events.list", cursor=kept[-2]["eventId"], **where).code == "CURSOR_EXPIRED"
 
 
-def test_a_cursor_that_lost_nothing_stands() -> None:
+def test_cursor_stays_valid_if_no_unread_event_was_purged() -> None:
     driver = Driver(reload_every=64, checked=False)
     space, actor = small_space(driver)
     where = {"space": space, "actor": actor}
@@ -214,7 +214,7 @@ def test_a_cursor_that_lost_nothing_stands() -> None:
     assert subjects(driver.ask("events.list", cursor=cursor, **where)) == [made]
 
 
-def test_events_of_an_idle_space_go_by_age(driver: Driver) -> None:
+def test_events_of_an_idle_space_are_purged_by_age(driver: Driver) -> None:
     space, actor = small_space(driver, 100)
     where = {"space": space, "actor": actor}
     start = driver.ask("events.watch", **where)["nextCursor"]
@@ -229,14 +229,14 @@ def test_events_of_an_idle_space_go_by_age(driver: Driver) -> None:
 
 @pytest.mark.parametrize("name", ["events.list", "events.watch"])
 @pytest.mark.parametrize("cursor", ["", "x", "0", "evt_", "evt_12", "evt_" + "g" * 20, "evt_" + "0" * 20 + "\n", "é"])
-def test_a_cursor_that_no_page_answered(driver: Driver, name: str, cursor: str) -> None:
+def test_invalid_cursor_is_rejected(driver: Driver, name: str, cursor: str) -> None:
     refused = driver.ask(name, cursor=cursor)
     assert refused.code == "VALIDATION_FAILED"
     assert "cursor" in refused.message
 
 
 @pytest.mark.parametrize("name", ["events.list", "events.watch"])
-def test_a_cursor_of_a_time_that_has_not_been(driver: Driver, name: str) -> None:
+def test_cursor_from_the_future_has_expired(driver: Driver, name: str) -> None:
     assert driver.ask(name, cursor="evt_" + "f" * 20).code == "CURSOR_EXPIRED"
 
 
@@ -261,11 +261,11 @@ def test_events_need_read(driver: Driver, name: str) -> None:
         ("events.watch", {"since": "x"}),
     ],
 )
-def test_bad_input_is_refused(driver: Driver, name: str, arguments: dict[str, Any]) -> None:
+def test_invalid_arguments_are_rejected(driver: Driver, name: str, arguments: dict[str, Any]) -> None:
     assert driver.ask(name, **arguments).code == "VALIDATION_FAILED"
 
 
-def test_a_long_wait_is_no_error(driver: Driver) -> None:
+def test_huge_wait_is_accepted(driver: Driver) -> None:
     assert driver.ask("events.watch", wait_seconds=10**12).status == 200
 
 
@@ -276,7 +276,7 @@ def test_a_long_wait_is_no_error(driver: Driver) -> None:
 @given(
     steps=st.lists(st.tuples(st.integers(0, 3), st.integers(1, 4), st.booleans()), max_size=25),
 )
-def test_a_reader_in_pieces_sees_every_event_once(steps: list[tuple[int, int, bool]]) -> None:
+def test_paging_reader_sees_every_event_once(steps: list[tuple[int, int, bool]]) -> None:
     """Pages of any size, read at any time, add up to the full event sequence."""
     driver = Driver(reload_every=3)
     cursor = driver.ask("events.watch")["nextCursor"]

@@ -28,7 +28,7 @@ def count(driver: Driver) -> int:
     return len(driver.first.store.rows(RESPONSES))
 
 
-def test_a_repeat_gets_the_first_answer_and_changes_nothing(driver: Driver) -> None:
+def test_retry_replays_the_first_response_and_changes_nothing(driver: Driver) -> None:
     first = put(driver, "k")
     driver.do("specimens.remove", id="a")
     again = put(driver, "k")
@@ -38,7 +38,7 @@ def test_a_repeat_gets_the_first_answer_and_changes_nothing(driver: Driver) -> N
     assert driver.applied.touched == []
 
 
-def test_a_repeat_in_the_same_entry_is_one_execution(driver: Driver) -> None:
+def test_retries_in_one_entry_execute_once(driver: Driver) -> None:
     operation = driver.operation("specimens.put", id="a", idempotency=("k", ONE))
     results = driver.apply([operation] * 3)
     assert [result.replayed for result in results] == [False, True, True]
@@ -46,33 +46,33 @@ def test_a_repeat_in_the_same_entry_is_one_execution(driver: Driver) -> None:
     assert {result.position for result in results} == {0}
 
 
-def test_another_request_under_the_key_is_a_conflict(driver: Driver) -> None:
+def test_different_request_with_the_same_key_conflicts(driver: Driver) -> None:
     put(driver, "k")
     conflict = put(driver, "k", OTHER)
     assert (conflict.status, conflict.code) == (409, "IDEMPOTENCY_CONFLICT")
     assert "'k'" in conflict.message
 
 
-def test_a_refusal_is_not_kept(driver: Driver) -> None:
+def test_error_response_is_not_stored(driver: Driver) -> None:
     assert put(driver, "k", fault="refused").code == "CONFLICT"
     assert count(driver) == 0
     assert put(driver, "k").status == 201
 
 
-def test_a_defect_is_not_kept(driver: Driver) -> None:
+def test_internal_error_is_not_stored(driver: Driver) -> None:
     with driver.expecting_defects():
         assert put(driver, "k", fault="key").code == "INTERNAL"
     assert put(driver, "k").status == 201
 
 
-def test_what_is_repeatable_keeps_nothing(driver: Driver) -> None:
+def test_idempotent_operation_stores_no_response(driver: Driver) -> None:
     put(driver, "k")
     before = count(driver)
     assert driver.do("specimens.remove", id="a", idempotency=("other", ONE)).status == 204
     assert count(driver) == before
 
 
-def test_keys_of_two_spaces_have_nothing_to_do_with_each_other(driver: Driver) -> None:
+def test_keys_are_scoped_to_their_space(driver: Driver) -> None:
     put(driver, "k")
     space = driver.new_space("second")
     actor = driver.key("second-key", "work", space=space)
@@ -80,7 +80,7 @@ def test_keys_of_two_spaces_have_nothing_to_do_with_each_other(driver: Driver) -
     assert (other.status, other.replayed) == (201, False)
 
 
-def test_a_record_is_looked_up_after_the_key_and_before_the_permission(driver: Driver) -> None:
+def test_replay_requires_authentication_but_no_permission(driver: Driver) -> None:
     first = put(driver, "k")
     reader = driver.key("reader", "read")
     again = driver.do("specimens.put", id="a", idempotency=("k", ONE), actor=reader)
@@ -90,7 +90,7 @@ def test_a_record_is_looked_up_after_the_key_and_before_the_permission(driver: D
     assert stranger.code == "UNAUTHENTICATED"
 
 
-def test_a_record_ends_after_a_quarter_of_an_hour_of_lease_time(driver: Driver) -> None:
+def test_record_expires_after_15_minutes_of_lease_time(driver: Driver) -> None:
     put(driver, "k")
     driver.lease_ms += RETENTION_MS - 1
     assert put(driver, "k").replayed
@@ -102,7 +102,7 @@ def test_a_record_ends_after_a_quarter_of_an_hour_of_lease_time(driver: Driver) 
     assert count(driver) == 1
 
 
-def test_records_go_though_one_of_a_long_wait_is_older(driver: Driver) -> None:
+def test_record_of_a_long_wait_does_not_delay_purging_newer_ones(driver: Driver) -> None:
     """A long wait's record ages only after the wait times out, a day later. Newer records are purged before it."""
     run = driver.do("runs.join", name="deploy")["id"]
     claim = {"key": "db", "scope_id": run, "holder_session": "1"}
@@ -118,7 +118,7 @@ def test_records_go_though_one_of_a_long_wait_is_older(driver: Driver) -> None:
     assert [answered.key for answered in driver.first.store.rows(RESPONSES).all()] == ["b"]
 
 
-def test_an_entry_that_only_forgets_records_is_progress(driver: Driver) -> None:
+def test_entry_that_only_purges_records_counts_as_progress(driver: Driver) -> None:
     """Otherwise the leader would keep backing off, which would delay all due work."""
     put(driver, "k")
     driver.apply(advance_ms=RETENTION_MS)
@@ -126,7 +126,7 @@ def test_an_entry_that_only_forgets_records_is_progress(driver: Driver) -> None:
     assert driver.applied.touched
 
 
-def test_a_record_that_is_over_counts_no_more_although_the_sweep_had_no_room(
+def test_expired_record_is_ignored_before_the_sweep(
     driver: Driver, specimens: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 1)
@@ -156,7 +156,7 @@ def test_level_1_evicts_the_oldest_records_after_two_minutes(specimens, monkeypa
     assert put(driver, "k3").replayed
 
 
-def test_what_changes_nothing_needs_no_room(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_op_needs_no_capacity_and_evicts_nothing(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "BYTES_MAX", 400)
     monkeypatch.setattr(idempotency, "SPACE_SHARE", 1 << 40)
     put(driver, "k0")
@@ -230,20 +230,20 @@ class TestLargeDelivery:
             driver.do("tasks.submit", **where, task_key=key, input={"payload": None, "page": "é" * 30_000})
         return lambda key: driver.do(operation, **where, holder="h", holder_session="1", idempotency=(key, ONE))
 
-    def test_is_replayed_whole_from_a_small_record(self, driver, deliver):
+    def test_delivery_is_replayed_in_full_from_a_small_record(self, driver, deliver):
         first = deliver("k")
         assert driver.first.store.rows(RESPONSES).weight < 1_000
         driver.advance(RETENTION_MS - 1)
         again = deliver("k")
         assert (again.replayed, again.body) == (True, first.body)
 
-    def test_is_not_followed_by_another_after_its_task_ended(self, driver, deliver):
+    def test_retried_delivery_returns_nothing_after_its_task_ended(self, driver, deliver):
         first = deliver("k").body
         driver.do("tasks.cancel", task_id=first.get("message", first)["taskId"])
         again = deliver("k")
         assert (again.replayed, again.status) == (True, 204)
 
-    def test_can_be_withdrawn(self, driver, deliver):
+    def test_delivery_can_be_withdrawn_by_its_key(self, driver, deliver):
         first = deliver("k").body
         driver.do("messages.withdraw", idempotency_key="k")
         second = deliver("l").body

@@ -95,11 +95,11 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return found
 
 
-def test_every_change_is_told(silent: set[str]) -> None:
+def test_every_state_change_emits_an_event(silent: set[str]) -> None:
     for path in SCRIPTS:
         Script(Driver(checked=False, reload_every=1_000)).run(Path(path).read_text(encoding="utf-8"))
     assert silent == set(SILENT), "an unlisted change is silent, or a listed one no longer is"
 
 
-def test_what_is_named_exists() -> None:
+def test_exemptions_name_existing_operations_and_due_items() -> None:
     assert set(SILENT) <= set(OPERATIONS) | set(DUE_KINDS)

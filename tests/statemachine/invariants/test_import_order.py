@@ -58,6 +58,6 @@ for path in sorted(root.glob("runstate_statemachine/**/*handlers.py")):
 
 
 @pytest.mark.slow
-def test_each_module_of_handlers_can_be_imported_first():
+def test_each_handlers_module_can_be_imported_first():
     lines = subprocess.check_output([sys.executable, "-c", IMPORT_EACH], cwd=ROOT, text=True).splitlines()
     assert {line.split()[1] for line in lines} == {"0"}, lines

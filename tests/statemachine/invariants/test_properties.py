@@ -237,11 +237,11 @@ unshrunk = settings(phases=[Phase.explicit, Phase.reuse, Phase.generate])
 
 @unshrunk
 @given(seeds)
-def test_whatever_happens(seed: int) -> None:
+def test_invariants_hold_under_random_operations(seed: int) -> None:
     happen(seed, steps=40)
 
 
 @unshrunk
 @given(seeds)
-def test_whatever_happens_with_a_defect_in_everything_first(seed: int) -> None:
+def test_invariants_hold_with_injected_internal_errors(seed: int) -> None:
     happen(seed, steps=15, make=FaultyDriver)

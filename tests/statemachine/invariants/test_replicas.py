@@ -35,7 +35,7 @@ def replayed(logs: list[list[bytes]], hash_seed: int) -> list[str]:
     return run.stdout.decode().splitlines()
 
 
-def test_how_a_process_hashes_makes_no_difference() -> None:
+def test_state_does_not_depend_on_the_hash_seed() -> None:
     logs = [log_of(path) for path in SCRIPTS]
     logs += [[data for _, data in happen(seed, steps=60).log] for seed in range(5)]
     assert replayed(logs, 1) == replayed(logs, 2)
@@ -50,7 +50,7 @@ def log_of(path: Path) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_a_defect_in_everything_leaves_nothing(path: Path) -> None:
+def test_injected_internal_errors_do_not_change_script_output(path: Path) -> None:
     expected = path.read_text(encoding="utf-8")
     found = Script(FaultyDriver()).run(expected)
     # Each entry appears twice, and its index also seeds the randomness.

@@ -63,5 +63,5 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("small_steps")
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32 - 1))
-def test_whatever_happens_in_small_steps(seed: int) -> None:
+def test_invariants_hold_with_small_step_limits(seed: int) -> None:
     happen(seed, steps=40)

@@ -41,7 +41,7 @@ def raised(driver: Driver, level: int, spoken: dict[str, int] = ALL) -> tuple[in
     return answer.status, answer.code or answer["featureLevel"]
 
 
-def test_the_level_that_there_is_is_no_change(driver: Driver) -> None:
+def test_raising_to_the_current_level_changes_nothing(driver: Driver) -> None:
     before = driver.first.store.dump()
     assert raised(driver, 1, {}) == (200, 1)
     assert driver.first.store.dump() == before
@@ -54,19 +54,21 @@ def test_the_level_that_there_is_is_no_change(driver: Driver) -> None:
         ({"n1": 1, "n2": 2, "n3": 1}, "not all nodes support feature level 2: n1 up to 1, n3 up to 1"),
     ],
 )
-def test_it_is_refused_while_a_member_does_not_know_it(driver: Driver, spoken: dict[str, int], said: str) -> None:
+def test_raise_is_rejected_unless_every_member_supports_the_level(
+    driver: Driver, spoken: dict[str, int], said: str
+) -> None:
     refused = driver.do("cluster.raise-feature-level", feature_level=2, spoken=spoken)
     assert refused.code == "CONFLICT"
     assert said in refused.message
     assert driver.first.feature_level == 1
 
 
-def test_a_member_that_does_not_count_now_must_know_it_too(driver: Driver) -> None:
+def test_raise_is_rejected_unless_learners_support_the_level(driver: Driver) -> None:
     driver.do("cluster.admit-node", node_id="n2", incarnation=7)
     assert raised(driver, 2, {"n1": 2, "n3": 2}) == (409, "CONFLICT")
 
 
-def test_an_older_build_ends_before_it_goes_on_with_a_later_level(driver: Driver) -> None:
+def test_build_stops_at_a_raise_to_an_unknown_level(driver: Driver) -> None:
     with pytest.raises(FormatError, match=r"raised to feature level 2, .* start a newer build"):
         raised(driver, 2)
 
@@ -76,19 +78,19 @@ def test_a_build_stops_at_the_genesis_entry_of_a_later_level() -> None:
         Driver(feature_level=log_entry.FEATURE_LEVEL + 1)
 
 
-def test_it_never_falls(newer: Driver) -> None:
+def test_level_cannot_be_lowered(newer: Driver) -> None:
     assert raised(newer, 2) == (200, 2)
     assert newer.first.feature_level == 2
     assert raised(newer, 1) == (409, "CONFLICT")
 
 
-def test_an_operation_is_there_from_its_level_on(newer: Driver) -> None:
+def test_gated_operation_is_available_from_its_level(newer: Driver) -> None:
     assert newer.do("runs.rejoin", name="a").code == "NOT_FOUND"
     raised(newer, 2)
     assert newer.do("runs.rejoin", name="a").status == 201
 
 
-def test_a_field_is_there_from_its_level_on(newer: Driver) -> None:
+def test_gated_field_is_accepted_from_its_level(newer: Driver) -> None:
     run = newer.do("runs.join", name="a")["id"]
     acquire: dict[str, Any] = {"key": "k", "scope_id": run, "holder": "a", "holder_session": "s"}
     refused = newer.do("claims.acquire", **acquire, lease_seconds=60)
@@ -107,7 +109,9 @@ class OlderAcquire(Request, frozen=True):
     holder_session: str
 
 
-def test_builds_agree_on_what_one_of_them_never_heard_of(newer: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_builds_agree_on_operations_and_fields_unknown_to_the_older_one(
+    newer: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The chain digest covers the error code but not the message. Only the newer build can state the remedy."""
     run = newer.do("runs.join", name="a")["id"]
     acquire = {"key": "k", "scope_id": run, "holder": "a", "holder_session": "s", "lease_seconds": 60}

@@ -21,7 +21,7 @@ def test_a_second_genesis_changes_nothing(driver: Driver) -> None:
     assert driver.first.cluster_id == "cls_test"
 
 
-def test_the_mark_for_an_image_changes_nothing_and_comes_from_the_cluster_alone(driver: Driver) -> None:
+def test_checkpoint_entry_is_internal_and_changes_nothing(driver: Driver) -> None:
     before = driver.first.store.dump()
     (marked,) = driver.apply([CHECKPOINT])
     assert (marked.status, marked.body) == (200, {"index": driver.first.index})

@@ -32,7 +32,7 @@ def audited(driver: Driver) -> list[str]:
 # ------------------------------------------------------------------ replacing a lost disk
 
 
-def test_the_old_disk_counts_no_more_before_the_new_one_does(driver: Driver) -> None:
+def test_replaced_voter_is_a_learner_until_promoted(driver: Driver) -> None:
     assert OPERATIONS["cluster.admit-node"].server_fields == ("incarnation",)
     fresh = (1 << 63) - 1
     admitted = driver.do("cluster.admit-node", node_id="n2", incarnation=fresh)
@@ -46,13 +46,13 @@ def test_the_old_disk_counts_no_more_before_the_new_one_does(driver: Driver) -> 
     assert audited(driver) == ["cluster.admit-node"]
 
 
-def test_admitting_what_counts_changes_nothing(driver: Driver) -> None:
+def test_admitting_a_current_voter_changes_nothing(driver: Driver) -> None:
     assert admit(driver, "n2", 102) == (200, True)
     assert driver.first.members() == ALL
     assert audited(driver) == []
 
 
-def test_admitting_it_again_changes_nothing(driver: Driver) -> None:
+def test_admitting_a_learner_again_changes_nothing(driver: Driver) -> None:
     assert admit(driver, "n2", 7) == (200, False)
     since = driver.first.learners()
     assert admit(driver, "n2", 7) == (200, False)
@@ -60,7 +60,7 @@ def test_admitting_it_again_changes_nothing(driver: Driver) -> None:
     assert audited(driver) == ["cluster.admit-node"]
 
 
-def test_a_disk_that_was_lost_once_more_meanwhile_is_replaced_by_the_next(driver: Driver) -> None:
+def test_second_replacement_supersedes_the_first(driver: Driver) -> None:
     admit(driver, "n2", 7)
     assert admit(driver, "n2", 8) == (200, False)
     assert listed(driver, "n2", 7) is False
@@ -68,14 +68,14 @@ def test_a_disk_that_was_lost_once_more_meanwhile_is_replaced_by_the_next(driver
     assert listed(driver, "n2", 8) is True
 
 
-def test_the_old_disk_can_be_taken_back(driver: Driver) -> None:
+def test_original_disk_can_be_readmitted(driver: Driver) -> None:
     admit(driver, "n2", 7)
     assert admit(driver, "n2", 102) == (200, False)
     assert listed(driver, "n2", 102) is True
     assert driver.first.members() == ALL
 
 
-def test_one_member_at_a_time(driver: Driver) -> None:
+def test_only_one_member_is_replaced_at_a_time(driver: Driver) -> None:
     admit(driver, "n2", 7)
     refused = driver.do("cluster.admit-node", node_id="n3", incarnation=9)
     assert refused.code == "CONFLICT"
@@ -85,7 +85,7 @@ def test_one_member_at_a_time(driver: Driver) -> None:
     assert admit(driver, "n3", 9) == (200, False)
 
 
-def test_only_members_are_admitted_by_the_operator_with_an_incarnation(driver: Driver) -> None:
+def test_admission_requires_the_operator_a_member_and_an_incarnation(driver: Driver) -> None:
     unknown = driver.do("cluster.admit-node", node_id="n4", incarnation=7)
     assert unknown.code == "NOT_FOUND"
     assert "the members are n1, n2, n3" in unknown.message
@@ -94,7 +94,7 @@ def test_only_members_are_admitted_by_the_operator_with_an_incarnation(driver: D
     assert driver.first.members() == ALL
 
 
-def test_nobody_is_listed_who_is_not_awaited(driver: Driver) -> None:
+def test_only_a_learner_can_be_promoted(driver: Driver) -> None:
     assert listed(driver, "n2", 7) is False
     assert listed(driver, "n2", 102) is True  # unchanged
     assert listed(driver, "n9", 7) is False
@@ -102,7 +102,7 @@ def test_nobody_is_listed_who_is_not_awaited(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("name", ["cluster.list-node", "cluster.recover"])
-def test_what_the_cluster_does_by_itself_nobody_can_call(driver: Driver, name: str) -> None:
+def test_operator_cannot_call_internal_membership_operations(driver: Driver, name: str) -> None:
     assert not OPERATIONS[name].path
     arguments = {"cluster_id": "c"} if name == "cluster.recover" else {}
     refused = driver.do(name, actor=OPERATOR, node_id="n1", incarnation=1, **arguments)
@@ -112,7 +112,7 @@ def test_what_the_cluster_does_by_itself_nobody_can_call(driver: Driver, name: s
 
 @pytest.mark.parametrize("name", ["cluster.admit-node", "cluster.list-node", "cluster.recover"])
 @pytest.mark.parametrize("incarnation", [-1, 2**63, 2**70])
-def test_an_incarnation_that_no_record_can_keep_is_refused(driver: Driver, name: str, incarnation: int) -> None:
+def test_out_of_range_incarnation_is_rejected(driver: Driver, name: str, incarnation: int) -> None:
     arguments = {"cluster_id": "c"} if name == "cluster.recover" else {}
     refused = driver.do(name, node_id="n1", incarnation=incarnation, **arguments)
     assert refused.code == "VALIDATION_FAILED"
@@ -123,7 +123,7 @@ def test_an_incarnation_that_no_record_can_keep_is_refused(driver: Driver, name:
 # ------------------------------------------------------------------ recovery from the sole surviving replica
 
 
-def test_the_last_copy_is_a_new_cluster_of_one_that_awaits_the_others(driver: Driver) -> None:
+def test_recovery_starts_a_new_cluster_with_the_other_members_as_learners(driver: Driver) -> None:
     (recovered,) = driver.apply([recover_operation("cls_new", "n2", 77)])
     assert (recovered.status, recovered.body) == (200, {"clusterId": "cls_new", "awaited": ["n1", "n3"]})
     assert driver.first.cluster_id == "cls_new"
@@ -135,26 +135,26 @@ def test_the_last_copy_is_a_new_cluster_of_one_that_awaits_the_others(driver: Dr
     assert driver.first.members() == {"n1": 6, "n2": 77, "n3": 5}
 
 
-def test_an_operator_may_name_the_disk_that_is_awaited(driver: Driver) -> None:
+def test_operator_can_pin_a_learners_incarnation_after_recovery(driver: Driver) -> None:
     driver.apply([recover_operation("cls_new", "n2", 77)])
     assert admit(driver, "n1", 6) == (200, False)
     assert listed(driver, "n1", 5) is False
     assert listed(driver, "n1", 6) is True
 
 
-def test_the_only_member_that_counts_is_not_taken_off(driver: Driver) -> None:
+def test_only_voter_cannot_be_replaced(driver: Driver) -> None:
     driver.apply([recover_operation("cls_new", "n2", 77)])
     assert admit(driver, "n2", 78) == (409, "CONFLICT")
     assert driver.first.members() == {"n2": 77}
 
 
-def test_a_member_that_was_awaited_is_awaited_after_it_too(driver: Driver) -> None:
+def test_learner_stays_a_learner_after_recovery(driver: Driver) -> None:
     admit(driver, "n3", 9)
     driver.apply([recover_operation("cls_new", "n2", 77)])
     assert list(driver.first.learners()) == ["n1", "n3"]
 
 
-def test_no_generation_is_given_twice_over_a_recovery(driver: Driver) -> None:
+def test_generations_are_not_reissued_after_recovery(driver: Driver) -> None:
     """The lost entries may have issued generations that external systems use for fencing."""
     run = driver.do("runs.join", name="r")["id"]
     first = driver.do("claims.acquire", key="k", scope_id=run, holder="h", holder_session="s")
@@ -167,7 +167,7 @@ def test_no_generation_is_given_twice_over_a_recovery(driver: Driver) -> None:
         assert taken["token"].split(".")[1] == str(taken["generation"])
 
 
-def test_ids_and_cursors_of_what_was_lost_are_of_nobody(driver: Driver) -> None:
+def test_recovery_skips_lost_ids_and_expires_their_cursors(driver: Driver) -> None:
     before = driver.ask("events.list")
     kept = driver.do("runs.join", name="kept")["id"]
     driver.apply([recover_operation("cls_new", "n2", 77)])

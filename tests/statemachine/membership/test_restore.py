@@ -38,7 +38,7 @@ def held(driver: Driver) -> dict[str, int]:
     return found
 
 
-def test_the_cluster_has_the_members_that_it_is_given(driver: Driver) -> None:
+def test_restored_cluster_has_the_given_members(driver: Driver) -> None:
     assert restored(driver, "c", "b").body == {"clusterId": "cls_new", "awaited": ["b", "c"], "leases": 0}
     since = driver.first.index
     assert driver.first.cluster_id == "cls_new"
@@ -46,7 +46,7 @@ def test_the_cluster_has_the_members_that_it_is_given(driver: Driver) -> None:
     assert driver.first.learners() == {"b": Learner(0, since), "c": Learner(0, since)}
 
 
-def test_nobody_goes_on_holding_a_key_and_the_next_in_line_gets_it(driver: Driver) -> None:
+def test_restore_ends_claims_and_raises_their_generations(driver: Driver) -> None:
     run = driver.do("runs.join", name="r")["id"]
     owner = {"scope_id": run, "holder": "h", "holder_session": "s", "lease_seconds": 3600}
     taken = driver.do("claims.acquire", key="k", **owner)
@@ -61,7 +61,7 @@ def test_nobody_goes_on_holding_a_key_and_the_next_in_line_gets_it(driver: Drive
         assert driver.do("claims.acquire", key=key, **owner)["generation"] > floor
 
 
-def test_leases_end_in_the_same_order_wherever_it_is_applied(driver: Driver) -> None:
+def test_restore_ends_leases_in_key_order(driver: Driver) -> None:
     """This also holds for a replica loaded from a snapshot, whose records are in key order."""
     run = driver.do("runs.join", name="r")["id"]
     for key in ("b", "a"):
@@ -71,7 +71,7 @@ def test_leases_end_in_the_same_order_wherever_it_is_applied(driver: Driver) -> 
 
 
 @seeds(range(4))
-def test_whatever_happened_before_nothing_is_held_behind_it(seed: int) -> None:
+def test_restore_ends_every_lease_of_a_random_history(seed: int) -> None:
     """The state machine continues: sweeping the ended leases causes no internal error."""
     driver = happen(seed, steps=120)
     restored(driver, "b", "c")
@@ -79,6 +79,6 @@ def test_whatever_happened_before_nothing_is_held_behind_it(seed: int) -> None:
     driver.settle_due()
 
 
-def test_nobody_can_call_it(driver: Driver) -> None:
+def test_operator_cannot_call_restore(driver: Driver) -> None:
     arguments = {"cluster_id": "c", "node_id": "a", "incarnation": 1, "now_ms": 1, "members": ["a"]}
     assert driver.do("cluster.restore", actor=OPERATOR, **arguments).code == "UNAUTHENTICATED"

@@ -482,7 +482,7 @@ def walk(seed: int, steps: int) -> None:
 
 
 @seeds(range(12))
-def test_a_long_walk(seed: int) -> None:
+def test_long_random_walk_matches_the_model(seed: int) -> None:
     walk(seed, steps=150)
 
 

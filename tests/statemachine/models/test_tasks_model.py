@@ -550,7 +550,7 @@ class Chance:
 
 
 @seeds(range(60), fast=6)
-def test_whatever_happens_it_is_as_the_list_of_all_tasks_says(seed: int) -> None:
+def test_random_walk_matches_the_model(seed: int) -> None:
     chance = Chance(seed)
     for number in range(70):
         try:

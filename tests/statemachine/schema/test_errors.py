@@ -42,16 +42,16 @@ def test_a_code_is_a_constant_of_the_module_with_a_meaning(error: ErrorCode) -> 
     assert not error.meaning.endswith(".")
 
 
-def test_only_an_unknown_outcome_needs_the_same_key_again() -> None:
+def test_only_unavailable_is_retried_with_the_same_key() -> None:
     assert [code for code, error in ERRORS.items() if error.retry is Retry.SAME_KEY] == ["UNAVAILABLE"]
 
 
-def test_what_is_over_a_rate_or_busy_may_be_tried_later() -> None:
+def test_rate_and_capacity_errors_can_be_retried_later() -> None:
     for status in (429, 507):
         assert all(ERRORS[code].retry is Retry.LATER for code in STATUSES[status])
 
 
-def test_a_refusal_carries_its_meaning_unless_told_more() -> None:
+def test_error_message_defaults_to_the_codes_meaning() -> None:
     plain = ApiError(errors.NOT_FOUND)
     assert plain.message == str(plain) == errors.NOT_FOUND.meaning
     assert plain.details == {}

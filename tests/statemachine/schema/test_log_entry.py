@@ -25,7 +25,7 @@ times = st.integers(0, 2**62)
 
 
 @given(times, times, st.binary(max_size=16), st.lists(st.tuples(st.binary(max_size=30), origins), max_size=5))
-def test_an_entry_reads_back(
+def test_entry_round_trips(
     lease_ms: int, wall_ms: int, entropy: bytes, content: list[tuple[bytes, tuple[str, int, int]]]
 ) -> None:
     operations = [operation for operation, _ in content]
@@ -44,13 +44,13 @@ def test_an_entry_reads_back(
     st.binary(max_size=100),
     st.sampled_from([(0, 17), (1, 0), (2, 0)]),
 )
-def test_an_operation_reads_back(name, space, actor, deadline_ms, idempotency, arguments, attempt):
+def test_operation_round_trips(name, space, actor, deadline_ms, idempotency, arguments, attempt):
     fields = (name, space, actor, deadline_ms, idempotency, arguments, *attempt)
     assert msgspec.structs.astuple(decode_operation(encode_operation(*fields))) == fields
 
 
 @given(st.binary(max_size=60))
-def test_anything_else_is_a_format_error(data: bytes) -> None:
+def test_arbitrary_bytes_raise_a_format_error(data: bytes) -> None:
     for decode in (decode_entry, decode_operation):
         try:
             decode(data)
@@ -59,13 +59,13 @@ def test_anything_else_is_a_format_error(data: bytes) -> None:
         assert data[:1] in (b"\x96", b"\xdc", b"\xdd"), data  # an array, but valid only by chance
 
 
-def test_another_format_says_what_to_do() -> None:
+def test_newer_format_error_names_the_remedy() -> None:
     data = msgspec.msgpack.encode([FORMAT + 1, 0, 0, b"", [], []])
     with pytest.raises(FormatError, match=f"format {FORMAT + 1}, this build reads {FORMAT}: start a newer build"):
         decode_entry(data)
 
 
-def test_one_origin_an_operation() -> None:
+def test_every_operation_needs_an_origin() -> None:
     with pytest.raises(AssertionError):
         encode_entry(0, 0, b"", [b"x"], [])
 

@@ -39,7 +39,7 @@ def at(text: str) -> int:
         (MONTH, "2026-12-31T23:59:59.999Z", "2027-01-01T00:00:00.000Z"),
     ],
 )
-def test_the_next_period_begins(period: str, now: str, then: str) -> None:
+def test_next_start_returns_the_period_boundary(period: str, now: str, then: str) -> None:
     assert time_text(next_start(period, at(now))) == then
 
 
@@ -70,12 +70,12 @@ def test_periods_follow_each_other_without_a_gap() -> None:
         assert period != WEEK or weekdays == {0}
 
 
-def test_the_end_of_what_can_be_written_overflows_nothing() -> None:
+def test_last_representable_time_does_not_overflow() -> None:
     for period in (DAY, WEEK, MONTH):
         assert next_start(period, TIME_MS_MAX) > TIME_MS_MAX
         assert time_text(next_start(period, TIME_MS_MAX)) == "9999-12-31T23:59:59.999Z"
 
 
-def test_no_other_period_is_known() -> None:
+def test_unknown_period_is_rejected() -> None:
     with pytest.raises(AssertionError):
         next_start("YEAR", 0)

@@ -44,7 +44,7 @@ def fits(**fields: Any) -> bool:
 
 
 @pytest.mark.parametrize("field", ["name", "key"])
-def test_names_and_keys(field: str) -> None:
+def test_names_and_keys_are_validated(field: str) -> None:
     longest = {"name": 256, "key": 512}[field]
     for good in (
         "a",
@@ -64,7 +64,7 @@ def test_names_and_keys(field: str) -> None:
         assert not fits(**{field: bad}), bad
 
 
-def test_ids() -> None:
+def test_ids_are_validated() -> None:
     for good in ("scp_0001", "A-z_09", "a" * 64):
         assert fits(id=good), good
     for bad in ("", "a" * 65, "a b", "ä", "a\n", "a/b", "٣", 1):
@@ -82,12 +82,12 @@ def test_units_and_seconds_are_integers_in_bounds() -> None:
     assert not fits(limit=1001)
 
 
-def test_an_unknown_field_is_refused_by_name() -> None:
+def test_unknown_field_is_rejected_by_name() -> None:
     with pytest.raises(msgspec.ValidationError, match="colour"):
         msgspec.json.decode(b'{"colour":1}', type=Sample)
 
 
-def test_fields_are_in_camel_case_and_only_there_when_given() -> None:
+def test_fields_are_camel_case_and_omitted_when_unset() -> None:
     assert msgspec.json.encode(Sample(lease_seconds=5)) == b'{"leaseSeconds":5}'
 
 
@@ -113,16 +113,16 @@ def test_a_time_is_written_in_utc_with_milliseconds() -> None:
         ("1969-12-31T23:59:59Z", 0),
     ],
 )
-def test_a_time_beyond_what_can_be_written_is_the_nearest_one(text: str, expected_ms: int) -> None:
+def test_out_of_range_time_is_clamped(text: str, expected_ms: int) -> None:
     time = msgspec.json.decode(msgspec.json.encode(text), type=Time)
     assert time_ms(time) == expected_ms
     assert time_ms(datetime.fromisoformat(time_text(expected_ms))) == expected_ms
 
 
-def test_a_lease_that_ends_after_the_last_year_is_written_as_its_end() -> None:
+def test_time_after_year_9999_is_formatted_as_its_end() -> None:
     assert time_text(TIME_MS_MAX + 3_600_000) == "9999-12-31T23:59:59.999Z"
 
 
 @given(st.integers(0, TIME_MS_MAX))
-def test_a_time_reads_back(wall_ms: int) -> None:
+def test_time_round_trips(wall_ms: int) -> None:
     assert time_ms(datetime.fromisoformat(time_text(wall_ms))) == wall_ms

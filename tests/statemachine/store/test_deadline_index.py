@@ -28,14 +28,14 @@ def test_oldest_first_then_by_kind_and_key() -> None:
     assert drain(items) == [(4, "z", "0"), (5, "a", "1"), (5, "a", "2"), (5, "b", "1")]
 
 
-def test_first_leaves_the_item_in_place() -> None:
+def test_first_does_not_remove_the_item() -> None:
     items = DeadlineIndex()
     items.move("a", "1", None, 5)
     assert items.first() == items.first() == (5, "a", "1")
     assert len(items) == 1
 
 
-def test_a_moved_item_comes_up_at_its_new_time_only() -> None:
+def test_moved_item_is_due_only_at_its_new_time() -> None:
     items = DeadlineIndex()
     items.move("a", "1", None, 5)
     items.move("a", "1", 5, 9)
@@ -43,7 +43,7 @@ def test_a_moved_item_comes_up_at_its_new_time_only() -> None:
     assert drain(items) == [(7, "a", "2"), (9, "a", "1")]
 
 
-def test_an_item_moved_away_and_back_comes_up_once() -> None:
+def test_item_moved_away_and_back_is_due_once() -> None:
     items = DeadlineIndex()
     for before_ms, after_ms in pairwise((None, 5, 9, 5)):
         items.move("a", "1", before_ms, after_ms)
@@ -52,7 +52,7 @@ def test_an_item_moved_away_and_back_comes_up_once() -> None:
 
 
 @pytest.mark.parametrize("beside", [[], ["0"], ["0", "2"]])
-def test_what_is_not_there_is_removed_and_what_is_there_added_without_harm(beside: list[str]) -> None:
+def test_adding_and_removing_are_idempotent(beside: list[str]) -> None:
     items = DeadlineIndex()
     for key in beside:
         items.move("a", key, None, 3)
@@ -71,7 +71,7 @@ def test_dead_slots_do_not_pile_up() -> None:
     assert drain(items) == [(9_999, "a", "1")]
 
 
-def test_what_is_put_off_costs_nothing_until_it_comes_up() -> None:
+def test_postponed_item_is_reindexed_only_at_its_old_deadline() -> None:
     items, at = DeadlineIndex(), {"1": 5, "2": 7}
     items.postpone_lazily("a", at.get)
     for key, at_ms in at.items():
@@ -97,7 +97,7 @@ def test_what_is_put_off_costs_nothing_until_it_comes_up() -> None:
     assert (items.first(), items.not_before_ms(), len(items)) == (None, None, 0)
 
 
-def test_who_asks_what_is_due_by_now_pays_for_nothing_later() -> None:
+def test_first_reindexes_nothing_beyond_the_given_time() -> None:
     """Reindexing all renewed leases at once would block the event loop."""
     items, at = DeadlineIndex(), {}
     items.postpone_lazily("a", at.__getitem__)

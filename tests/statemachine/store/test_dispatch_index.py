@@ -114,7 +114,7 @@ def _follow(index: DispatchIndex, key: str, old: Thing | None, new: Thing | None
 
 @pytest.mark.parametrize("strict", [True, False])
 @seeds(range(40), fast=4)
-def test_it_answers_as_one_who_sorts_everything_anew(seed: int, strict: bool) -> None:
+def test_matches_a_model_that_sorts_from_scratch(seed: int, strict: bool) -> None:
     random, model, index = Random(seed), Model(), DispatchIndex(DECLARED)
     for _ in range(400):
         key = f"k{random.randrange(24):02}"
@@ -132,7 +132,7 @@ def test_it_answers_as_one_who_sorts_everything_anew(seed: int, strict: bool) ->
             assert index.before(line, (3, "")) == len(before), seed
 
 
-def test_nothing_is_left_of_what_is_gone() -> None:
+def test_index_is_empty_after_removing_every_record() -> None:
     random, things, index = Random(1), {}, DispatchIndex(DECLARED)
     for _ in range(500):
         key = f"k{random.randrange(24)}"
@@ -145,7 +145,7 @@ def test_nothing_is_left_of_what_is_gone() -> None:
     assert left == ({}, {}, {}, {}, {})
 
 
-def test_one_that_is_out_keeps_its_whole_line_back() -> None:
+def test_delivered_message_blocks_its_lane() -> None:
     index = DispatchIndex(DECLARED)
     first, second = Thing("1", "a", 1, "w", True, 1), Thing("2", "a", 2, "w", False, 1)
     _follow(index, "1", None, first)
@@ -155,7 +155,7 @@ def test_one_that_is_out_keeps_its_whole_line_back() -> None:
     assert list(index.heads("mine", "w")) == [((2, "2"), "2")]
 
 
-def test_a_defect_in_a_declared_function_changes_nothing() -> None:
+def test_exception_in_a_declared_function_changes_nothing() -> None:
     def spot(thing: Thing) -> Placement | None:
         if thing.wants == "broken":
             raise ValueError(thing)

@@ -36,14 +36,14 @@ def asked(change: tuple[str | None, str | None], states: tuple[str, ...], fixed:
 
 
 @pytest.mark.parametrize("change", [*product(STATES, STATES)][1:])
-def test_a_follower_of_some_states_takes_part_in_these_alone(change: tuple[str | None, str | None]) -> None:
+def test_observer_of_some_states_is_called_only_for_those(change: tuple[str | None, str | None]) -> None:
     before, after = (state in FOLLOWED for state in change)
     expected = {(False, False): [], (False, True): ["come"], (True, False): ["leave"], (True, True): ["move"]}
     assert asked(change, FOLLOWED, fixed=False) == expected[before, after]
     assert asked(change, FOLLOWED, fixed=True) == [step for step in expected[before, after] if step != "move"]
 
 
-def test_a_follower_of_all_states_sees_every_record_come_and_go() -> None:
+def test_observer_of_all_states_sees_every_change() -> None:
     assert [asked(change, (), fixed=False) for change in ((None, "c"), ("c", "a"), ("a", None))] == [
         ["come"],
         ["move"],
@@ -52,7 +52,7 @@ def test_a_follower_of_all_states_sees_every_record_come_and_go() -> None:
 
 
 @pytest.mark.parametrize("change", [*product(STATES, STATES)][1:])
-def test_the_way_back_is_of_the_same_followers_in_the_same_order(change: tuple[str | None, str | None]) -> None:
+def test_reverse_change_calls_the_same_observers_in_the_same_order(change: tuple[str | None, str | None]) -> None:
     steps = UpdateSteps([(Witness(), (), False), (Witness(), FOLLOWED, False), (Witness(), ("c",), True)])
     there, back = steps[change], steps[change[::-1]]
     assert [step.__self__ for step in there] == [step.__self__ for step in back]  # type: ignore[attr-defined]

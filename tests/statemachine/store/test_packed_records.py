@@ -36,7 +36,7 @@ FULL = Outer("a", Inner("x", (1, 2)), Inner("y", ()), (Inner("z", (3,)),), b"\xf
 
 
 @pytest.mark.parametrize("record", [FULL, Outer("b", Inner("", ()))])
-def test_a_record_comes_back_equal(record: Outer) -> None:
+def test_packed_record_round_trips_and_is_smaller(record: Outer) -> None:
     packing = Packing(Outer, settled=bool)
     packed = packing.pack(record)
     assert packing.unpack(packed) == record
@@ -57,12 +57,12 @@ class Later(Record, frozen=True):
 
 
 @pytest.mark.parametrize("record", [Later("a", LaterInner("x")), Later("a", LaterInner("x", 3), "red")])
-def test_what_a_later_release_has_yet_to_set_stays_unset(record: Later) -> None:
+def test_unset_fields_stay_unset(record: Later) -> None:
     packing = Packing(Later, settled=bool)
     assert packing.unpack(packing.pack(record)) == record
 
 
-def test_only_what_is_settled_is_packed_and_nobody_sees_it() -> None:
+def test_only_finished_records_are_packed_and_reads_unpack_them() -> None:
     packing = Packing(Outer, settled=lambda outer: outer.count == 0)
     records = PackedRecords(packing)
     alive, over = FULL, msgspec.structs.replace(FULL, id="b", count=0)
@@ -86,7 +86,7 @@ def test_a_record_that_cannot_be_packed_changes_nothing(driver: Driver) -> None:
     assert snapshot(store) == before
 
 
-def test_a_finished_task_is_packed_and_still_told_in_full(driver: Driver) -> None:
+def test_finished_task_is_packed_and_still_readable(driver: Driver) -> None:
     place = {"scope_id": driver.do("scopes.create")["id"], "mailbox_id": new_mailbox(driver)}
     task = driver.do("tasks.submit", task_key="k", **place)["taskId"]
     held = driver.do("tasks.admit", holder="ann", holder_session="s1", **place)

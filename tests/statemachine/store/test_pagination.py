@@ -39,12 +39,12 @@ def test_pages_follow_each_other(rows: Any, specimens: SimpleNamespace) -> None:
     assert pages == ["0123", "4567", "89"]
 
 
-def test_a_last_page_that_is_just_full_has_no_cursor(rows: Any, specimens: SimpleNamespace) -> None:
+def test_exactly_full_last_page_has_no_cursor(rows: Any, specimens: SimpleNamespace) -> None:
     found, cursor = page(rows, specimens.ranked, "g", 10, None)
     assert (ids(found), cursor) == ("0123456789", None)
 
 
-def test_a_cursor_holds_when_its_row_goes_and_others_come(rows: Any, specimens: SimpleNamespace) -> None:
+def test_cursor_survives_deleted_and_moved_rows(rows: Any, specimens: SimpleNamespace) -> None:
     _, cursor = page(rows, specimens.ranked, "g", 4, None)
     rows.delete("s3")
     rows.put(Specimen(id="s1", group="g", rank=99))
@@ -53,14 +53,14 @@ def test_a_cursor_holds_when_its_row_goes_and_others_come(rows: Any, specimens: 
     assert ids(found) == "4567891"
 
 
-def test_only_matching_rows_are_given(rows: Any, specimens: SimpleNamespace) -> None:
+def test_filter_returns_only_matching_rows(rows: Any, specimens: SimpleNamespace) -> None:
     found, cursor = page(rows, specimens.ranked, "g", 2, None, lambda row: row.rank == 1)
     assert ids(found) == "34"
     found, cursor = page(rows, specimens.ranked, "g", 2, cursor, lambda row: row.rank == 1)
     assert (ids(found), cursor) == ("5", None)
 
 
-def test_a_page_looks_at_a_bounded_number_of_rows(specimens: SimpleNamespace) -> None:
+def test_page_scans_a_bounded_number_of_rows(specimens: SimpleNamespace) -> None:
     rows = Store().rows(specimens.table)
     for number in range(EXAMINED_MAX + 1):
         rows.put(Specimen(id=f"s{number:05}", group="g"))
@@ -83,14 +83,14 @@ def test_an_empty_group_has_one_empty_page(rows: Any, specimens: SimpleNamespace
      encode_cursor({"a": 1}), encode_cursor([[1], "s1"]), encode_cursor((1, "s1", 3)), encode_cursor(b"s1"),
      encode_cursor(None), encode_cursor(msgspec.Raw(b"\x81\x91" * 350 + b"\x01"))],
 )  # fmt: skip
-def test_a_cursor_that_no_page_gave_is_refused(rows: Any, specimens: SimpleNamespace, cursor: str) -> None:
+def test_invalid_cursor_is_rejected(rows: Any, specimens: SimpleNamespace, cursor: str) -> None:
     with pytest.raises(ApiError) as refused:
         page(rows, specimens.ranked, "g", 5, cursor)
     assert refused.value.error is VALIDATION_FAILED
 
 
 @given(st.text(max_size=40) | st.binary(max_size=20).map(lambda data: encode_cursor(msgspec.Raw(data))))
-def test_reading_any_text_as_a_cursor_ends_in_an_answer(cursor: str) -> None:
+def test_decoding_arbitrary_text_raises_only_api_errors(cursor: str) -> None:
     with suppress(ApiError):
         decode_cursor(cursor)
 
@@ -99,5 +99,5 @@ orders = st.integers(-(2**63), 2**64 - 1) | st.text(max_size=20)
 
 
 @given(orders | st.tuples(orders, orders))
-def test_a_cursor_reads_back(order: Any) -> None:
+def test_cursor_round_trips(order: Any) -> None:
     assert decode_cursor(encode_cursor(order)) == order

@@ -88,7 +88,7 @@ def values(machine: Machine) -> tuple[object, ...]:
 
 
 @seeds(range(6))
-def test_a_machine_of_an_image_is_the_one_that_was_frozen_and_goes_on_the_same(seed: int) -> None:
+def test_machine_loaded_from_a_snapshot_matches_the_original_and_stays_in_step(seed: int) -> None:
     log = happen(seed, steps=120).log
     rng = random.Random(seed)
     machine, image = Machine(), Image()
@@ -115,7 +115,7 @@ def test_a_machine_of_an_image_is_the_one_that_was_frozen_and_goes_on_the_same(s
     }
 
 
-def test_nobody_who_takes_no_images_keeps_changes() -> None:
+def test_changes_are_tracked_only_after_the_first_freeze() -> None:
     driver = Driver()
     assert driver.first.store.dirty is None
     frozen = driver.first.freeze()
@@ -125,7 +125,7 @@ def test_nobody_who_takes_no_images_keeps_changes() -> None:
     assert driver.second.store.dirty is None
 
 
-def test_a_freeze_has_what_changed_since_the_last_one_and_no_more() -> None:
+def test_freeze_returns_only_changes_since_the_previous_one() -> None:
     driver = Driver()
     driver.first.freeze()
     space = driver.new_space("another")
@@ -135,7 +135,7 @@ def test_a_freeze_has_what_changed_since_the_last_one_and_no_more() -> None:
     assert driver.first.freeze().dirty == {}
 
 
-def test_a_refused_operation_changes_no_record_for_the_image(specimens: SimpleNamespace) -> None:
+def test_failed_operation_marks_no_record_dirty(specimens: SimpleNamespace) -> None:
     driver = Driver()
     driver.first.freeze()
     with driver.expecting_defects():
@@ -144,7 +144,7 @@ def test_a_refused_operation_changes_no_record_for_the_image(specimens: SimpleNa
     assert driver.first.freeze().dirty == {}
 
 
-def test_a_record_that_came_and_went_is_noted_as_gone(specimens: SimpleNamespace) -> None:
+def test_created_and_deleted_record_is_marked_deleted(specimens: SimpleNamespace) -> None:
     driver = Driver()
     driver.first.freeze()
     driver.do("specimens.put", id="a")
@@ -170,7 +170,7 @@ def test_names_of_usual_keys_sort_as_the_keys_do() -> None:
 
 
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=12, unique=True), st.randoms())
-def test_a_digest_depends_on_the_records_and_not_on_the_way_to_them(names: list[bytes], rng: random.Random) -> None:
+def test_digest_depends_only_on_the_final_records(names: list[bytes], rng: random.Random) -> None:
     straight, winding = ContentDigest(), ContentDigest()
     hashes = [record_hash(name, b"data") for name in names]
     for hashed in hashes:
@@ -185,7 +185,7 @@ def test_a_digest_depends_on_the_records_and_not_on_the_way_to_them(names: list[
     assert winding.records == len(names)
 
 
-def test_a_digest_tells_a_record_from_one_of_another_name_or_content() -> None:
+def test_record_hash_covers_name_and_content() -> None:
     assert len({record_hash(b"a", b"b"), record_hash(b"a", b"c"), record_hash(b"b", b"b")}) == 3
 
 
@@ -203,12 +203,12 @@ def test_a_digest_tells_a_record_from_one_of_another_name_or_content() -> None:
         (b"specimens\x00\xa1a", msgspec.msgpack.encode(Specimen(id="a", rank=1, amount="x"))),  # type: ignore[arg-type]
     ],
 )
-def test_what_is_no_record_is_refused(specimens: SimpleNamespace, name: bytes, data: bytes) -> None:
+def test_invalid_record_is_rejected(specimens: SimpleNamespace, name: bytes, data: bytes) -> None:
     with pytest.raises(SnapshotStateError, match="failed to load record"):
         Loader().add(name, data)
 
 
-def test_a_record_that_is_there_twice_is_refused(specimens: SimpleNamespace) -> None:
+def test_duplicate_record_is_rejected(specimens: SimpleNamespace) -> None:
     loader = Loader()
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
     loader.add(record_name("specimens", "a"), encode_record(Specimen(id="a")))
@@ -216,7 +216,7 @@ def test_a_record_that_is_there_twice_is_refused(specimens: SimpleNamespace) -> 
         deque(loader.finish(), 0)
 
 
-def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unordered_records_are_indexed_in_bulk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Idempotency records load out of order in large numbers, because their names include a client-chosen key."""
     loader, draw = Loader(), random.Random(1)
     answers = [StoredResponse("spc", f"{draw.getrandbits(64):x}", b"", 201, b"{}", at, 0, at) for at in range(2_000)]
@@ -233,7 +233,7 @@ def test_what_comes_in_another_order_than_it_is_listed_in_moves_nothing(monkeypa
 
 
 @pytest.mark.parametrize("changed", [{"format": 3}, {"format": 0}, {"feature_level": FEATURE_LEVEL + 1}])
-def test_values_of_another_release_are_refused(changed: dict[str, int]) -> None:
+def test_snapshot_of_a_newer_release_is_rejected(changed: dict[str, int]) -> None:
     fine = Driver().first.freeze().values
     check_values(fine)
     check_values(Machine().freeze().values)

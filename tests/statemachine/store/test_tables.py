@@ -27,7 +27,7 @@ def fill(store: Store, table: Any) -> None:
     rows.put(Specimen(id="c", rank=9, amount=100))
 
 
-def test_reads_what_was_put(store: Store, specimens: SimpleNamespace) -> None:
+def test_records_are_readable_by_key_and_through_indexes(store: Store, specimens: SimpleNamespace) -> None:
     fill(store, specimens.table)
     rows = store.rows(specimens.table)
     assert len(rows) == 3
@@ -50,7 +50,7 @@ def test_reads_what_was_put(store: Store, specimens: SimpleNamespace) -> None:
     assert rows.total(specimens.total, "none") == 0
 
 
-def test_backwards_is_the_same_from_the_other_end(store: Store, specimens: SimpleNamespace) -> None:
+def test_backwards_iterates_in_descending_order(store: Store, specimens: SimpleNamespace) -> None:
     fill(store, specimens.table)
     rows = store.rows(specimens.table)
     assert [row.id for row in rows.backwards(specimens.ranked, "g")] == ["a", "b"]
@@ -59,7 +59,7 @@ def test_backwards_is_the_same_from_the_other_end(store: Store, specimens: Simpl
     assert [row.id for row in rows.backwards(specimens.ranked, "none")] == []
 
 
-def test_ordered_goes_on_behind_a_row_that_is_gone(store: Store, specimens: SimpleNamespace) -> None:
+def test_ordered_resumes_after_a_deleted_row(store: Store, specimens: SimpleNamespace) -> None:
     fill(store, specimens.table)
     rows = store.rows(specimens.table)
     assert [row.id for row in rows.ordered(specimens.ranked, "g", after=(1, "b"))] == ["a"]
@@ -68,7 +68,7 @@ def test_ordered_goes_on_behind_a_row_that_is_gone(store: Store, specimens: Simp
     assert [row.id for row in rows.ordered(specimens.ranked, "g", after=(2, "a"))] == []
 
 
-def test_a_sum_of_nothing_takes_part_like_any_other(store: Store, specimens: SimpleNamespace) -> None:
+def test_sum_handles_zero_amounts(store: Store, specimens: SimpleNamespace) -> None:
     rows = store.rows(specimens.table)
     rows.put(Specimen(id="a", group="g", amount=0))
     rows.put(Specimen(id="a", group="g", amount=3))
@@ -79,7 +79,7 @@ def test_a_sum_of_nothing_takes_part_like_any_other(store: Store, specimens: Sim
 
 
 @pytest.mark.usefixtures("specimens")
-def test_a_tally_counts_records_unless_told_what_to_add_up() -> None:
+def test_sum_counts_records_by_default() -> None:
     by_group: Sum[Specimen] = Sum(group=lambda s: s.group)
     table = Table("counted-specimens", Specimen, key=lambda s: s.id, indexes=(by_group,))
     rows = Store().rows(table)
@@ -89,7 +89,7 @@ def test_a_tally_counts_records_unless_told_what_to_add_up() -> None:
 
 
 @pytest.mark.usefixtures("specimens")
-def test_a_table_and_a_kind_of_due_item_are_declared_once_and_of_a_known_clock() -> None:
+def test_duplicate_names_and_unknown_clocks_are_rejected() -> None:
     due = Due("specimen.again", "lease", at=lambda _: None, run=lambda _context, _record: None)
     Table("more-specimens", Specimen, key=lambda s: s.id, due=(due,))
     for name, dues in (
@@ -101,7 +101,7 @@ def test_a_table_and_a_kind_of_due_item_are_declared_once_and_of_a_known_clock()
             Table(name, Specimen, key=lambda s: s.id, due=dues)
 
 
-def test_deleting_what_is_not_there_is_a_defect(store: Store, specimens: SimpleNamespace) -> None:
+def test_deleting_a_missing_record_raises(store: Store, specimens: SimpleNamespace) -> None:
     with pytest.raises(KeyError):
         store.rows(specimens.table).delete("a")
     assert not store.changes
@@ -129,7 +129,7 @@ def test_a_change_that_fails_half_way_changes_nothing(store: Store, specimens: S
     assert not differences(snapshot(Store()), snapshot(store))
 
 
-def test_undo_takes_back_to_a_mark_newest_first(store: Store, specimens: SimpleNamespace) -> None:
+def test_undo_rolls_back_to_a_mark(store: Store, specimens: SimpleNamespace) -> None:
     fill(store, specimens.table)
     rows = store.rows(specimens.table)
     mark, before = len(store.changes), snapshot(store)
@@ -142,7 +142,7 @@ def test_undo_takes_back_to_a_mark_newest_first(store: Store, specimens: SimpleN
     assert not differences(before, snapshot(store))
 
 
-def test_settle_names_each_touched_topic_once_in_order(store: Store, specimens: SimpleNamespace) -> None:
+def test_commit_returns_each_touched_topic_once_in_order(store: Store, specimens: SimpleNamespace) -> None:
     fill(store, specimens.table)
     store.rows(specimens.table).delete("b")
     store.rows(specimens.table).put(Specimen(id="c", rank=1))
@@ -150,7 +150,7 @@ def test_settle_names_each_touched_topic_once_in_order(store: Store, specimens: 
     assert store.commit() == []
 
 
-def test_sums_of_a_space_follow_its_records(store: Store, specimens: SimpleNamespace) -> None:
+def test_space_usage_follows_its_records(store: Store, specimens: SimpleNamespace) -> None:
     rows = store.rows(specimens.table)
     rows.put(Specimen(id="a", space="one"))
     rows.put(Specimen(id="bb", space="one"))
@@ -196,7 +196,7 @@ specimen_records = st.builds(
 
 
 @given(st.lists(specimen_records | st.sampled_from("abcd") | st.sampled_from(["mark", "undo", "settle"]), max_size=40))
-def test_anything_through_the_door_keeps_all_in_step(steps: list[Specimen | str]) -> None:
+def test_random_changes_keep_derived_data_consistent(steps: list[Specimen | str]) -> None:
     with declared() as specimens:
         store = Store()
         rows = store.rows(specimens.table)
