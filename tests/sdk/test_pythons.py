@@ -20,7 +20,7 @@ def test_every_primitive_works_on_three_nodes(cluster_space: Space) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES)
-def test_the_client_runs(cluster_space: Space, release: str) -> None:
+def test_sdk_runs_on_each_python_version(cluster_space: Space, release: str) -> None:
     interpreter = found(release)
     if interpreter is None:
         pytest.skip(f"there is no Python {release} on this machine")

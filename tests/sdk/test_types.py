@@ -14,7 +14,7 @@ TYPED = Path(__file__).with_name("programs") / "typed.py"
 
 
 @pytest.mark.parametrize("release", ["3.10", "3.13"])
-def test_a_strict_checker_is_content(tmp_path: Path, release: str) -> None:
+def test_sdk_passes_strict_type_checking(tmp_path: Path, release: str) -> None:
     command = [
         sys.executable,
         "-m",

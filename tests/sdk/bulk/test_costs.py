@@ -30,7 +30,7 @@ async def brief(number: int) -> int:
 
 @pytest.mark.parametrize("handler", [plain, immediate, brief])
 @pytest.mark.parametrize("progress", [None, lambda done, total: None], ids=["silent", "progress"])
-def test_a_gather_shares_its_requests(
+def test_gather_batches_its_requests(
     client: Runstate, name: str, traffic: Traffic, handler: Any, progress: Any
 ) -> None:
     queue, numbers = client.queue(name, concurrency=32)(handler), list(range(500))
@@ -83,7 +83,7 @@ def test_a_budgeted_job_reads_nothing_and_is_charged_before_the_next_starts(
     ]
 
 
-def test_plain_messages_share_requests_too(client: Runstate, name: str, traffic: Traffic) -> None:
+def test_plain_messages_are_consumed_in_batches(client: Runstate, name: str, traffic: Traffic) -> None:
     client.mailboxes.ensure(name)
     box, stop, seen = client.scopes.create().mailbox(name), threading.Event(), list[int]()
     for number in range(200):
@@ -112,7 +112,7 @@ def test_large_inputs_and_results_take_several_requests(client: Runstate, name: 
     assert max(len(each.body["messages"]) for each in traffic.to("/complete-many")) == 2
 
 
-def test_a_gather_waits_for_room_in_the_backlog(client: Runstate, shared_space: Space, name: str) -> None:
+def test_gather_waits_while_the_backlog_is_full(client: Runstate, shared_space: Space, name: str) -> None:
     client.mailboxes.ensure(name, backlog_limit=8)
     with (
         Runstate(**options(shared_space, run=name, timeout="500ms")) as impatient,

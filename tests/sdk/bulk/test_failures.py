@@ -137,9 +137,7 @@ def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
 
 
 @pytest.mark.parametrize("lost", ["/admit-many", "/complete-many"])
-def test_a_response_that_is_lost_for_good_costs_no_attempt(
-    shared_space: Space, name: str, traffic: Traffic, lost: str
-) -> None:
+def test_lost_bulk_response_uses_no_attempt(shared_space: Space, name: str, traffic: Traffic, lost: str) -> None:
     """The admission is withdrawn and repeated. The completions are repeated."""
     handled = list[int]()
 

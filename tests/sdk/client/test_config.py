@@ -18,7 +18,7 @@ def _environ(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(name, value)
 
 
-def test_the_environment_gives_what_code_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_supplies_options_that_code_omits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNSTATE_BASE_URL", "http://one:1/")
     monkeypatch.setenv("RUNSTATE_RUN", " nightly ")
     config = resolve_config(api_key="rsk_2")
@@ -34,7 +34,7 @@ def test_the_environment_gives_what_code_does_not(monkeypatch: pytest.MonkeyPatc
     )
 
 
-def test_the_defaults() -> None:
+def test_default_options() -> None:
     config = resolve_config()
     assert (config.endpoints, config.run) == (("http://127.0.0.1:7070",), "default")
     assert (config.timeout, config.request_timeout_ms, config.retries) == (30.0, 10_000, None)
@@ -65,13 +65,13 @@ def test_the_defaults() -> None:
         ({"colour": "red"}, "colour: unknown option"),
     ],
 )
-def test_what_does_not_fit_is_named(options: dict[str, object], what: str) -> None:
+def test_invalid_option_is_named(options: dict[str, object], what: str) -> None:
     with pytest.raises(ConfigError, match=what):
         resolve_config(**options)
 
 
 @pytest.mark.parametrize("name", NEEDED)
-def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_missing_setting_is_named(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv(name, "  ")
     with pytest.raises(ConfigError, match=name):
         resolve_config()
@@ -82,14 +82,14 @@ def test_what_is_missing_is_named(monkeypatch: pytest.MonkeyPatch, name: str) ->
         client.scopes.create()
 
 
-def test_workers_have_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_name_is_generated_unless_given(monkeypatch: pytest.MonkeyPatch) -> None:
     assert AsyncRunstate().holder.startswith("worker-")
     assert AsyncRunstate(holder="h").holder == "h"
     assert Runstate(worker="w", holder="h").holder == "w"
     assert "-" in Runstate().holder
 
 
-def test_the_key_is_never_shown() -> None:
+def test_api_key_stays_out_of_reprs() -> None:
     config = resolve_config(api_key="rsk_secret")
     assert "rsk_secret" not in repr(config)
     assert "rsk_secret" not in repr(Runstate(api_key="rsk_secret")._space.session.options)
@@ -104,7 +104,7 @@ def test_options_can_be_changed_later() -> None:
         client.configure(colour="red")
 
 
-def test_a_handle_finds_its_client_again_in_another_process() -> None:
+def test_unpickled_handles_share_one_session() -> None:
     first = Runstate(api_key="rsk_9", space_id="spc_9", endpoints=["http://a", "http://b"])
     handle = pickle.loads(pickle.dumps(first.scope("scp_1").claim("k")))
     again = pickle.loads(pickle.dumps(first.scope("scp_1").claim("k")))

@@ -29,7 +29,7 @@ def witness(shared_space: Space) -> Iterator[Runstate]:
         yield made
 
 
-def test_what_handles_hold_is_handed_back_where_it_was_acquired(
+def test_leases_are_renewed_and_released_in_their_original_space(
     client: Runstate, witness: Runstate, other_space: Space
 ) -> None:
     client.mailboxes.ensure("moving")
@@ -48,7 +48,7 @@ def test_what_handles_hold_is_handed_back_where_it_was_acquired(
     assert witness.scope(run.id).claim("k").try_acquire()["kind"] == "acquired"
 
 
-def test_the_result_of_a_verb_is_told_where_its_work_began(
+def test_verb_result_is_stored_in_its_original_space(
     client: Runstate, witness: Runstate, shared_space: Space, other_space: Space
 ) -> None:
     ran: list[str] = []

@@ -18,14 +18,14 @@ def test_every_code_of_the_server_has_its_class_and_status() -> None:
     assert all(row.kind is not errors.RunstateError for row in CODES.values())
 
 
-def test_what_the_server_says_passes_by_itself_is_retryable() -> None:
+def test_retryable_codes_match_the_server() -> None:
     later = {code for code, row in ERRORS.items() if row.retry is Retry.LATER}
     assert later - {"OPERATIONS_EXHAUSTED"} == errors.RETRYABLE_CODES
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
-def test_what_caught_an_error_in_a_release_catches_it_still(version: str) -> None:
+def test_errors_subclass_those_of_released_clients(version: str) -> None:
     calls = [("builtins", "eval", [f"type(__import__('runstate').map_error({code!r}, {row.status}, 'm')).__name__"])
              for code, row in CODES.items()]  # fmt: skip
     for (code, row), (how, name) in zip(CODES.items(), answers(version, calls), strict=True):
@@ -35,7 +35,7 @@ def test_what_caught_an_error_in_a_release_catches_it_still(version: str) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
-def test_every_error_of_a_release_has_its_name_here(version: str) -> None:
+def test_released_error_names_are_still_exported(version: str) -> None:
     expression = (
         "[n for n, v in vars(__import__('runstate')).items() if isinstance(v, type) and issubclass(v, Exception)]"
     )
@@ -67,7 +67,7 @@ def test_large_results_and_unknown_codes_get_their_class(code: str, message: str
     assert type(map_error(code, 400, message)) is getattr(errors, name)
 
 
-def test_an_error_is_made_in_the_ways_of_both_releases() -> None:
+def test_constructor_accepts_both_released_signatures() -> None:
     old = errors.ConflictError("CLAIM_HELD", 409, "held", "req_1", 1500)
     new = errors.ConflictError("held", code="CLAIM_HELD", status=409, request_id="req_1", retry_after=1.5)
     named = errors.ConflictError(code="CLAIM_HELD", status=409, message="held", request_id="req_1", retry_after_ms=1500)
@@ -80,7 +80,7 @@ def test_an_error_is_made_in_the_ways_of_both_releases() -> None:
         errors.RunstateError("x", colour="red")  # type: ignore[call-overload]
 
 
-def test_a_timeout_is_one_of_pythons() -> None:
+def test_timeout_error_subclasses_the_builtin() -> None:
     assert issubclass(runstate.TimeoutError, builtins.TimeoutError)
     assert runstate.WaitTimeoutError is runstate.TimeoutError
 
@@ -93,14 +93,14 @@ def test_a_timeout_is_one_of_pythons() -> None:
         map_error("CLAIM_HELD", 409, "held", "req_1", 2.0, details={"holder": "a"}),
     ],
 )
-def test_an_error_can_be_handed_to_another_process(error: runstate.RunstateError) -> None:
+def test_errors_can_be_pickled(error: runstate.RunstateError) -> None:
     copy = pickle.loads(pickle.dumps(error))
     assert type(copy) is type(error)
     assert copy.__dict__ == error.__dict__
     assert str(copy) == str(error)
 
 
-def test_every_error_says_what_to_do() -> None:
+def test_every_error_is_documented() -> None:
     for name in errors.__all__:
         if isinstance(kind := getattr(errors, name), type):
             assert kind.__doc__, name

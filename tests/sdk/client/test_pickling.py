@@ -19,20 +19,20 @@ def copied(value: Any) -> Any:
     return pickle.loads(pickle.dumps(value))
 
 
-def test_a_client_is_in_the_same_run(client: Runstate) -> None:
+def test_unpickled_client_is_in_the_same_run(client: Runstate) -> None:
     for one in (client, client.run("nightly", deadline="1h"), client.child("part"), client.child().child()):
         copy = copied(one)
         assert copy.run_id() == one.run_id() == copied(copy).run_id()
 
 
-def test_a_client_that_was_handed_over_closes_nothing_of_others(client: Runstate, memory_server: Server) -> None:
+def test_closing_an_unpickled_client_leaves_other_copies_usable(client: Runstate, memory_server: Server) -> None:
     with copied(client), copied(client):
         pass
     assert copied(client).run_id() == client.run_id()
     assert copied(memory_server.async_client()).space_id == client.space_id
 
 
-def test_slots_are_the_same(client: Runstate) -> None:
+def test_unpickled_slots_keep_their_pool_and_options(client: Runstate) -> None:
     one = client.slots("gpu", max=1, units=1, timeout="5s", lease="1m")
     copy = copied(one)
     run = client.scope(client.run_id())
@@ -46,7 +46,7 @@ def review(document: str) -> str:
     return document.upper()
 
 
-def test_queues_are_the_same(client: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpickled_queue_keeps_its_jobs_and_handler(client: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
     assert copied(client.queue("review")).send("a").id == client.queue("review").send("a").id
     made = client.queue("review", review)
     assert copied(made).handler is review

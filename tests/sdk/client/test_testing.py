@@ -21,7 +21,7 @@ def server() -> Iterator[runstate.testing.Server]:
         yield made
 
 
-def test_clients_of_both_colours_meet_in_it(server: runstate.testing.Server) -> None:
+def test_sync_and_async_clients_share_the_server(server: runstate.testing.Server) -> None:
     client = server.client(worker="a")
     run = client.scopes.join("r")
 
@@ -35,7 +35,7 @@ def test_clients_of_both_colours_meet_in_it(server: runstate.testing.Server) -> 
     assert client.space_id == server.space_id
 
 
-def test_time_passes_at_once_and_who_lost_something_knows_it(server: runstate.testing.Server) -> None:
+def test_advance_expires_leases_and_signals_their_holders(server: runstate.testing.Server) -> None:
     lease = server.client().scopes.join("r").claim("k").acquire(lease_seconds=600)
     server.advance("9m")
     assert not lease.is_lost
@@ -46,7 +46,7 @@ def test_time_passes_at_once_and_who_lost_something_knows_it(server: runstate.te
     assert server.client().scopes.join("r").claim("k").acquire().generation == 2
 
 
-def test_who_waits_is_served_when_time_has_passed(server: runstate.testing.Server) -> None:
+def test_advance_grants_an_expired_claim_to_its_waiter(server: runstate.testing.Server) -> None:
     dead = server.client(worker="dead")
     run = dead.scopes.join("r")
     run.claim("k").acquire(lease_seconds=10)
@@ -64,7 +64,7 @@ def test_who_waits_is_served_when_time_has_passed(server: runstate.testing.Serve
     assert generations == [2]
 
 
-def test_code_that_knows_nothing_of_it_uses_it(server: runstate.testing.Server) -> None:
+def test_unconfigured_clients_and_subprocesses_use_the_server(server: runstate.testing.Server) -> None:
     @runstate.once
     def work(number: int) -> str:
         return runstate.run_id()
@@ -76,7 +76,7 @@ def test_code_that_knows_nothing_of_it_uses_it(server: runstate.testing.Server) 
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True).stdout == f"{here}\n"
 
 
-def test_a_run_that_one_test_stopped_is_a_fresh_one_in_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_server_starts_empty_and_restores_the_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNSTATE_API_KEY", "of-the-developer")
     monkeypatch.delenv("RUNSTATE_ENDPOINTS", raising=False)
     calls: list[int] = []
@@ -100,7 +100,7 @@ def test_a_run_that_one_test_stopped_is_a_fresh_one_in_the_next(monkeypatch: pyt
     assert runstate._default._space.session.options == runstate.config.Options()
 
 
-def test_the_process_ends_with_the_one_that_started_it() -> None:
+def test_server_process_exits_with_its_parent() -> None:
     """The server exits however its parent exits."""
     program = """
 import os, runstate.testing
@@ -126,7 +126,7 @@ def _runs(pid: int) -> bool:
         return False
 
 
-def test_without_the_server_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_server_package_gets_an_installation_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/bin/true")
     monkeypatch.setattr(runstate.testing, "_started", None)
     with pytest.raises(ConfigError, match="needs the runstate-cluster distribution"), runstate.testing.server():

@@ -90,13 +90,13 @@ def test_a_fleet_reviews_everything(start: Start) -> None:
     assert len(set(re.findall(r"(report-\d+).pdf: reviewed", said(*workers)))) == 30
 
 
-def test_the_best_drafts_are_picked_and_the_others_called_off(start: Start) -> None:
+def test_fan_out_accepts_three_drafts(start: Start) -> None:
     writers = [start("fan_out") for _ in range(2)]
     assert said(start("fan_out", "pick")).count("accepted: On ") == 3
     assert said(*writers).count("written") >= 3
 
 
-def test_a_leader_that_slept_writes_nothing(start: Start, tmp_path: Path) -> None:
+def test_paused_leader_is_fenced_out(start: Start, tmp_path: Path) -> None:
     sleeper = start("leader")
     eventually(lambda: "is the leader, term" in sleeper.output(), within_seconds=30, what=sleeper.log_tail)
     sleeper.pause()

@@ -26,12 +26,12 @@ def programs(title: str) -> list[Block]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("title", [title for title in SECTIONS if title != "Testing your code"])
-def test_its_programs_run_and_print_what_it_says(memory_server: Server, tmp_path: Path, title: str) -> None:
+def test_guide_programs_print_the_documented_output(memory_server: Server, tmp_path: Path, title: str) -> None:
     run(programs(title), reader({**memory_server.environ(), "PYTHONPATH": str(SDK)}, title), tmp_path)
 
 
 @pytest.mark.slow
-def test_its_tests_pass(tmp_path: Path) -> None:
+def test_guide_tests_pass(tmp_path: Path) -> None:
     for block in programs("Testing your code"):
         (tmp_path / block.file).write_text(block.text)
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("RUNSTATE", "PYTEST"))}

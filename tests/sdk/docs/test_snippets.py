@@ -53,14 +53,14 @@ class Noted:
         return self._result
 
 
-def test_a_key_is_owned_while_a_function_runs(server: Server) -> None:
+def test_claim_guide_runs(server: Server) -> None:
     research_company = Noted()
     asyncio.run(run("own_a_key", {"research_company": research_company}))
     (lease,) = research_company.calls
     assert lease.key == "company:acme"
 
 
-def test_capacity_is_shared(server: Server, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+def test_quota_and_pool_guide_runs(server: Server, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """Run the guide to quotas and pools from the start, as one program."""
     search_api, render_page = Noted(["acme raises"]), Noted("<html>")
     asked: list[httpx.Request] = []
@@ -92,9 +92,7 @@ def test_capacity_is_shared(server: Server, monkeypatch: pytest.MonkeyPatch, cap
     ]
 
 
-def test_work_begins_when_all_that_it_needs_is_there(
-    server: Server, monkeypatch: pytest.MonkeyPatch, capsys: Any
-) -> None:
+def test_admission_guide_runs(server: Server, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
     """The producer and the endless worker of the guide to admission."""
     urls = ["a", "bb", "broken"]
     working: list[Any] = []
@@ -138,7 +136,7 @@ def test_work_begins_when_all_that_it_needs_is_there(
 
 
 @pytest.mark.parametrize("client", [AsyncRunstate, Runstate])
-def test_what_the_table_of_names_names_is_there(server: Server, client: Any) -> None:
+def test_every_documented_handle_name_exists(server: Server, client: Any) -> None:
     rs = client()
     run = rs.scope("scp_any")
     names = {"rs": rs, "run": run, "mailbox": run.mailbox("any")}
@@ -147,7 +145,7 @@ def test_what_the_table_of_names_names_is_there(server: Server, client: Any) -> 
         assert callable(named) or not line.endswith(")"), line
 
 
-def test_the_verbs_as_the_concepts_name_them(server: Server) -> None:
+def test_verbs_of_the_concepts_page_run(server: Server) -> None:
     """Run the lines in file order, which follows the lifecycle of a run."""
     runstate.configure(run="concepts")
     runstate.setup(limits={"search": {"max": 100, "per": "day"}})

@@ -39,7 +39,7 @@ def page_worker(space: Space, scope_id: str, directory: Path, name: str, **envir
 
 
 @pytest.mark.slow
-def test_the_guide_runs_as_it_is_written(shared_space: Space, tmp_path: Path) -> None:
+def test_admission_guide_runs_with_two_worker_processes(shared_space: Space, tmp_path: Path) -> None:
     async def main() -> None:
         rs = AsyncRunstate(**options(shared_space))
         urls = [f"https://{number}" for number in range(6)] + ["broken"]
@@ -76,7 +76,9 @@ def test_the_guide_runs_as_it_is_written(shared_space: Space, tmp_path: Path) ->
     asyncio.run(main())
 
 
-def test_what_a_killed_worker_had_goes_to_another(memory_server: Server, shared_space: Space, tmp_path: Path) -> None:
+def test_task_and_slot_of_a_killed_worker_go_to_another(
+    memory_server: Server, shared_space: Space, tmp_path: Path
+) -> None:
     with Runstate(**options(shared_space)) as client:
         client.mailboxes.ensure("pages")
         client.pools.ensure("killed", capacity=1)
@@ -98,7 +100,7 @@ def test_what_a_killed_worker_had_goes_to_another(memory_server: Server, shared_
         assert run.pool("killed").status()["unitsAvailable"] == 1
 
 
-def test_what_comes_with_a_task_lives_as_long_as_its_delivery(shared_space: Space) -> None:
+def test_admitted_resources_are_held_as_long_as_the_delivery(shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
             await client.mailboxes.ensure("needy")

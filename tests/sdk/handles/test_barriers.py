@@ -19,7 +19,7 @@ def blocking(shared_space: Space) -> Iterator[Runstate]:
         yield client
 
 
-def test_nobody_goes_on_before_all_have_arrived(shared_space: Space) -> None:
+def test_barrier_releases_only_after_all_arrive(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         barrier, came = await run.barriers.create(target=20), 0
 
@@ -40,7 +40,7 @@ def test_nobody_goes_on_before_all_have_arrived(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_members_meet_again_and_again(blocking: Runstate) -> None:
+def test_barrier_is_reusable_across_epochs(blocking: Runstate) -> None:
     """A slow member continues even if the next round has already begun."""
     barrier = blocking.scopes.create().barriers.create(target=3, name="rounds")
     rounds: list[int] = []
@@ -61,7 +61,7 @@ def test_members_meet_again_and_again(blocking: Runstate) -> None:
     assert (len(rounds), barrier.status()["epoch"]) == (30, 11)
 
 
-def test_how_a_wait_ends_without_the_others(blocking: Runstate) -> None:
+def test_barrier_wait_ends_on_timeout_or_cancelled_run(blocking: Runstate) -> None:
     run = blocking.scopes.create()
     barrier = run.barriers.create(target=2, name="two")
     assert run.barriers.create(target=2, name="two").id == barrier.id
@@ -80,7 +80,9 @@ def test_how_a_wait_ends_without_the_others(blocking: Runstate) -> None:
 
 
 @pytest.mark.slow
-def test_the_program_for_the_released_client(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
+def test_barrier_program_matches_the_released_client(
+    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path
+) -> None:
     first, second, _ = shared_cluster.nodes
     seen = []
     for version in ("0.2.0", "ours"):

@@ -53,7 +53,7 @@ def sums(space: Space, name: str) -> tuple[int, int]:
     return int(found["spentMinor"]), int(found["reservedMinor"])
 
 
-def test_the_life_of_a_reservation(shared_space: Space, name: str) -> None:
+def test_reservation_lifecycle(shared_space: Space, name: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         budget = run.budget(name)
         held = await budget.reserve(amount="0.60")
@@ -78,7 +78,7 @@ def test_the_life_of_a_reservation(shared_space: Space, name: str) -> None:
     in_a_run(shared_space, work)
 
 
-def test_the_blocking_life_of_a_reservation(shared_space: Space, blocking: Runstate, name: str) -> None:
+def test_blocking_reservation_lifecycle(shared_space: Space, blocking: Runstate, name: str) -> None:
     run = blocking.scopes.create()
     budget = pickle.loads(pickle.dumps(run.budget(name)))
     held = pickle.loads(pickle.dumps(budget.reserve(amount="2.00")))
@@ -90,7 +90,7 @@ def test_the_blocking_life_of_a_reservation(shared_space: Space, blocking: Runst
     assert budget.status()["spentMinor"] == "50"
 
 
-def test_what_is_no_amount_is_refused_before_anything_is_sent(blocking: Runstate, name: str) -> None:
+def test_rejects_invalid_amounts_and_settings(blocking: Runstate, name: str) -> None:
     budget = blocking.scopes.create().budget(name)
     for wrong in ("-1", "much", float("nan")):
         with pytest.raises(ConfigError, match="amount"):
@@ -124,7 +124,7 @@ def test_a_cancelled_reserve_leaves_nothing_reserved(shared_space: Space, name: 
     eventually(lambda: sums(shared_space, name) == (0, 0), within_seconds=10, what="all is free again")
 
 
-def test_a_cancelled_settlement_is_told_all_the_same(shared_space: Space, name: str) -> None:
+def test_settlement_is_sent_even_if_its_caller_is_cancelled(shared_space: Space, name: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(20):
             held = await run.budget(name).reserve(amount="0.10")
@@ -137,7 +137,7 @@ def test_a_cancelled_settlement_is_told_all_the_same(shared_space: Space, name: 
     eventually(lambda: sums(shared_space, name) == (200, 0), within_seconds=10, what="all are settled")
 
 
-def test_what_a_dead_process_held_is_free_when_its_time_is_over(
+def test_reservation_is_released_at_its_deadline(
     memory_server: Server, shared_space: Space, blocking: Runstate, name: str
 ) -> None:
     run = blocking.scopes.create()
@@ -152,7 +152,7 @@ def test_what_a_dead_process_held_is_free_when_its_time_is_over(
 
 
 @pytest.mark.slow
-def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_budget_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     seen: list[dict[str, Any]] = []
     for version in ("0.2.0", "ours"):

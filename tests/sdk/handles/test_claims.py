@@ -55,7 +55,7 @@ def in_a_run(space: Space, work: Any) -> None:
     asyncio.run(main())
 
 
-def test_the_life_of_a_claim(shared_space: Space) -> None:
+def test_claim_lifecycle(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         lease = await run.claim("key/ä:%").acquire(lease_seconds=20)
         assert (lease.key, lease.generation, lease.is_lost, bool(lease.signal)) == ("key/ä:%", 1, False, False)
@@ -79,7 +79,7 @@ def test_the_life_of_a_claim(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_the_blocking_life_of_a_claim(shared_space: Space, blocking: Runstate) -> None:
+def test_blocking_claim_lifecycle(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     with run.claim("k") as lease:
         assert (lease.generation, run.claim("k").try_acquire()) == (1, {"kind": "busy"})
@@ -100,7 +100,7 @@ def test_the_blocking_life_of_a_claim(shared_space: Space, blocking: Runstate) -
     assert run.claim("k").run(double) == 10
 
 
-def test_run_gives_what_the_function_gives_in_either_colour(shared_space: Space) -> None:
+def test_run_returns_the_result_of_a_sync_or_async_function(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         async def generation(lease: Any) -> int:
             return int(lease.generation)
@@ -115,7 +115,7 @@ def test_run_gives_what_the_function_gives_in_either_colour(shared_space: Space)
     in_a_run(shared_space, work)
 
 
-def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocking: Runstate) -> None:
+def test_waiters_are_served_in_order_across_clients(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     order: list[int] = []
     first = run.claim("k").acquire()
@@ -139,7 +139,7 @@ def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocki
     assert order == [0, 1, 2, 3]
 
 
-def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Runstate) -> None:
+def test_timed_out_waiter_leaves_the_wait_queue(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     with run.claim("k").acquire() as lease:
         begun = time.monotonic()
@@ -154,7 +154,7 @@ def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Run
         assert not lease.is_lost
 
 
-def test_what_was_waited_for_longer_than_its_lease_is_held(shared_space: Space) -> None:
+def test_claim_is_valid_after_a_wait_longer_than_its_lease(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         held = await run.claim("k").acquire()
         waiting = asyncio.ensure_future(run.claim("k").acquire(lease_seconds=2, wait=True))
@@ -168,7 +168,7 @@ def test_what_was_waited_for_longer_than_its_lease_is_held(shared_space: Space) 
     in_a_run(shared_space, work)
 
 
-def test_a_cancelled_wait_leaves_the_line_and_no_claim(shared_space: Space) -> None:
+def test_cancelled_wait_leaves_no_waiter_or_claim(shared_space: Space) -> None:
     """Cancel at many points around the moment of the grant."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -207,7 +207,7 @@ def test_a_cancelled_acquire_leaves_no_claim(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_a_cancelled_release_is_told_all_the_same(shared_space: Space) -> None:
+def test_release_is_sent_even_if_its_caller_is_cancelled(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(10):
             lease = await run.claim("k").acquire(wait=True, timeout_ms=5_000)
@@ -220,7 +220,7 @@ def test_a_cancelled_release_is_told_all_the_same(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_a_release_that_no_node_took_is_told_again(shared_space: Space) -> None:
+def test_undelivered_release_is_retried(shared_space: Space) -> None:
     """The release is retried immediately on a second call, and otherwise in the background."""
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
@@ -244,7 +244,7 @@ def test_a_release_that_no_node_took_is_told_again(shared_space: Space) -> None:
         assert row(shared_space, run.id, "once")["observation"] == "seen"
 
 
-def test_a_revoked_claim_cancels_the_work_and_raises_where_it_ends(shared_space: Space) -> None:
+def test_revoked_claim_cancels_the_work_and_raises_lease_lost(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         said: list[str] = []
 
@@ -283,7 +283,7 @@ def revoke(space: Space, scope_id: str, key: str) -> None:
     space.do(space.cluster.nodes[0], "POST", f"/claims/{key}/revoke", {"scopeId": scope_id})
 
 
-def test_a_cancellation_from_outside_stays_one(shared_space: Space) -> None:
+def test_external_cancellation_propagates_and_releases_the_claim(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         entered = asyncio.Event()
 
@@ -317,7 +317,7 @@ def test_blocking_work_sees_the_signal_and_the_block_raises(shared_space: Space,
             raise LookupError
 
 
-def test_the_end_of_the_run_is_the_reason_of_the_loss(shared_space: Space, blocking: Runstate) -> None:
+def test_cancelled_run_is_the_cause_of_the_lost_lease(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     lease = run.claim("k").acquire(lease_seconds=2)
     run.cancel()
@@ -331,7 +331,7 @@ def test_the_end_of_the_run_is_the_reason_of_the_loss(shared_space: Space, block
     lease.release()
 
 
-def test_one_claim_is_entered_by_many_tasks_one_after_the_other(shared_space: Space) -> None:
+def test_tasks_share_one_claim_handle_one_at_a_time(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         claim, inside = run.claim("k"), 0
 
@@ -373,7 +373,7 @@ def test_a_handle_works_from_several_loops(shared_space: Space) -> None:
     assert not lease.is_lost
 
 
-def test_a_client_that_is_closed_tells_the_holders(shared_space: Space) -> None:
+def test_closing_the_client_signals_its_leases_as_lost(shared_space: Space) -> None:
     client = Runstate(**options(shared_space))
     run = client.scopes.create()
     lease = client.scope(run.id).claim("k").acquire()

@@ -42,7 +42,7 @@ def in_a_run(space: Space, work: Any) -> None:
     asyncio.run(main())
 
 
-def test_everything_is_done_a_few_at_once_until_the_run_ends(shared_space: Space) -> None:
+def test_consumer_respects_concurrency_and_stops_with_its_run(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, inside, most = run.mailbox("jobs"), 0, 0
         tickets = [await box.submit(number, key=str(number)) for number in range(12)]
@@ -66,7 +66,7 @@ def test_everything_is_done_a_few_at_once_until_the_run_ends(shared_space: Space
     in_a_run(shared_space, work)
 
 
-def test_a_plain_handler_holds_up_nobody(shared_space: Space) -> None:
+def test_sync_handlers_are_not_limited_by_a_thread_pool(shared_space: Space) -> None:
     """More handlers run at once than a thread pool has threads, and each waits for all the others."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -84,7 +84,7 @@ def test_a_plain_handler_holds_up_nobody(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_a_failure_is_told_and_tried_again_or_not(shared_space: Space, blocking: Runstate) -> None:
+def test_on_error_sees_each_failure_and_can_reject(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     tickets = {what: run.mailbox("jobs").submit(what, key=what) for what in ("again", "never")}
     told: list[str] = []
@@ -111,7 +111,7 @@ def test_a_failure_is_told_and_tried_again_or_not(shared_space: Space, blocking:
     assert sorted(told) == ["again 1", "never 1"]
 
 
-def test_who_is_told_to_stop_ends_what_it_has_and_takes_nothing_more(shared_space: Space) -> None:
+def test_stopped_consumer_finishes_its_delivery_and_takes_no_more(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, stop, go_on, begun = run.mailbox("jobs"), asyncio.Event(), asyncio.Event(), asyncio.Event()
         tickets = [await box.submit(number, key=str(number)) for number in range(3)]
@@ -132,7 +132,7 @@ def test_who_is_told_to_stop_ends_what_it_has_and_takes_nothing_more(shared_spac
     in_a_run(shared_space, work)
 
 
-def test_what_does_not_end_in_time_is_left_to_others(shared_space: Space, blocking: Runstate) -> None:
+def test_shutdown_timeout_returns_unfinished_deliveries(shared_space: Space, blocking: Runstate) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box, stop = run.mailbox("jobs"), asyncio.Event()
         await box.send(1)
@@ -196,7 +196,7 @@ def test_a_consumer_that_is_cancelled_leaves_nothing_behind(shared_space: Space)
     in_a_run(shared_space, work)
 
 
-def test_a_coroutine_function_runs_for_blocking_code_too(shared_space: Space, blocking: Runstate) -> None:
+def test_blocking_consumer_runs_an_async_handler(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     ticket = run.mailbox("jobs").submit(4, key="k")
 
@@ -208,7 +208,7 @@ def test_a_coroutine_function_runs_for_blocking_code_too(shared_space: Space, bl
     assert ticket.result()["outcome"] == 5
 
 
-def test_what_a_handler_gives_to_await_is_awaited(shared_space: Space, blocking: Runstate) -> None:
+def test_awaitables_returned_by_callbacks_are_awaited(shared_space: Space, blocking: Runstate) -> None:
     told: list[str] = []
 
     async def work(data: str, delivery: BlockingDelivery) -> None:
@@ -269,7 +269,7 @@ def test_a_lost_delivery_ends_its_handler_and_not_the_consumer(shared_space: Spa
     in_a_run(shared_space, work)
 
 
-def test_what_does_not_pass_is_raised(shared_space: Space, blocking: Runstate) -> None:
+def test_consume_raises_permanent_errors(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     with pytest.raises(NotFoundError, match="ensure"):
         run.mailbox("unheard").consume(print)

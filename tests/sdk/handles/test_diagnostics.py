@@ -29,7 +29,7 @@ def held_with_a_waiter(server: Server, holder: Runstate, run_id: str, key: str) 
     waiting.join()
 
 
-def test_who_works_and_who_waits(memory_server: Server) -> None:
+def test_diagnostics_list_workers_and_waiters(memory_server: Server) -> None:
     client = memory_server.client(worker="works")
     run = client.scopes.create()
     with held_with_a_waiter(memory_server, client, run.id, "k"), run.claim("other"):
@@ -57,7 +57,7 @@ def test_who_works_and_who_waits(memory_server: Server) -> None:
         client.diagnostics.explain("nobody")
 
 
-def test_a_run_of_many_pages_is_told_whole(memory_server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_details_are_read_across_pages(memory_server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     client: Runstate = memory_server.client(worker="works")
     run = client.scopes.create()
     leases = [run.claim(f"k{number}").acquire(lease_seconds=60 + number) for number in range(7)]

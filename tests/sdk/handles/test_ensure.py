@@ -28,7 +28,7 @@ def settings(client: Runstate, run: str) -> list[tuple[Any, dict[str, Any], dict
     ]
 
 
-def test_it_is_made_once_and_checked_ever_after(shared_cluster: Cluster) -> None:
+def test_ensure_is_idempotent_and_rejects_other_settings(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("ensure")
     with Runstate(**options(space)) as client:
         run = client.scopes.create().id
@@ -42,7 +42,7 @@ def test_it_is_made_once_and_checked_ever_after(shared_cluster: Cluster) -> None
             client.pools.ensure("none", capacity=0)
 
 
-def test_a_key_that_may_not_make_it_may_check_it(shared_cluster: Cluster) -> None:
+def test_work_key_can_check_but_not_create_resources(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("permissions")
     made = space.do(shared_cluster.nodes[0], "POST", "/keys", {"permissions": ["work"]})["key"]
     worker = Space(shared_cluster, space.id, made)
@@ -61,7 +61,7 @@ def test_a_key_that_may_not_make_it_may_check_it(shared_cluster: Cluster) -> Non
 
 
 @pytest.mark.slow
-def test_the_work_limits_of_the_program_for_released_clients(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_work_limit_program_of_released_clients_runs(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space("life", permissions=("work", "resource_config", "read"))
     with ClientProgram("ours", "work_limits.py", space, first, tmp_path, first.url, second.url) as program:
@@ -76,7 +76,7 @@ def test_the_work_limits_of_the_program_for_released_clients(shared_cluster: Clu
         }
 
 
-def test_what_the_guide_shows(shared_cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+def test_quota_and_pool_guide_runs(shared_cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     async def search_api(query: str) -> str:
         return query.upper()
 

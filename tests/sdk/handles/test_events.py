@@ -22,7 +22,7 @@ def own(run: Any, *keys: str) -> None:
             pass
 
 
-def test_what_has_happened_is_listed_in_pages(memory_server: Server) -> None:
+def test_events_are_listed_in_pages(memory_server: Server) -> None:
     client = memory_server.client()
     run = client.scopes.create()
     own(run, *"abcd")
@@ -42,7 +42,7 @@ def test_what_has_happened_is_listed_in_pages(memory_server: Server) -> None:
     asyncio.run(main())
 
 
-def test_a_watch_goes_on_behind_each_event_it_has_told(memory_server: Server) -> None:
+def test_watch_resumes_after_the_cursor_of_any_event(memory_server: Server) -> None:
     client = memory_server.client()
     run = client.scopes.create()
     events = client.events.watch(scope_id=run.id, types=["claim.acquired", "scope.created"], limit=2)
@@ -58,7 +58,7 @@ def test_a_watch_goes_on_behind_each_event_it_has_told(memory_server: Server) ->
     assert list(events) == []
 
 
-def test_bad_questions_are_refused(memory_server: Server) -> None:
+def test_watch_rejects_invalid_arguments(memory_server: Server) -> None:
     client = memory_server.client()
     with pytest.raises(ConfigError, match="aggregate"):
         client.events.watch(aggregate={"id": "x"})
@@ -69,7 +69,7 @@ def test_bad_questions_are_refused(memory_server: Server) -> None:
 
 
 @pytest.mark.parametrize("kind", ["signal", "thread", "loop"])
-def test_a_stop_ends_a_watch_that_waits(memory_server: Server, kind: str) -> None:
+def test_stop_event_ends_a_waiting_watch(memory_server: Server, kind: str) -> None:
     """The watch ends long before the long poll times out."""
     client = memory_server.client()
     lease = client.scopes.create().claim("k").acquire(lease_seconds=600)
@@ -88,7 +88,7 @@ def test_a_stop_ends_a_watch_that_waits(memory_server: Server, kind: str) -> Non
     assert list(client.events.watch(stop_event=stop)) == []
 
 
-def test_a_cancelled_call_takes_no_event_with_it(memory_server: Server) -> None:
+def test_cancelled_read_loses_no_event(memory_server: Server) -> None:
     """Cancel at many points around the event's arrival."""
 
     async def main() -> None:
@@ -118,7 +118,7 @@ def test_a_cancelled_call_takes_no_event_with_it(memory_server: Server) -> None:
     asyncio.run(main())
 
 
-def test_who_reads_together_shares_the_events(memory_server: Server) -> None:
+def test_concurrent_readers_get_each_event_once(memory_server: Server) -> None:
     client = memory_server.client()
     run = client.scopes.create()
     events = client.events.watch(scope_id=run.id, types=["claim.acquired"], limit=3)
@@ -137,7 +137,7 @@ def test_who_reads_together_shares_the_events(memory_server: Server) -> None:
     assert sorted(told) == sorted(keys)
 
 
-def test_a_cluster_that_is_away_for_long_costs_no_event(memory_server: Server) -> None:
+def test_watch_loses_no_event_in_a_long_outage(memory_server: Server) -> None:
     run = memory_server.client().scopes.create()
     with Proxy(memory_server.url) as proxy, memory_server.client(endpoints=proxy.url, timeout=0.3) as client:
         events = client.events.watch(scope_id=run.id, types=["claim.acquired"])

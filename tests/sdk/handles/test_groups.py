@@ -37,7 +37,7 @@ def states(tickets: list[BlockingTaskTicket]) -> list[str]:
     return [ticket.status()["state"] for ticket in tickets]
 
 
-def test_the_first_accepted_one_decides(client: Runstate) -> None:
+def test_first_accepted_task_finalizes_the_group(client: Runstate) -> None:
     run = client.scopes.create()
     group = run.groups.create(mailbox="drafts", condition="FIRST_ACCEPTED")
     tickets = [group.submit(number, key=str(number)) for number in range(3)]
@@ -60,7 +60,7 @@ def test_the_first_accepted_one_decides(client: Runstate) -> None:
     assert group.close()["outcome"] == "SUCCEEDED"
 
 
-def test_enough_accepted_ones_decide_or_can_no_longer_be_reached(client: Runstate) -> None:
+def test_n_accepted_group_succeeds_or_becomes_unreachable(client: Runstate) -> None:
     run = client.scopes.create()
     for good, outcome in ((2, ("SUCCEEDED", "accepted")), (1, ("FAILED", "unreachable"))):
         group = run.groups.create(mailbox="drafts", condition="N_ACCEPTED", threshold=2, expected_members=3)
@@ -75,7 +75,7 @@ def test_enough_accepted_ones_decide_or_can_no_longer_be_reached(client: Runstat
         assert (decided["outcome"], decided["outcomeReason"]) == outcome
 
 
-def test_all_have_ended(client: Runstate) -> None:
+def test_all_terminal_group_succeeds_when_every_task_has_ended(client: Runstate) -> None:
     run = client.scopes.create()
     outside = run.mailbox("drafts").submit("from outside", key="k")
     group = run.groups.create(mailbox="drafts", condition="ALL_TERMINAL")
@@ -87,7 +87,7 @@ def test_all_have_ended(client: Runstate) -> None:
     assert group.status()["parentScopeId"] == run.id
 
 
-def test_who_waits_is_told_at_once(shared_space: Space, client: Runstate) -> None:
+def test_async_wait_returns_when_the_group_is_finalized(shared_space: Space, client: Runstate) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as other:
             run = await other.scopes.create()

@@ -50,7 +50,7 @@ def state_of(space: Space, message_id: str) -> dict[str, Any]:
     return dict(space.do(space.cluster.nodes[0], "GET", f"/messages/{message_id}"))
 
 
-def test_a_mailbox_is_made_once_and_checked_afterwards(shared_space: Space, blocking: Runstate) -> None:
+def test_ensure_creates_a_queue_and_checks_its_settings(shared_space: Space, blocking: Runstate) -> None:
     made = blocking.mailboxes.ensure("settled", mode="INBOX", backlog_limit=2, max_attempts=3)
     assert (made["mode"], made["backlogLimit"], made["maxAttempts"]) == ("INBOX", 2, 3)
     assert blocking.mailboxes.ensure("settled") == made
@@ -67,7 +67,7 @@ def test_a_mailbox_is_made_once_and_checked_afterwards(shared_space: Space, bloc
     assert full.value.code == "BACKLOG_FULL"
 
 
-def test_a_mailbox_that_nobody_made_is_not_made_by_its_use(shared_space: Space, blocking: Runstate) -> None:
+def test_using_an_unknown_queue_does_not_create_it(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     for use in (run.mailbox("no such").receive, lambda: run.mailbox("no such").send(1)):
         with pytest.raises(NotFoundError, match="ensure"):
@@ -76,7 +76,7 @@ def test_a_mailbox_that_nobody_made_is_not_made_by_its_use(shared_space: Space, 
     assert run.mailbox("no such").receive() is None
 
 
-def test_messages_go_from_one_to_the_other(shared_space: Space) -> None:
+def test_message_lifecycle(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box = run.mailbox("jobs")
         assert await box.receive() is None
@@ -111,7 +111,7 @@ def test_messages_go_from_one_to_the_other(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_a_task_has_one_result_for_all_who_ask(shared_space: Space, blocking: Runstate) -> None:
+def test_subscribers_share_one_task_and_its_result(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     box = run.mailbox("jobs")
     ticket = box.submit(None, key="k", subscriber_id="me")
@@ -153,7 +153,7 @@ def test_a_task_that_is_cancelled_is_lost_to_its_worker(shared_space: Space) -> 
     in_a_run(shared_space, work)
 
 
-def test_a_block_keeps_its_delivery_and_hands_it_back(shared_space: Space) -> None:
+def test_delivery_block_renews_then_completes_or_retries(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box = run.mailbox("jobs")
         ticket = await box.submit({}, key="k")
@@ -196,9 +196,7 @@ def test_a_block_ends_when_its_delivery_is_lost(shared_space: Space, blocking: R
             assert delivery.signal.wait(20)
 
 
-def test_work_that_is_done_while_no_node_answers_is_recorded_afterwards(
-    shared_space: Space, blocking: Runstate
-) -> None:
+def test_completion_during_an_outage_is_recorded_afterwards(shared_space: Space, blocking: Runstate) -> None:
     ticket = blocking.scopes.create().mailbox("jobs").submit({}, key="k")
     run = ticket.status()["scopeId"]
     with (
@@ -242,7 +240,7 @@ def test_a_block_that_is_cancelled_leaves_its_delivery_to_others(shared_space: S
     in_a_run(shared_space, work)
 
 
-def test_who_is_cancelled_while_entering_a_block_leaves_its_delivery_to_others(shared_space: Space) -> None:
+def test_cancellation_while_entering_a_block_returns_the_delivery(shared_space: Space) -> None:
     """Cancel at many points around the start of renewals."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -288,7 +286,7 @@ def test_ctrl_c_while_entering_a_block_leaves_its_delivery_to_others(
 
 @pytest.mark.parametrize("wait_ms", [0, 20_000])
 @pytest.mark.parametrize("admission", [False, True])
-def test_who_is_cancelled_while_asking_has_taken_nothing(shared_space: Space, wait_ms: int, admission: bool) -> None:
+def test_cancelled_receive_uses_no_attempt(shared_space: Space, wait_ms: int, admission: bool) -> None:
     """Cancel at many points around a message's arrival. Its only attempt must remain unused."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -320,7 +318,7 @@ def test_who_is_cancelled_while_asking_has_taken_nothing(shared_space: Space, wa
     in_a_run(shared_space, work)
 
 
-def test_a_hand_back_is_told_though_its_caller_is_cancelled(shared_space: Space) -> None:
+def test_completion_is_sent_even_if_its_caller_is_cancelled(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         for step in range(10):
             ticket = await run.mailbox("jobs").submit(step, key=str(step))
@@ -336,7 +334,7 @@ def test_a_hand_back_is_told_though_its_caller_is_cancelled(shared_space: Space)
     in_a_run(shared_space, work)
 
 
-def test_an_ended_run_hands_out_nothing_and_takes_back_what_is_held(shared_space: Space, blocking: Runstate) -> None:
+def test_ended_run_delivers_nothing_but_accepts_completions(shared_space: Space, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     ticket = run.child().mailbox("jobs").submit(1, key="k")
     assert run.mailbox("jobs").receive() is None

@@ -59,7 +59,7 @@ def until_free(space: Space, name: str) -> None:
     )
 
 
-def test_the_life_of_slots(shared_space: Space, pool: str) -> None:
+def test_slot_lifecycle(shared_space: Space, pool: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         browser = run.pool(pool)
         lease = await browser.acquire(units=2, lease_seconds=20)
@@ -93,7 +93,7 @@ def test_the_life_of_slots(shared_space: Space, pool: str) -> None:
     in_a_run(shared_space, work)
 
 
-def test_the_blocking_life_of_slots(shared_space: Space, blocking: Runstate, pool: str) -> None:
+def test_blocking_slot_lifecycle(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     browser = run.pool(pool)
     with browser as first, browser as second:
@@ -115,7 +115,7 @@ def test_the_blocking_life_of_slots(shared_space: Space, blocking: Runstate, poo
         assert browser.status()["unitsInUse"] == 1
 
 
-def test_what_can_never_be_had_is_refused_at_once(blocking: Runstate, pool: str) -> None:
+def test_impossible_acquire_fails_without_waiting(blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     with pytest.raises(ValidationError, match=r"units: must be at most 2, .* not 3"):
         run.pool(pool).acquire(units=3)
@@ -128,7 +128,7 @@ def test_what_can_never_be_had_is_refused_at_once(blocking: Runstate, pool: str)
         run.pool(pool).acquire()
 
 
-def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocking: Runstate, pool: str) -> None:
+def test_waiters_are_served_in_order_across_clients(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     order: list[int] = []
     first = run.pool(pool).acquire(units=2)
@@ -151,7 +151,7 @@ def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocki
     assert order == [0, 1, 2, 3]
 
 
-def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Runstate, pool: str) -> None:
+def test_timed_out_waiter_leaves_the_wait_queue(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     with run.pool(pool).acquire() as lease:
         begun = time.monotonic()
@@ -163,7 +163,7 @@ def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Run
         assert not lease.is_lost
 
 
-def test_the_run_that_ends_ends_the_waits_in_it(shared_space: Space, blocking: Runstate, pool: str) -> None:
+def test_cancelling_a_run_ends_its_waits(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     held = blocking.scopes.create().pool(pool).acquire(units=2)
     ends: list[BaseException] = []
@@ -184,7 +184,7 @@ def test_the_run_that_ends_ends_the_waits_in_it(shared_space: Space, blocking: R
     until_free(shared_space, pool)
 
 
-def test_a_cancelled_wait_leaves_the_line_and_no_slot(shared_space: Space, pool: str) -> None:
+def test_cancelled_wait_leaves_no_waiter_or_slot(shared_space: Space, pool: str) -> None:
     """Cancel at many points around the moment of the grant."""
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
@@ -225,7 +225,7 @@ def short_requests(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("short_requests")
-def test_who_waits_longer_than_a_request_keeps_his_place(shared_space: Space, blocking: Runstate, pool: str) -> None:
+def test_waiter_keeps_its_position_across_long_polls(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     held = run.pool(pool).acquire(units=2)
     order: list[int] = []
@@ -302,7 +302,7 @@ def test_slots_that_are_lost_cancel_the_work(shared_space: Space, pool: str) -> 
 
 
 @pytest.mark.slow
-def test_the_slots_of_a_process_that_dies_come_back(
+def test_slots_of_a_killed_process_are_freed(
     memory_server: Server, shared_space: Space, blocking: Runstate, pool: str, tmp_path: Path
 ) -> None:
     run = blocking.scopes.create()

@@ -73,7 +73,7 @@ def until_waiting(space: Space, name: str, number: int) -> None:
     )
 
 
-def test_the_life_of_a_quota(shared_space: Space, quota: str) -> None:
+def test_quota_lifecycle(shared_space: Space, quota: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         calls = run.quota(quota)
         taken = await calls.take()
@@ -99,7 +99,7 @@ def test_the_life_of_a_quota(shared_space: Space, quota: str) -> None:
     in_a_run(shared_space, work)
 
 
-def test_the_blocking_life_of_a_quota(shared_space: Space, blocking: Runstate, quota: str) -> None:
+def test_blocking_quota_lifecycle(shared_space: Space, blocking: Runstate, quota: str) -> None:
     run = blocking.scopes.create()
     calls = pickle.loads(pickle.dumps(run.quota(quota)))
     assert calls.take(units=2)["remaining"] == 1
@@ -109,7 +109,7 @@ def test_the_blocking_life_of_a_quota(shared_space: Space, blocking: Runstate, q
     assert run.quota_by_id(calls.status()["id"]).cooldown(1)["cooldownUntil"]
 
 
-def test_what_can_never_be_had_is_refused_at_once(blocking: Runstate, quota: str) -> None:
+def test_impossible_take_fails_without_waiting(blocking: Runstate, quota: str) -> None:
     run = blocking.scopes.create()
     with pytest.raises(ValidationError, match="units"):
         run.quota(quota).take(units=4)
@@ -124,7 +124,7 @@ def test_what_can_never_be_had_is_refused_at_once(blocking: Runstate, quota: str
         run.quota(quota).take()
 
 
-def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocking: Runstate, quota: str) -> None:
+def test_waiters_are_served_in_order_across_clients(shared_space: Space, blocking: Runstate, quota: str) -> None:
     run = blocking.scopes.create()
     run.quota(quota).take(units=3)
     order: list[int] = []
@@ -145,7 +145,7 @@ def test_who_waits_is_served_in_order_across_clients(shared_space: Space, blocki
         assert order == list(range(number + 1))
 
 
-def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Runstate, quota: str) -> None:
+def test_timed_out_waiter_leaves_the_wait_queue(shared_space: Space, blocking: Runstate, quota: str) -> None:
     calls = blocking.scopes.create().quota(quota)
     calls.take(units=2)
     begun = time.monotonic()
@@ -158,7 +158,7 @@ def test_a_wait_that_runs_out_leaves_the_line(shared_space: Space, blocking: Run
     assert looked(shared_space, quota)["waiting"] == 0
 
 
-def test_a_wait_ends_with_its_run_and_with_a_limit_that_can_never_serve_it(
+def test_wait_fails_when_the_run_ends_or_the_limit_drops_below_it(
     shared_space: Space, blocking: Runstate, quota: str
 ) -> None:
     run = blocking.scopes.create()
@@ -182,7 +182,7 @@ def test_a_wait_ends_with_its_run_and_with_a_limit_that_can_never_serve_it(
     assert looked(shared_space, quota)["waiting"] == 0
 
 
-def test_a_cancelled_wait_leaves_the_line(shared_space: Space, blocking: Runstate, quota: str) -> None:
+def test_cancelled_waiter_leaves_the_wait_queue(shared_space: Space, blocking: Runstate, quota: str) -> None:
     """Cancel at many points: before joining the wait queue, while waiting, and at the grant."""
     blocking.scopes.create().quota(quota).take(units=3)
 
@@ -211,7 +211,7 @@ def test_a_cancelled_wait_leaves_the_line(shared_space: Space, blocking: Runstat
     in_a_run(shared_space, work)
 
 
-def test_a_place_that_nobody_heard_of_is_given_up(shared_space: Space, blocking: Runstate, quota: str) -> None:
+def test_waiter_is_withdrawn_after_a_lost_response(shared_space: Space, blocking: Runstate, quota: str) -> None:
     run = blocking.scopes.create()
     run.quota(quota).take(units=3)
     with (
@@ -226,7 +226,7 @@ def test_a_place_that_nobody_heard_of_is_given_up(shared_space: Space, blocking:
 
 
 @pytest.mark.slow
-def test_the_program_for_released_clients(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_quota_program_of_released_clients_runs(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space("life", permissions=("work", "resource_config", "read"))
     with ClientProgram("ours", "quota_life.py", space, first, tmp_path, first.url, second.url) as program:

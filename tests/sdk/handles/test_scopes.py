@@ -18,7 +18,7 @@ from runstate import (
 from tests.sdk.support.settings import options
 
 
-def test_a_tree_of_runs(shared_space: Space) -> None:
+def test_child_runs_end_with_their_parent(shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
             deadline = datetime.now(UTC) + timedelta(hours=1)
@@ -52,7 +52,7 @@ def test_a_run_is_joined_by_name(shared_space: Space) -> None:
         assert fresh.cancel()["storedState"] == "CANCELLED"
 
 
-def test_two_spaces_through_one_client(cluster_space: Space) -> None:
+def test_with_space_sends_requests_to_the_other_space(cluster_space: Space) -> None:
     other = cluster_space.cluster.space("other")
     with Runstate(**options(cluster_space)) as client:
         view = client.with_space(other.id)
@@ -72,7 +72,7 @@ def test_two_spaces_through_one_client(cluster_space: Space) -> None:
     asyncio.run(main())
 
 
-def test_what_is_wrong_is_named(shared_space: Space) -> None:
+def test_errors_name_the_invalid_argument(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         with pytest.raises(NotFoundError):
             client.scope("scp_none").status()

@@ -32,7 +32,7 @@ def blocking(shared_space: Space) -> Iterator[Runstate]:
         yield client
 
 
-def test_the_life_of_a_timer(shared_space: Space) -> None:
+def test_timer_lifecycle(shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         timer = await run.timers.create(after_seconds=2)
         assert timer.fire_at is not None
@@ -49,7 +49,7 @@ def test_the_life_of_a_timer(shared_space: Space) -> None:
     in_a_run(shared_space, work)
 
 
-def test_the_blocking_life_of_a_timer(blocking: Runstate) -> None:
+def test_blocking_timer_lifecycle(blocking: Runstate) -> None:
     run = blocking.scopes.create()
     past = datetime.now(UTC) - timedelta(days=1)
     timer = run.timers.create(at=past, name="größe/1 %")
@@ -63,7 +63,7 @@ def test_the_blocking_life_of_a_timer(blocking: Runstate) -> None:
     assert other.status()["state"] == "CANCELLED"
 
 
-def test_each_firing_of_one_that_recurs_is_taken_once(blocking: Runstate) -> None:
+def test_recurring_timer_returns_each_firing_once(blocking: Runstate) -> None:
     timer = blocking.scopes.create().timers.create(every_seconds=1, missed="CATCH_UP")
     fired = [timer.wait()["fired_at"] for _ in range(3)]
     assert fired == sorted(set(fired))
@@ -88,7 +88,7 @@ def test_the_end_of_the_run_ends_the_wait(shared_space: Space, blocking: Runstat
         run.timers.create(after_seconds=1000).wait(timeout_ms=60_000)
 
 
-def test_what_is_no_time_is_refused(blocking: Runstate) -> None:
+def test_rejects_invalid_schedules(blocking: Runstate) -> None:
     timers = blocking.scopes.create().timers
     with pytest.raises(ConfigError, match="at"):
         timers.create(at=datetime.now())
@@ -121,7 +121,7 @@ def test_a_cancelled_create_leaves_no_timer(shared_space: Space) -> None:
 
 
 @pytest.mark.slow
-def test_a_wait_goes_on_at_another_node(crashable_cluster: Any) -> None:
+def test_timer_wait_survives_the_loss_of_the_leader(crashable_cluster: Any) -> None:
     space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         timer = client.scopes.create().timers.create(after_seconds=6)

@@ -230,7 +230,7 @@ def test_an_async_stream_that_is_left_unread_is_charged_its_usage_unless_it_is_c
 
 @pytest.mark.slow
 @both
-def test_a_silent_provider_is_not_an_idle_caller(cluster, provider, monkeypatch, sync):
+def test_slow_provider_does_not_trigger_the_idle_timeout(cluster, provider, monkeypatch, sync):
     monkeypatch.setattr(accounting, "IDLE_SECONDS", 0.3)
     provider.enqueue(delay_seconds=0.4, chunk_delay_seconds=0.4, output_tokens=1)
     post(cluster.meter(), provider.url, chat(stream=True), sync=sync)

@@ -65,7 +65,7 @@ def test_only_a_chunk_with_nothing_but_usage_is_hidden():
     assert read(responses.EventReader("chat", hide_usage=True), body, 5) == body
 
 
-def test_text_passes_at_once_and_the_finish_reason_waits_for_the_usage():
+def test_text_is_forwarded_and_the_finish_reason_waits_for_the_usage():
     text, stop, usage, *_ = (event + b"\n\n" for event in RESPONSES["usage chunk"]["body"].encode().split(b"\n\n"))
     reader = responses.EventReader("chat", hide_usage=True)
     assert [reader.feed(event) for event in (text, stop, usage)] == [text, b"", stop]

@@ -51,7 +51,7 @@ def test_the_price_of_the_requested_name_precedes_that_of_the_billed_models_fami
     assert [cost(demand(model), million, own) for model in ("prod", "gpt-4o-mini")] == ["1", "2"]
 
 
-def test_a_deployment_without_a_price_is_called_a_deployment():
+def test_missing_price_error_identifies_a_deployment():
     request = demand("prod", url="http://127.0.0.1/openai/deployments/prod/chat/completions")
     with pytest.raises(ConfigError, match=r"'prod' is the name of a deployment .* prices=\{'prod'"):
         Prices(None, None).worst(request, 1, 1)
@@ -74,7 +74,7 @@ def test_the_url_or_the_option_selects_the_provider():
 
 
 @pytest.mark.parametrize("long_cache", [False, True])
-def test_the_reservation_covers_the_dearest_use_of_the_cache(long_cache):
+def test_reservation_covers_the_highest_cache_price(long_cache):
     worst = Prices(None, None).worst(demand("claude-sonnet-4-5", long_cache=long_cache), 1000, 100)
     assert money.text(worst) == ("0.0075" if long_cache else "0.00525")
 

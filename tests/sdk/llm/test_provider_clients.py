@@ -107,7 +107,7 @@ def test_each_retry_is_metered(cluster, provider, api):
 @both
 @both_providers
 @pytest.mark.parametrize("cause", ["budget", "timeout", "stopped", "model", "unreachable"])
-def test_a_refusal_reaches_the_caller_without_a_retry(cluster, provider, api, cause, sync):
+def test_meter_error_reaches_the_caller_without_a_retry(cluster, provider, api, cause, sync):
     attempts, fields = [], {}
     options = {"estimate": lambda body: attempts.append(body) or (1, 1), "rpm": 1, "timeout": 0}
     with socket.socket() as unused:

@@ -55,7 +55,7 @@ async def test_a_check_of_its_own_locked_file_keeps_an_agent_active(settings):
 
 
 @in_loop
-async def test_agents_hear_that_their_run_ended_and_then_meet_in_the_next(settings, memory_server):
+async def test_agents_report_an_ended_run_and_join_the_next(settings, memory_server):
     async with two_agents(settings) as (ann, bob):
         await ann.lock(paths=["x"])
         await memory_server.async_client().scope((await ann.status())["run_id"]).cancel()

@@ -6,7 +6,7 @@ from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 
 
 @in_loop
-async def test_contention_is_data_and_nothing_is_locked(settings):
+async def test_contention_returns_the_conflicts_and_locks_nothing(settings):
     async with two_agents(settings) as (ann, bob):
         assert (await ann.lock(paths=["src/x.py"], resources=["db"]))["acquired"]
         refused = await bob.lock(paths=["a.py", "./src/x.py"], resources=["db"])
@@ -28,7 +28,7 @@ async def test_two_servers_with_the_same_agent_name_still_conflict(settings):
 
 
 @in_loop
-async def test_repeated_and_parallel_locks_of_one_agent_succeed_and_survive_a_refusal(settings):
+async def test_locks_are_reentrant_and_survive_a_failed_lock_call(settings):
     async with two_agents(settings) as (ann, bob):
         results = await asyncio.gather(*(ann.lock(paths=[path]) for path in ("x", "./x", "x")))
         assert [result["acquired"] for result in results] == [True] * 3

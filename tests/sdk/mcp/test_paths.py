@@ -40,7 +40,7 @@ def test_directories_and_patterns_are_refused(tmp_path, path):
 
 
 @pytest.mark.parametrize("path", ["", " ", "a\0b", "file:///src/x.py"])
-def test_other_text_is_refused(tmp_path, path):
+def test_rejects_text_that_is_not_a_path(tmp_path, path):
     with pytest.raises(ValidationError, match="not a file path"):
         key(tmp_path, path)
 

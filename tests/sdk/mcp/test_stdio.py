@@ -140,7 +140,7 @@ def documented():
 
 
 @in_loop
-async def test_the_documented_configurations_start_servers_that_meet(project, tmp_path):
+async def test_documented_configurations_join_the_same_run(project, tmp_path):
     paths = {"/path/to/runstate": Path(sys.executable).with_name("runstate"), "/path/to/project": project}
     paths["/path/to/.runstate/env"] = project / ".runstate/env"
     blocks = [(language, text) for language, text in documented() if re.search("mcpServers|mcp_servers", text)]

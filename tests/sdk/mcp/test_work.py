@@ -102,7 +102,7 @@ async def test_a_call_that_is_cancelled_at_any_time_loses_no_message_and_no_task
 
 
 @in_loop
-async def test_an_exhausted_quota_is_data_and_an_unknown_one_is_an_error(settings, memory_server):
+async def test_exhausted_quota_is_a_result_and_unknown_quota_is_an_error(settings, memory_server):
     await memory_server.async_client().quotas.ensure("search", units_per_window=3, window_seconds=3600, mode="SLIDING")
     async with two_agents(settings) as (ann, bob):
         assert await ann.take(quota="search", units=2) == {"granted": True, "remaining": 1}

@@ -45,7 +45,7 @@ def proxied(rs):
         yield proxy, client
 
 
-def test_only_the_first_ending_counts_even_if_its_caller_is_cancelled(rs):
+def test_settlement_wins_over_a_later_release_even_if_cancelled(rs):
     acquired = run_sync(hold(rs))
     until(rs, (4, 1, ("0.00", "1.00")))
 

@@ -36,7 +36,7 @@ def in_thread(call: Callable[[], Any]) -> Any:
     return given[0]
 
 
-def test_a_dropped_generator_hands_back_what_it_holds(client: Runstate) -> None:
+def test_dropped_generator_releases_its_lease(client: Runstate) -> None:
     async def pages() -> AsyncIterator[int]:
         async with client.slots("pool"):
             yield 1
@@ -55,7 +55,7 @@ def test_a_dropped_generator_hands_back_what_it_holds(client: Runstate) -> None:
     asyncio.run(asyncio.wait_for(main(), 10))
 
 
-def test_each_block_hands_back_its_own_whoever_leaves_it(memory_server: Server, client: Runstate) -> None:
+def test_block_releases_its_own_lease_from_any_task(memory_server: Server, client: Runstate) -> None:
     """Fixtures do this: their teardown may run in another task, which may have entered the same pool."""
     pool = memory_server.async_client().scope(client.run_id()).pool("pool")
 
@@ -77,7 +77,7 @@ def test_each_block_hands_back_its_own_whoever_leaves_it(memory_server: Server, 
     asyncio.run(main())
 
 
-def test_threads_of_a_pool_leave_what_others_entered(client: Runstate) -> None:
+def test_block_releases_its_own_lease_from_any_thread(client: Runstate) -> None:
     pool, slots = client.scope(client.run_id()).pool("pool"), client.slots("pool")
 
     def dependency() -> Iterator[BlockingPoolLease]:
@@ -94,9 +94,7 @@ def test_threads_of_a_pool_leave_what_others_entered(client: Runstate) -> None:
     until_nothing_is_held(client)
 
 
-def test_a_stack_leaves_what_its_task_entered_and_if_that_is_gone_what_is_left(
-    memory_server: Server, client: Runstate
-) -> None:
+def test_exit_stack_releases_its_own_tasks_lease_then_the_newest(memory_server: Server, client: Runstate) -> None:
     pool = memory_server.async_client().scope(client.run_id()).pool("pool")
 
     async def main() -> None:
@@ -110,9 +108,7 @@ def test_a_stack_leaves_what_its_task_entered_and_if_that_is_gone_what_is_left(
     asyncio.run(main())
 
 
-def test_a_process_that_was_forked_in_a_block_does_not_look_at_its_run_for_ever(
-    client: Runstate, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_child_forked_in_a_block_stops_polling_its_run(client: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runstate.verbs.runs.POLL_INTERVAL_SECONDS", 0.05)
     slots = client.slots("pool")
 
@@ -126,7 +122,7 @@ def test_a_process_that_was_forked_in_a_block_does_not_look_at_its_run_for_ever(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # closed outside an event loop
-def test_work_whose_loop_was_closed_hands_back_what_it_holds(client: Runstate) -> None:
+def test_lease_is_released_when_its_event_loop_is_closed(client: Runstate) -> None:
     slots = client.slots("pool")  # outlives the block, and must not keep it alive
     loop, entered = asyncio.new_event_loop(), list[bool]()
 

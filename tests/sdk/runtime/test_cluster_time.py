@@ -16,14 +16,14 @@ def ahead() -> Iterator[Server]:
         yield made
 
 
-def test_money_is_held_for_work_whatever_the_machine_takes_for_the_time(ahead: Server) -> None:
+def test_reservation_deadline_uses_the_cluster_clock(ahead: Server) -> None:
     ask = ahead.client().budget("llm", lambda: "answer", reserve=1, limit=5)
     assert ask() == "answer"
     ahead.advance("1d")
     assert ask() == "answer"
 
 
-def test_a_run_ends_as_much_later_as_it_was_told(ahead: Server) -> None:
+def test_run_deadline_uses_the_cluster_clock(ahead: Server) -> None:
     state = ahead.client().run("nightly", deadline="90m").status().run
     assert state.state == "running"
     assert state.deadline is not None

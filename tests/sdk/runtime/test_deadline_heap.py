@@ -3,7 +3,7 @@
 from runstate._runtime.deadline_heap import STALE_ENTRIES_SLACK, DeadlineHeap
 
 
-def test_the_earliest_comes_first_and_each_has_one_time() -> None:
+def test_earliest_deadline_comes_first_and_put_reschedules() -> None:
     agenda = DeadlineHeap[str]()
     agenda.put("a", 3.0)
     agenda.put("b", 2.0)
@@ -17,7 +17,7 @@ def test_the_earliest_comes_first_and_each_has_one_time() -> None:
     assert (agenda.first(), len(agenda)) == (None, 0)
 
 
-def test_what_is_taken_off_long_before_its_time_takes_no_room() -> None:
+def test_discarded_entries_are_compacted() -> None:
     agenda = DeadlineHeap[int]()
     agenda.put(-1, 1.0)
     for number in range(1000):

@@ -33,7 +33,7 @@ def test_greenlets_use_the_sdk(memory_server, scenario):
 
 @pytest.mark.parametrize("scenario", ["verbs", "queues"])
 @pytest.mark.parametrize("when", ["after_import", "after_use"])
-def test_the_patch_may_come_late(memory_server, when, scenario):
+def test_patching_after_import_or_first_use_works(memory_server, when, scenario):
     run(when, scenario, memory_server.environ())
 
 

@@ -28,14 +28,14 @@ async def where() -> threading.Thread:
     return threading.current_thread()
 
 
-def test_both_ways_lead_to_one_thread() -> None:
+def test_sync_and_async_calls_run_on_one_thread() -> None:
     home = run_sync(where())
     assert home.ident == private_loop().thread_id
     assert asyncio.run(run_async(where())) is home
     assert home.daemon
 
 
-def test_errors_come_back_as_they_are() -> None:
+def test_errors_propagate_unchanged() -> None:
     async def fail() -> None:
         raise LookupError("here")
 
@@ -61,7 +61,7 @@ def test_many_threads_and_loops_at_once() -> None:
             assert future.result() == [2 * (number + step) for step in range(20)]
 
 
-def test_a_blocking_call_inside_a_running_loop_works_and_one_on_the_private_loop_is_refused() -> None:
+def test_blocking_call_works_in_any_loop_but_the_private_one() -> None:
     async def blocking() -> threading.Thread:
         return run_sync(where())
 
@@ -94,7 +94,7 @@ def test_cancelling_the_caller_cancels_the_call_and_waits_for_its_end() -> None:
     assert said == ["began", "ended", "told"]
 
 
-def test_what_arrives_for_a_cancelled_caller_is_given_up() -> None:
+def test_result_is_delivered_or_discarded_when_the_caller_is_cancelled() -> None:
     """Whether cancelled before, during or after its arrival, a result is delivered or discarded, never both."""
     given_up: list[int] = []
     delivered: list[int] = []
@@ -124,7 +124,7 @@ def test_what_arrives_for_a_cancelled_caller_is_given_up() -> None:
     assert given_up
 
 
-def test_a_call_that_insists_goes_on_when_its_caller_goes_at_whatever_moment() -> None:
+def test_shielded_call_survives_cancellation_at_any_time() -> None:
     done: list[int] = []
 
     async def tell(number: int) -> None:
@@ -143,7 +143,7 @@ def test_a_call_that_insists_goes_on_when_its_caller_goes_at_whatever_moment() -
     eventually(lambda: sorted(done) == [*range(10)], within_seconds=5, what="told")
 
 
-def test_a_caller_whose_loop_is_gone_gives_up_the_result() -> None:
+def test_result_is_discarded_when_the_callers_loop_is_closed() -> None:
     given_up: list[str] = []
     own = asyncio.new_event_loop()
 
@@ -208,7 +208,7 @@ class Interrupted:
 
 
 @pytest.mark.filterwarnings("ignore:coroutine.*was never awaited")  # if interrupted before the call starts
-def test_what_arrives_for_an_interrupted_caller_is_given_up_at_whatever_line_it_is() -> None:
+def test_result_is_delivered_or_discarded_after_ctrl_c_at_any_line() -> None:
     interrupted = Interrupted()
     brought: list[int] = []
     taken: list[int] = []
@@ -223,7 +223,7 @@ def test_what_arrives_for_an_interrupted_caller_is_given_up_at_whatever_line_it_
 
 
 @pytest.mark.filterwarnings("ignore:coroutine.*was never awaited")
-def test_a_call_that_insists_is_made_though_its_caller_is_interrupted_while_it_begins() -> None:
+def test_shielded_call_survives_ctrl_c_while_it_starts() -> None:
     interrupted = Interrupted()
     done: list[int] = []
 
@@ -237,7 +237,7 @@ def test_a_call_that_insists_is_made_though_its_caller_is_interrupted_while_it_b
     assert len(done) > 10
 
 
-def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
+def test_result_is_discarded_when_the_calling_coroutine_is_closed() -> None:
     """This happens to coroutines whose event loop ends before they do."""
     given_up: list[str] = []
     brought = threading.Event()
@@ -259,7 +259,7 @@ def test_what_arrives_for_a_caller_that_was_closed_is_given_up() -> None:
     own.close()
 
 
-def test_a_call_that_insists_is_made_where_nobody_can_wait_for_it() -> None:
+def test_shielded_call_runs_even_if_the_caller_cannot_wait() -> None:
     """As during garbage collection: without an event loop, and on the SDK's own thread."""
     done: list[str] = []
 
@@ -276,7 +276,7 @@ def test_a_call_that_insists_is_made_where_nobody_can_wait_for_it() -> None:
     eventually(lambda: done == ["no loop", "own thread"], within_seconds=5, what="told")
 
 
-def test_nothing_spins_while_calls_wait() -> None:
+def test_waiting_calls_use_no_cpu() -> None:
     async def caller() -> None:
         task = asyncio.ensure_future(run_async(asyncio.sleep(30)))
         await asyncio.sleep(0.05)
@@ -290,7 +290,7 @@ def test_nothing_spins_while_calls_wait() -> None:
     asyncio.run(caller())
 
 
-def test_the_callers_context_goes_along() -> None:
+def test_context_variables_reach_the_call() -> None:
     variable: ContextVar[str] = ContextVar("variable")
 
     async def read() -> str:
@@ -358,7 +358,7 @@ run_sync(asyncio.sleep(0.05))
 """
 
 
-def test_at_the_end_of_the_process_the_background_has_time_to_end_and_the_rest_is_cancelled() -> None:
+def test_exit_waits_for_background_tasks_and_cancels_other_calls() -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", PROGRAM],
         env=environ(),
@@ -370,7 +370,7 @@ def test_at_the_end_of_the_process_the_background_has_time_to_end_and_the_rest_i
     assert (done.returncode, done.stdout.split(), done.stderr) == (0, ["told", "cancelled"], "")
 
 
-def test_a_call_that_the_end_of_the_loop_cuts_says_that_its_outcome_is_unknown() -> None:
+def test_call_cancelled_by_loop_shutdown_has_an_unknown_outcome() -> None:
     async def cut() -> None:
         task = asyncio.current_task()
         assert task is not None

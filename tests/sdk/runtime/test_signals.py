@@ -15,7 +15,7 @@ from runstate._runtime.sync_bridge import run_coroutine
 from runstate.signals import Flag
 
 
-def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> None:
+def test_flag_can_be_set_by_a_signal_handler_at_any_line() -> None:
     """Interrupt at each line in turn, and check that every callback runs once."""
 
     def use(line: int) -> bool:
@@ -55,7 +55,7 @@ def test_a_signal_may_be_set_by_a_handler_that_interrupts_whoever_uses_it() -> N
     assert len(lines) > 10
 
 
-def test_sigterm_asks_the_process_to_end_and_ctrl_c_after_it_is_raised() -> None:
+def test_sigterm_requests_shutdown_and_a_later_ctrl_c_raises() -> None:
     with handle_shutdown_signals() as asked:
         told: list[bool] = []
         asked.add_callback(lambda: told.append(True))
@@ -67,7 +67,7 @@ def test_sigterm_asks_the_process_to_end_and_ctrl_c_after_it_is_raised() -> None
             signal.raise_signal(signal.SIGINT)
 
 
-def test_ctrl_c_cancels_what_blocks_and_breaks_off_nothing_else() -> None:
+def test_ctrl_c_cancels_only_the_main_coroutine() -> None:
     said: list[str] = []
 
     async def other() -> None:
@@ -109,7 +109,7 @@ def test_synchronous_code_inside_a_loop_gets_the_real_outcome_of_a_wait() -> Non
     asyncio.run(notebook_cell())
 
 
-def test_a_wait_can_be_awaited_made_a_task_and_cancelled() -> None:
+def test_wait_can_be_awaited_and_cancelled_as_a_task() -> None:
     async def main() -> None:
         flag = Flag()
         assert await flag.wait(0.01) is False

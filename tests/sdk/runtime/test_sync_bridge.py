@@ -32,12 +32,12 @@ def colours(work: Working) -> list[Callable[[Any], Any]]:
     return [work, work.__call__, lambda lease: work(lease)]
 
 
-def test_it_is_held_until_the_work_is_done(held: Any) -> None:
+def test_lease_is_held_until_async_work_finishes(held: Any) -> None:
     for function in colours(Working(held)):
         assert held.run(function) in ("busy", "capacity-unavailable")
 
 
-def test_a_loop_that_runs_already_is_left_alone(held: Any) -> None:
+def test_run_works_inside_a_running_loop(held: Any) -> None:
     """As in a notebook."""
 
     async def main() -> list[str]:

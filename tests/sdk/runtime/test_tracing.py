@@ -29,7 +29,7 @@ def children(exporter: InMemorySpanExporter, parent: ReadableSpan) -> list[Reada
 
 
 @pytest.mark.parametrize("colour", ["blocking", "asynchronous"])
-def test_work_and_calls_are_spans_below_those_of_the_program(
+def test_work_and_requests_are_child_spans_of_the_caller(
     memory_server: Server, exporter: InMemorySpanExporter, colour: str
 ) -> None:
     exporter.clear()
@@ -58,7 +58,7 @@ def test_work_and_calls_are_spans_below_those_of_the_program(
     assert [span.name for span in children(exporter, inside)] == ["GET /events"]
 
 
-def test_what_the_client_does_by_itself_makes_none(memory_server: Server, exporter: InMemorySpanExporter) -> None:
+def test_background_renewals_create_no_spans(memory_server: Server, exporter: InMemorySpanExporter) -> None:
     exporter.clear()
     run = memory_server.client().scopes.create()
     with trace.get_tracer("program").start_as_current_span("program"):

@@ -34,7 +34,7 @@ def burn(seconds: float) -> None:
 
 
 @pytest.mark.slow
-def test_work_that_burns_the_processor_for_three_leases_keeps_its_claim(shared_space: Space) -> None:
+def test_cpu_bound_work_keeps_its_claim_for_three_leases(shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
             run = await client.scopes.create()
@@ -50,7 +50,7 @@ def test_work_that_burns_the_processor_for_three_leases_keeps_its_claim(shared_s
     asyncio.run(main())
 
 
-def test_who_is_cut_off_is_told_while_nobody_else_can_own_it(shared_cluster: Cluster) -> None:
+def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_cluster: Cluster) -> None:
     """In sync and async code, the lost signal is set while the cluster still lists the client as the owner."""
     space = shared_cluster.space("cut off")
     told: list[dict[str, Any]] = []
@@ -82,7 +82,7 @@ def test_who_is_cut_off_is_told_while_nobody_else_can_own_it(shared_cluster: Clu
             lease.raise_if_lost()
 
 
-def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
+def test_lease_survives_a_short_partition(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("silence")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         run = client.scopes.create()
@@ -96,7 +96,7 @@ def test_a_short_silence_costs_no_lease(shared_cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_dead_node_costs_no_lease(crashable_cluster: Cluster) -> None:
+def test_leases_survive_a_paused_leader(crashable_cluster: Cluster) -> None:
     space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
         run = client.scopes.create()
@@ -144,7 +144,7 @@ def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_c
         asyncio.run(main())
 
 
-def test_one_refusal_in_a_batch_takes_only_its_own_lease(shared_space: Space) -> None:
+def test_rejected_renewal_in_a_batch_loses_only_its_own_lease(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         run, other = client.scopes.create(), client.scopes.create()
         leases = [run.claim(f"k{number}").acquire(lease_seconds=2) for number in range(3)]
@@ -159,7 +159,7 @@ def test_one_refusal_in_a_batch_takes_only_its_own_lease(shared_space: Space) ->
         assert not leases[2].is_lost
 
 
-def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) -> None:
+def test_explicit_renewal_changes_the_lease_duration(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         with run.claim("k").acquire(lease_seconds=60) as lease:
@@ -180,7 +180,7 @@ def test_a_renewal_of_ones_own_changes_how_long_it_lasts(shared_space: Space) ->
 
 
 @pytest.mark.slow
-def test_a_renewal_that_arrives_late_makes_no_second_owner(shared_cluster: Cluster) -> None:
+def test_lease_survives_a_delayed_shorter_renewal(shared_cluster: Cluster) -> None:
     """A 2 s renewal is still in flight when a one-minute renewal completes, and then shortens the lease."""
     space = shared_cluster.space("late renewal")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
@@ -196,7 +196,7 @@ def test_a_renewal_that_arrives_late_makes_no_second_owner(shared_cluster: Clust
 
 
 @pytest.mark.parametrize("in_doubt", [False, True])
-def test_of_renewals_that_are_under_way_together_the_shortest_counts(in_doubt: bool) -> None:
+def test_shortest_concurrent_renewal_sets_the_deadline(in_doubt: bool) -> None:
     now = clock.now()
     hold = Lease("claim", "space", "/renew", {}, 60, now, "", ("claim", 1))
 
@@ -215,7 +215,7 @@ def test_of_renewals_that_are_under_way_together_the_shortest_counts(in_doubt: b
     assert answered(60, now + 3) == pytest.approx(9.5 if in_doubt else 57)
 
 
-def test_a_short_renewal_that_nobody_waits_for_costs_no_lease(shared_cluster: Cluster) -> None:
+def test_lease_survives_an_abandoned_shorter_renewal(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("short renewal")
     with Proxy(shared_cluster.nodes[0].url) as proxy:
 
@@ -231,7 +231,7 @@ def test_a_short_renewal_that_nobody_waits_for_costs_no_lease(shared_cluster: Cl
         asyncio.run(main())
 
 
-def test_who_has_what_is_not_renewed_is_told_when_it_lapses(shared_space: Space) -> None:
+def test_unrenewed_lease_is_reported_lost_at_expiry(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         client.mailboxes.ensure("lapsing")
         run = client.scopes.create()
@@ -246,7 +246,7 @@ def test_who_has_what_is_not_renewed_is_told_when_it_lapses(shared_space: Space)
                 held.raise_if_lost()
 
 
-def test_the_deadline_counts_from_the_first_time_that_the_request_was_sent(shared_cluster: Cluster) -> None:
+def test_deadline_counts_from_the_first_attempt(shared_cluster: Cluster) -> None:
     """The first request's response was lost, but the request was applied, so the lease runs from then."""
     space = shared_cluster.space("first sent")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
@@ -287,7 +287,7 @@ def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_spac
     client.close()
 
 
-def test_a_forked_process_does_not_hand_back_what_its_parent_works_on(shared_space: Space) -> None:
+def test_forked_child_does_not_end_its_parents_delivery(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         client.mailboxes.ensure("forks")
         run = client.scopes.create()
@@ -328,7 +328,7 @@ def test_a_parent_that_forked_still_closes_its_connections(shared_cluster: Clust
 
 
 @pytest.mark.slow
-def test_a_client_that_everybody_has_forgotten_renews_nothing_and_closes_its_connections(
+def test_garbage_collected_client_stops_renewing_and_disconnects(
     shared_cluster: Cluster,
 ) -> None:
     space = shared_cluster.space("forgotten")
@@ -346,7 +346,7 @@ def test_a_client_that_everybody_has_forgotten_renews_nothing_and_closes_its_con
         eventually(lambda: proxy.open == 0, within_seconds=5, what="closed")
 
 
-def test_nothing_is_left_to_do_when_nothing_is_held(shared_space: Space) -> None:
+def test_renewer_is_idle_without_leases(shared_space: Space) -> None:
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         for _ in range(20):

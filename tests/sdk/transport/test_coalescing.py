@@ -63,7 +63,7 @@ def claim(client: AsyncRunstate, run: str, key: str, **more: Any) -> Any:
     return client._space.request("POST", "/claims", body)
 
 
-def test_each_has_its_own_outcome(memory_server: Server, proxy: Proxy) -> None:
+def test_batched_calls_have_independent_outcomes(memory_server: Server, proxy: Proxy) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(memory_server, proxy.url)) as client:
             run = (await client.scopes.create()).id
@@ -89,7 +89,7 @@ def test_each_has_its_own_outcome(memory_server: Server, proxy: Proxy) -> None:
     assert together(proxy) == [MANY + 4]
 
 
-def test_one_that_comes_alone_goes_alone(memory_server: Server, proxy: Proxy) -> None:
+def test_single_call_is_not_batched(memory_server: Server, proxy: Proxy) -> None:
     with Runstate(**options(memory_server, proxy.url)) as client:
         run = client.scopes.create()
         for _ in range(3):
@@ -97,7 +97,7 @@ def test_one_that_comes_alone_goes_alone(memory_server: Server, proxy: Proxy) ->
     assert together(proxy) == []
 
 
-def test_what_was_cut_off_is_repeated_by_each_and_done_once(memory_server: Server, proxy: Proxy) -> None:
+def test_calls_of_a_lost_batch_are_retried_singly_and_applied_once(memory_server: Server, proxy: Proxy) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(memory_server, proxy.url)) as client:
             run = (await client.scopes.create()).id
@@ -110,7 +110,7 @@ def test_what_was_cut_off_is_repeated_by_each_and_done_once(memory_server: Serve
     assert sum(b"/claims HTTP" in request for request in proxy.requests) == MANY
 
 
-def test_who_is_cancelled_takes_nobody_along(memory_server: Server, proxy: Proxy) -> None:
+def test_cancelling_a_call_does_not_affect_its_batch(memory_server: Server, proxy: Proxy) -> None:
     """Cancel the first call, which would send the batch, then an unsent call and one in flight."""
 
     async def main() -> None:
@@ -138,7 +138,7 @@ def test_who_is_cancelled_takes_nobody_along(memory_server: Server, proxy: Proxy
     asyncio.run(main())
 
 
-def test_a_server_that_takes_no_batches_is_asked_for_one_once(memory_server: Server) -> None:
+def test_batching_stops_if_the_server_does_not_support_it(memory_server: Server) -> None:
     asked: list[str] = []
 
     async def older(request: web.Request) -> web.Response:
@@ -164,7 +164,7 @@ def test_a_server_that_takes_no_batches_is_asked_for_one_once(memory_server: Ser
     assert (asked.count("batch"), asked.count("claims")) == (1, 2 * MANY)
 
 
-def test_who_goes_alone_in_the_end_has_only_the_time_that_is_left() -> None:
+def test_fallback_to_single_requests_uses_the_remaining_timeout() -> None:
     given: dict[str, float] = {}
 
     class Noting(HttpClient):

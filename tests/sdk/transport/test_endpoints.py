@@ -47,7 +47,7 @@ def test_the_leader_is_preferred_under_any_spelling_of_its_url() -> None:
     at_a_set_time(check)
 
 
-def test_a_node_that_failed_rests_longer_each_time_and_is_forgiven_when_it_answers() -> None:
+def test_backoff_grows_with_failures_and_resets_on_success() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)
         first, second, _ = endpoints.all
@@ -69,7 +69,7 @@ def test_a_node_that_failed_rests_longer_each_time_and_is_forgiven_when_it_answe
     at_a_set_time(check)
 
 
-def test_what_many_had_asked_when_a_node_failed_is_one_failure() -> None:
+def test_concurrent_failures_of_a_node_count_once() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)
         for _ in range(32):
@@ -79,7 +79,7 @@ def test_what_many_had_asked_when_a_node_failed_is_one_failure() -> None:
     at_a_set_time(check)
 
 
-def test_a_round_asks_everyone_that_has_rested_once_and_ends() -> None:
+def test_round_tries_each_endpoint_once() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)
         tried: list[Endpoint] = []
@@ -92,7 +92,7 @@ def test_a_round_asks_everyone_that_has_rested_once_and_ends() -> None:
     at_a_set_time(check)
 
 
-def test_retry_after_is_obeyed_while_another_node_can_be_asked() -> None:
+def test_retry_after_is_obeyed_while_another_node_is_available() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)
         first, second, third = endpoints.all
@@ -110,7 +110,7 @@ def test_retry_after_is_obeyed_while_another_node_can_be_asked() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_when_all_rest_the_one_whose_time_is_up_first_is_asked(count: int) -> None:
+def test_earliest_backoff_is_picked_when_all_nodes_back_off(count: int) -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS[:count])
         for endpoint in endpoints.all:

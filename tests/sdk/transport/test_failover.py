@@ -36,7 +36,7 @@ async def work(run: ScopeHandle, worker: int, until: asyncio.Event) -> int:
 
 
 @pytest.mark.parametrize("hurt", ["killed", "paused"])
-def test_calls_go_on_without_the_leader(crashable_cluster: Cluster, hurt: str) -> None:
+def test_calls_continue_after_the_loss_of_the_leader(crashable_cluster: Cluster, hurt: str) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()
 
@@ -63,7 +63,7 @@ def test_calls_go_on_without_the_leader(crashable_cluster: Cluster, hurt: str) -
         leader.program.resume()
 
 
-def test_a_reply_that_is_cut_off_is_asked_for_again_and_nothing_is_done_twice(shared_cluster: Cluster) -> None:
+def test_lost_response_is_retried_and_applied_once(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("cut")
     node = shared_cluster.nodes[0]
     with Proxy(node.url) as proxy, Runstate(**options(space, [proxy.url])) as client:
@@ -79,7 +79,7 @@ def test_a_reply_that_is_cut_off_is_asked_for_again_and_nothing_is_done_twice(sh
         assert run.claim("k").run(lambda lease: lease.generation) == 2
 
 
-def test_a_reply_that_is_cut_off_is_asked_for_through_another_node(shared_cluster: Cluster) -> None:
+def test_lost_response_is_retried_through_another_node(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("cut")
     first, second, _ = shared_cluster.nodes
     with (
@@ -93,7 +93,7 @@ def test_a_reply_that_is_cut_off_is_asked_for_through_another_node(shared_cluste
         assert scopes(space, first) == ["once"]
 
 
-def test_an_outcome_that_stays_unknown_says_so(shared_cluster: Cluster) -> None:
+def test_exhausted_retries_report_an_unknown_outcome_only_for_writes(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("unknown")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url], retries=1)) as client:
         proxy.cut_replies(lambda request: True, times=2)
@@ -107,7 +107,7 @@ def test_an_outcome_that_stays_unknown_says_so(shared_cluster: Cluster) -> None:
         assert not caught.value.outcome_unknown
 
 
-def test_what_was_never_sent_is_known_not_to_be_applied(shared_cluster: Cluster) -> None:
+def test_unsent_request_is_reported_as_not_applied(shared_cluster: Cluster) -> None:
     with socket.socket() as closed:
         closed.bind((HOST, 0))
         url = f"http://{HOST}:{closed.getsockname()[1]}"
@@ -135,7 +135,7 @@ def silent() -> Iterator[str]:
             one.close()
 
 
-def test_a_node_that_cannot_be_reached_costs_a_moment_once(shared_cluster: Cluster, silent: str) -> None:
+def test_unreachable_node_is_tried_only_once(shared_cluster: Cluster, silent: str) -> None:
     space = shared_cluster.space("unreachable")
     spy = patch.object(Endpoints, "record_failure", autospec=True, side_effect=Endpoints.record_failure)
     with spy as failed, Runstate(**options(space, [silent, *shared_cluster.urls])) as client:
@@ -144,7 +144,7 @@ def test_a_node_that_cannot_be_reached_costs_a_moment_once(shared_cluster: Clust
     assert [call.args[1].url for call in failed.call_args_list].count(silent) == 1
 
 
-def test_a_node_that_stands_still_costs_one_attempt(shared_cluster: Cluster) -> None:
+def test_stalled_node_costs_one_attempt(shared_cluster: Cluster) -> None:
     """The node accepts connections but never responds. The call fails over and is applied once."""
     space = shared_cluster.space("frozen")
     with Proxy(shared_cluster.nodes[0].url) as proxy:
@@ -158,7 +158,7 @@ def test_a_node_that_stands_still_costs_one_attempt(shared_cluster: Cluster) -> 
         eventually(lambda: proxy.open == 0, within_seconds=5, what="all connections closed")
 
 
-def test_the_leader_is_asked_first(shared_cluster: Cluster) -> None:
+def test_requests_go_to_the_leader_first(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("affinity")
     leader = shared_cluster.leader()
     follower = next(node for node in shared_cluster.nodes if node is not leader)
@@ -204,7 +204,7 @@ def test_a_cancelled_call_closes_its_connection(shared_cluster: Cluster) -> None
         asyncio.run(main(proxy))
 
 
-def test_a_place_in_line_outlives_the_node_through_which_it_was_taken(crashable_cluster: Cluster) -> None:
+def test_waiter_survives_the_loss_of_the_leader(crashable_cluster: Cluster) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()
 

@@ -140,7 +140,7 @@ def test_env_is_opt_in_and_ignores_netrc(proxy, monkeypatch, tmp_path):
     assert proxy.seen[0][2]["Authorization"].startswith("Bearer ")
 
 
-def test_the_module_is_configured_and_a_test_server_stays_direct(proxy, monkeypatch):
+def test_in_memory_server_bypasses_the_proxy_unless_configured(proxy, monkeypatch):
     monkeypatch.setenv("RUNSTATE_PROXY", proxy.url)
     with runstate.testing.server(), Runstate() as client:
         runstate.run_id(), client.run_id()

@@ -15,7 +15,7 @@ from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
 
-def test_every_repeat_of_a_mutation_has_the_same_key_and_no_two_calls_share_one(shared_cluster: Cluster) -> None:
+def test_retries_share_an_idempotency_key_and_calls_do_not(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("keys")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         proxy.cut_replies(lambda request: True, times=2)
@@ -33,7 +33,7 @@ def test_every_repeat_of_a_mutation_has_the_same_key_and_no_two_calls_share_one(
         assert not any(b"Idempotency-Key" in request for request in proxy.requests if request.startswith(b"GET"))
 
 
-def test_connections_are_used_again(shared_cluster: Cluster) -> None:
+def test_connections_are_reused(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("connections")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
         for _ in range(20):
@@ -41,7 +41,7 @@ def test_connections_are_used_again(shared_cluster: Cluster) -> None:
         assert proxy.open == 1
 
 
-def test_a_node_that_stops_costs_nothing_but_a_repeat(crashable_cluster: Cluster) -> None:
+def test_calls_survive_a_rolling_restart(crashable_cluster: Cluster) -> None:
     """Stop each node in turn, with calls at varying intervals, so that some use a connection as it closes."""
     space = crashable_cluster.space()
     with Runstate(**options(space)) as client:
@@ -56,7 +56,7 @@ def test_a_node_that_stops_costs_nothing_but_a_repeat(crashable_cluster: Cluster
 
 
 @pytest.mark.slow
-def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(crashable_cluster: Cluster) -> None:
+def test_lost_quorum_is_reported_as_an_unknown_outcome(crashable_cluster: Cluster) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()
     for node in crashable_cluster.nodes:
@@ -67,7 +67,7 @@ def test_a_majority_that_is_gone_is_told_as_an_unknown_outcome(crashable_cluster
     assert caught.value.outcome_unknown
 
 
-def test_a_cluster_that_is_too_busy_is_waited_for_where_that_is_asked(shared_space: Space) -> None:
+def test_request_with_backoff_waits_for_a_full_backlog(shared_space: Space) -> None:
     """Here, a full queue rejects sends until a worker settles a message."""
     node = shared_space.cluster.nodes[0]
     with Runstate(**options(shared_space)) as client:
@@ -111,7 +111,7 @@ def test_a_closed_client_refuses_calls() -> None:
     client.close()
 
 
-def test_a_wait_is_not_cut_by_the_time_for_an_attempt(shared_space: Space) -> None:
+def test_long_poll_outlasts_the_attempt_timeout(shared_space: Space) -> None:
     """A wait longer than the timeout of an ordinary attempt is still one long poll."""
 
     async def main(proxy: Proxy) -> None:
@@ -129,7 +129,7 @@ def test_a_wait_is_not_cut_by_the_time_for_an_attempt(shared_space: Space) -> No
         asyncio.run(main(proxy))
 
 
-def test_what_has_no_json_is_refused_before_it_is_sent() -> None:
+def test_unencodable_values_are_rejected_before_sending() -> None:
     for wrong in ({"a": object()}, {"a": float("nan")}, {"a": "\ud800"}):
         with pytest.raises(ValidationError, match="failed to encode the request as JSON"):
             encode_json(wrong)
@@ -148,7 +148,7 @@ def test_what_has_no_json_is_refused_before_it_is_sent() -> None:
         ({"Retry-After": "Wed, 21 Oct 2015 07:28:30 GMT"}, None),
     ],
 )
-def test_the_exact_wait_is_preferred_to_whole_seconds(headers: dict[str, str], seconds: float | None) -> None:
+def test_retry_after_ms_is_preferred_to_retry_after(headers: dict[str, str], seconds: float | None) -> None:
     assert _error(Response(429, headers, b"")).retry_after == seconds
 
 

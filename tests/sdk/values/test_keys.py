@@ -67,7 +67,7 @@ def test_values_are_written_as_the_released_client_writes_them() -> None:
 
 
 @pytest.mark.slow
-def test_numbers_are_javascripts() -> None:
+def test_numbers_are_formatted_like_the_released_client() -> None:
     rng = random.Random(7)
     floats = [struct.unpack("<d", rng.randbytes(8))[0] for _ in range(3000)]
     floats += [float(f"{rng.randrange(1, 10 ** rng.randrange(1, 17))}e{rng.randrange(-30, 30)}") for _ in range(3000)]
@@ -79,7 +79,7 @@ def test_numbers_are_javascripts() -> None:
 
 
 @pytest.mark.slow
-def test_the_keys_of_calls_are_the_released_clients() -> None:
+def test_work_keys_match_the_released_client() -> None:
     calls: list[list[Any]] = [
         ["research", ["acme"]],
         ["research", [], None, {"company": "acme"}],
@@ -93,17 +93,17 @@ def test_the_keys_of_calls_are_the_released_clients() -> None:
 
 
 @pytest.mark.parametrize("wrong", ["", "x" * 256, 5, None])
-def test_a_named_key_is_a_text_with_a_bound(wrong: object) -> None:
+def test_custom_key_must_be_a_string_of_1_to_255_characters(wrong: object) -> None:
     with pytest.raises(ConfigError, match="1 to 255"):
         work_key("f", [], lambda: wrong)
 
 
-def test_what_is_no_json_is_refused_by_its_place() -> None:
+def test_non_json_value_is_rejected_with_its_path() -> None:
     with pytest.raises(ConfigError, match=r"\$\[0\]\.a: .* of type complex"):
         canonical_json([{"a": 1j}])
 
 
-def test_objects_are_their_fields() -> None:
+def test_objects_are_encoded_as_their_fields() -> None:
     @dataclasses.dataclass
     class Point:
         y: int
@@ -121,7 +121,7 @@ def test_objects_are_their_fields() -> None:
     assert canonical_json(pair(1, 2)) == "[1,2]"
 
 
-def test_a_value_in_itself_is_refused() -> None:
+def test_rejects_a_value_that_contains_itself() -> None:
     loop: list[Any] = []
     loop.append(loop)
     depth = sys.getrecursionlimit()
@@ -138,7 +138,7 @@ def test_the_hash_is_of_the_canonical_text() -> None:
     assert json.loads(canonical_json("\ud83d\ude00")) == "\U0001f600"
 
 
-def test_names_have_a_bound() -> None:
+def test_names_must_have_1_to_256_characters() -> None:
     assert check_name("x" * 256, "run") == "x" * 256
     for wrong in ("", "x" * 257, 5):
         with pytest.raises(ConfigError, match="run: must be a name of 1 to 256"):

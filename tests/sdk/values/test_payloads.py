@@ -51,7 +51,7 @@ def test_data_that_looks_like_a_reference_round_trips(store):
     assert unpack(store, pack(store, {MARKER: {"inline": LARGE}}, "it")) == {MARKER: {"inline": LARGE}}
 
 
-def test_a_reader_learns_what_is_wrong_and_a_new_write_repairs_the_object(store, tmp_path):
+def test_read_errors_name_the_cause_and_a_new_write_repairs_the_object(store, tmp_path):
     reference = pack(store, LARGE, "it")
     with pytest.raises(ConfigError, match=r"this process has none.*payload_store="):
         unpack(None, reference)

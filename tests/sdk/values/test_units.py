@@ -53,17 +53,17 @@ def compare_accepted(module_function: str, function: Any, values: list[Any]) -> 
 
 
 @pytest.mark.slow
-def test_durations_are_the_released_clients() -> None:
+def test_durations_match_the_released_client() -> None:
     compare_accepted("parse_duration", parse_duration, DURATIONS)
 
 
 @pytest.mark.slow
-def test_windows_are_the_released_clients() -> None:
+def test_windows_match_the_released_client() -> None:
     compare_accepted("parse_per", parse_per, PERS)
 
 
 @pytest.mark.slow
-def test_money_is_the_released_clients() -> None:
+def test_to_minor_matches_the_released_client() -> None:
     rng = random.Random(3)
     amounts = AMOUNTS + [rng.randrange(10**9) / 10 ** rng.randrange(9) for _ in range(500)]
     amounts += [rng.random() * 10 ** rng.randrange(-12, 18) for _ in range(500)]
@@ -87,7 +87,7 @@ def test_money_may_be_a_decimal() -> None:
 
 
 @pytest.mark.slow
-def test_minor_units_are_written_in_major_ones() -> None:
+def test_from_minor_matches_the_released_client() -> None:
     calls = [[minor, scale] for minor in ("0", "5", "250", "123456789012345678901", "-5") for scale in (0, 2, 9)]
     compare("from_minor", from_minor, calls)
 
@@ -128,7 +128,7 @@ def test_minor_units_match_the_fixtures() -> None:
             to_minor(amount, scale, "limit")
 
 
-def test_what_does_not_fit_is_refused_by_name() -> None:
+def test_errors_name_the_invalid_option() -> None:
     with pytest.raises(ConfigError, match="lease: 'soon' is not a duration"):
         parse_duration("soon", "lease")
     with pytest.raises(ConfigError, match=r"per: 'minuet' is not a duration; .* hour \(h\), minute \(min, m\)"):

@@ -41,7 +41,7 @@ def test_ended_runs_are_purged_by_age(empty):
     assert asyncio.run(empty.async_client().scopes.purge())["purged"] == 1
 
 
-def test_clients_that_missed_the_end_of_a_purged_run_stop_and_repeat_no_work(empty):
+def test_clients_that_missed_a_purge_stop_without_redoing_work(empty):
     owner, caller, worker, finisher = clients = [empty.client(run="nightly") for _ in range(4)]
     calls = []
     fetch = caller.once(lambda: calls.append(1), name="fetch")

@@ -57,7 +57,7 @@ def arrived(client: Runstate, name: str) -> int:
 # ---------------------------------------------------------------------- sleep
 
 
-def test_a_sleep_is_slept_once(client: Runstate) -> None:
+def test_named_sleep_uses_one_timer(client: Runstate) -> None:
     begun = time.monotonic()
     timer = client.scope(client.run_id()).timers.create(after_seconds=2, name="nap")
     at_once(lambda: client.sleep("nap", "500s"), lambda: asyncio.run(client.asleep("nap", 500)))
@@ -128,7 +128,7 @@ def test_a_cancelled_timer_is_not_the_end_of_the_run(client: Runstate, monkeypat
     client.sleep("nap", 0)  # a new timer takes the name
 
 
-def test_what_is_no_sleep(client: Runstate) -> None:
+def test_sleep_rejects_invalid_arguments(client: Runstate) -> None:
     for arguments in ({}, {"duration": 1, "until": datetime.now()}, {"until": "tomorrow"}, {"duration": "soon"}):
         with pytest.raises(ConfigError):
             client.sleep("x", **arguments)
@@ -137,7 +137,7 @@ def test_what_is_no_sleep(client: Runstate) -> None:
 # ---------------------------------------------------------------------- together
 
 
-def test_threads_and_tasks_of_one_process_count_each(client: Runstate) -> None:
+def test_together_counts_each_thread_and_task(client: Runstate) -> None:
     came: list[int] = []
 
     def thread() -> int:
@@ -158,7 +158,7 @@ def test_threads_and_tasks_of_one_process_count_each(client: Runstate) -> None:
     client.together("all", 8)
 
 
-def test_who_comes_again_counts_once(cluster_space: Space, client: Runstate, run: str) -> None:
+def test_together_counts_a_returning_worker_once(cluster_space: Space, client: Runstate, run: str) -> None:
     for _ in range(3):
         with pytest.raises(TimeoutError):
             client.together("two", 2, timeout="100ms")
@@ -190,7 +190,7 @@ def test_clients_of_one_worker_count_separately_and_do_not_affect_another_cluste
         arrive_elsewhere()
 
 
-def test_cancelled_ones_keep_no_place(client: Runstate) -> None:
+def test_cancelled_arrivals_count_once(client: Runstate) -> None:
     """Cancel at many points. Later arrivals must still be counted correctly."""
 
     async def main() -> None:
@@ -205,7 +205,7 @@ def test_cancelled_ones_keep_no_place(client: Runstate) -> None:
     assert at_once(*[lambda: client.together("two", 2, timeout="60s")] * 2) == [None, None]
 
 
-def test_how_a_meeting_ends_without_the_others(cluster_space: Space, client: Runstate, run: str) -> None:
+def test_together_rejects_a_zero_count_and_ends_with_its_run(cluster_space: Space, client: Runstate, run: str) -> None:
     with pytest.raises(ConfigError, match="count"):
         client.together("x", 0)
     with Runstate(**options(cluster_space, run=run)) as other:
@@ -247,7 +247,7 @@ def test_workers_with_the_released_client_meet_ours(
 
 
 @pytest.mark.slow
-def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_together_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     seen = []
     for version in ("0.3.0", "ours"):

@@ -21,7 +21,7 @@ def client(memory_server: Server, request: pytest.FixtureRequest) -> Iterator[Ru
         yield made
 
 
-def test_events_of_the_run_and_of_no_other(memory_server: Server, client: Runstate) -> None:
+def test_events_cover_only_the_run_and_its_children(memory_server: Server, client: Runstate) -> None:
     stop = threading.Event()
     events = client.events(types=["once.completed"], signal=stop)
     memory_server.client(run="another").once(lambda: 1, name="elsewhere")()
@@ -37,7 +37,7 @@ def test_events_of_the_run_and_of_no_other(memory_server: Server, client: Runsta
     assert list(events) == []
 
 
-def test_events_for_asynchronous_code(memory_server: Server, client: Runstate) -> None:
+def test_aevents_yields_events(memory_server: Server, client: Runstate) -> None:
     async def main() -> None:
         told: list[str] = []
 
@@ -57,14 +57,14 @@ def test_events_for_asynchronous_code(memory_server: Server, client: Runstate) -
     asyncio.run(main())
 
 
-def test_the_events_of_the_space_are_there_under_the_same_name(client: Runstate) -> None:
+def test_events_also_lists_and_watches_the_space(client: Runstate) -> None:
     client.once(lambda: 1, name="a")()
     assert client.events.list(limit=1)["events"]
     cursor = client.events.list()["events"][0]["eventId"]
     assert next(client.events.watch(cursor=cursor))["eventId"] > cursor
 
 
-def test_how_the_run_stands(memory_server: Server, client: Runstate) -> None:
+def test_status_reports_state_workers_and_waiters(memory_server: Server, client: Runstate) -> None:
     assert client.status() == RunStatus(
         RunState(client.run_id(), client._space.session.config.run, "running", None), [], []
     )
@@ -90,14 +90,14 @@ def test_how_the_run_stands(memory_server: Server, client: Runstate) -> None:
     assert part.status().run.state == "finished"
 
 
-def test_a_key_that_may_only_work_sees_the_run_all_the_same(memory_server: Server, client: Runstate) -> None:
+def test_status_works_without_the_read_permission(memory_server: Server, client: Runstate) -> None:
     made = run_sync(client._space.request("POST", "/keys", {"permissions": ["work"]}))
     with memory_server.client(api_key=made.body["key"], run="r") as worker:
         worker.stop()
         assert worker.status() == RunStatus(RunState(worker.status().run.id, "r", "stopped", None), [], [])
 
 
-def test_the_functions_of_the_module_are_those_of_its_client(memory_server: Server) -> None:
+def test_module_functions_use_the_default_client(memory_server: Server) -> None:
     stop = threading.Event()
     events = runstate.events(types="once.completed", signal=stop)
     runstate.once(lambda: 1, name="a")()

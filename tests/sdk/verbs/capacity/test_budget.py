@@ -69,7 +69,7 @@ def test_many_calls_at_once_are_charged_to_the_cent(shared_space: Space, client:
     assert sums(shared_space, name) == (5050 + 20 * 30, 0)
 
 
-def test_the_ceiling_holds_and_what_exceeds_it_is_not_called(shared_space: Space, client: Runstate, name: str) -> None:
+def test_calls_over_the_limit_do_not_run(shared_space: Space, client: Runstate, name: str) -> None:
     called: list[int] = []
 
     @client.budget(name, reserve="0.30", limit="1.00")
@@ -88,7 +88,7 @@ def test_the_ceiling_holds_and_what_exceeds_it_is_not_called(shared_space: Space
     assert sums(shared_space, name) == (100, 0)
 
 
-def test_a_call_that_fails_costs_nothing_and_a_broken_cost_the_reserve(
+def test_failed_call_is_free_and_invalid_cost_is_charged_the_reservation(
     shared_space: Space, client: Runstate, name: str
 ) -> None:
     in_thread: list[Any] = []
@@ -144,7 +144,7 @@ def test_cancelled_calls_leave_nothing_reserved(shared_space: Space, client: Run
     assert 1 < len(done) < 61
 
 
-def test_a_run_that_ends_meanwhile_is_charged_all_the_same(shared_space: Space, client: Runstate, name: str) -> None:
+def test_call_is_charged_if_its_run_ends_meanwhile(shared_space: Space, client: Runstate, name: str) -> None:
     with Runstate(**options(shared_space, run=client._space.session.options.run)) as other:
 
         @client.budget(name, reserve="0.30", cost=lambda _: "0.25", limit=5)
@@ -174,7 +174,7 @@ def test_work_whose_reservation_was_released_is_charged_late(shared_space: Space
 
 
 @pytest.mark.slow
-def test_what_a_killed_worker_held_is_not_spent_and_free_again_by_itself(
+def test_reservation_of_a_killed_worker_is_unspent_and_has_a_deadline(
     shared_cluster: Cluster, cluster_space: Space, name: str, tmp_path: Path
 ) -> None:
     """Killed between the reserve and the settlement."""
@@ -193,7 +193,7 @@ def test_what_a_killed_worker_held_is_not_spent_and_free_again_by_itself(
 
 
 @pytest.mark.slow
-def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_budget_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
     node = shared_cluster.nodes[2]
     seen = []
     for version in ("0.3.0", "ours"):
@@ -205,7 +205,7 @@ def test_the_program_for_the_released_client(shared_cluster: Cluster, tmp_path: 
     assert seen[0] == seen[1]
 
 
-def test_what_cannot_be_meant_is_refused_before_anything_is_sent(client: Runstate, name: str) -> None:
+def test_rejects_invalid_budget_options(client: Runstate, name: str) -> None:
     for options_, match in [
         ({"reserve": "much"}, "reserve"),
         ({"reserve": 1, "currency": "USD"}, "limit="),
@@ -248,7 +248,7 @@ def test_setup_checks_everything_before_it_sends_anything(shared_space: Space, c
 
 
 @pytest.mark.slow
-def test_a_call_that_ends_while_no_node_answers_is_charged_once_they_do(crashable_cluster: Cluster, name: str) -> None:
+def test_call_that_ends_during_an_outage_is_charged_afterwards(crashable_cluster: Cluster, name: str) -> None:
     space = crashable_cluster.space()
     with Runstate(**options(space, timeout="2s")) as client:
 

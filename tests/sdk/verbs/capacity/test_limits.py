@@ -74,7 +74,7 @@ def test_a_call_waits_for_its_units(shared_space: Space, client: Runstate, quota
     assert ran == [0, 2]
 
 
-def test_what_does_not_fit(client: Runstate, quota: str) -> None:
+def test_rejects_invalid_and_conflicting_limit_options(client: Runstate, quota: str) -> None:
     for fault, wrong in (
         ("both max and per", {"max": 3}),
         ("both max and per", {"per": "minute"}),
@@ -116,7 +116,7 @@ def test_the_end_of_the_run_ends_the_wait(shared_space: Space, client: Runstate,
         client.limit(quota, len)("")
 
 
-def test_a_cancelled_call_leaves_the_line(shared_space: Space, client: Runstate, quota: str) -> None:
+def test_cancelled_call_leaves_the_wait_queue(shared_space: Space, client: Runstate, quota: str) -> None:
     client.limit(quota, len, max=1, per="day")("")
 
     async def main() -> None:
@@ -151,7 +151,7 @@ def test_processes_with_this_client_and_a_released_one_share_a_limit(
 
 
 @pytest.mark.slow
-def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
+def test_limit_programs_of_released_clients_run(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     many = (4, 10, "2s", 2)
     with ClientProgram("ours", "quota_many.py", cluster_space, node, tmp_path, *many, RUNSTATE_RUN="many") as program:

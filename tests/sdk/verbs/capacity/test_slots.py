@@ -57,7 +57,7 @@ def until_free(space: Space, name: str) -> None:
     )
 
 
-def test_no_more_at_once_than_there_are(shared_space: Space, client: Runstate, pool: str) -> None:
+def test_concurrent_calls_never_exceed_the_slots(shared_space: Space, client: Runstate, pool: str) -> None:
     inside: list[int] = []
     highest: list[int] = []
 
@@ -121,7 +121,7 @@ def test_a_block_holds_its_slots(shared_space: Space, client: Runstate, pool: st
     assert (client.context(), looked(shared_space, pool)["unitsInUse"]) == (None, 0)
 
 
-def test_what_fails_gives_its_slot_back(shared_space: Space, client: Runstate, pool: str) -> None:
+def test_failed_call_releases_its_slot(shared_space: Space, client: Runstate, pool: str) -> None:
     @client.slots(pool, max=1)
     def work() -> None:
         raise LookupError
@@ -132,7 +132,7 @@ def test_what_fails_gives_its_slot_back(shared_space: Space, client: Runstate, p
     assert looked(shared_space, pool)["unitsInUse"] == 0
 
 
-def test_what_does_not_fit(client: Runstate, pool: str) -> None:
+def test_rejects_invalid_and_conflicting_slot_options(client: Runstate, pool: str) -> None:
     with pytest.raises(ConfigError, match="max"):
         client.slots(pool, max=0)
     with pytest.raises(ConfigError, match="units"):
@@ -228,7 +228,7 @@ def test_many_blocks_that_are_cancelled_at_once_leave_no_slot(shared_space: Spac
     until_free(shared_space, pool)
 
 
-def test_a_slot_that_is_lost_is_told(shared_space: Space, client: Runstate, pool: str) -> None:
+def test_lost_slot_raises_lease_lost(shared_space: Space, client: Runstate, pool: str) -> None:
     """Another client releases the slot with its token."""
     node = shared_space.cluster.nodes[0]
 
@@ -274,7 +274,7 @@ def test_processes_with_this_client_and_released_ones_share_slots(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
+def test_slots_and_limits_hold_through_the_loss_of_the_leader(
     shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
 ) -> None:
     with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
@@ -289,7 +289,7 @@ def test_a_leaders_death_is_no_error_and_breaks_no_ceiling(
 
 
 @pytest.mark.slow
-def test_the_programs_for_released_clients(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
+def test_slot_programs_of_released_clients_run(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("ours", "slots_many.py", cluster_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:
         assert program.finish()["done"] == 6

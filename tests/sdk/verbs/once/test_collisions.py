@@ -93,7 +93,7 @@ def test_records_with_equal_json_differ_by_class_and_by_omitted_fields(rs: Runst
     assert [number({"in": [value]}) for value in values * 2] == list(range(len(values))) * 2
 
 
-def test_equal_values_share(rs: Runstate) -> None:
+def test_equal_values_share_a_result(rs: Runstate) -> None:
     box = dataclasses.make_dataclass("Box", ["content"])
     show = rs.once(repr)
     assert show(box({"a": (1, 2), "b": 1.0})) == show(box({"b": 1, "a": [1, 2]}))

@@ -28,7 +28,7 @@ def other(shared_space: Space, request: pytest.FixtureRequest) -> Iterator[Runst
         yield made
 
 
-def test_one_runs_it_and_everybody_has_the_result(client: Runstate, other: Runstate) -> None:
+def test_concurrent_callers_share_one_execution(client: Runstate, other: Runstate) -> None:
     ran: list[str] = []
 
     def research(company: str, depth: int = 1) -> dict[str, Any]:
@@ -57,12 +57,12 @@ def test_one_runs_it_and_everybody_has_the_result(client: Runstate, other: Runst
     assert client.context() is None
 
 
-def test_who_runs_it_gets_what_everybody_else_gets(client: Runstate, other: Runstate) -> None:
+def test_executing_caller_gets_the_stored_form_of_the_result(client: Runstate, other: Runstate) -> None:
     results = [worker.once(lambda: {1: ("a", "b")}, name="pages")() for worker in (client, other, client)]
     assert results == [{"1": ["a", "b"]}] * 3
 
 
-def test_work_that_no_node_gave_for_longer_than_its_lease_is_done_once(shared_space: Space, client: Runstate) -> None:
+def test_work_runs_once_after_an_outage_longer_than_its_lease(shared_space: Space, client: Runstate) -> None:
     client.run_id()
     ran: list[int] = []
     with (
@@ -79,7 +79,7 @@ def test_work_that_no_node_gave_for_longer_than_its_lease_is_done_once(shared_sp
     assert ran == [1]
 
 
-def test_an_async_function_stays_one(client: Runstate) -> None:
+def test_async_function_runs_once_per_argument(client: Runstate) -> None:
     ran: list[int] = []
 
     @client.once(name="double", lease="10s")
@@ -95,7 +95,7 @@ def test_an_async_function_stays_one(client: Runstate) -> None:
     assert sorted(ran) == [0, 1, 2]
 
 
-def test_what_fails_is_tried_again_and_not_for_ever(client: Runstate, other: Runstate) -> None:
+def test_failures_are_retried_up_to_the_attempt_limit(client: Runstate, other: Runstate) -> None:
     attempts: list[int] = []
 
     def fragile(worker: Runstate) -> Any:
@@ -145,7 +145,7 @@ def test_cancelled_work_is_taken_over_at_once_and_has_not_failed(client: Runstat
     assert time.monotonic() - started < 10
 
 
-def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) -> None:
+def test_cancelled_acquire_does_not_block_other_callers(client: Runstate) -> None:
     """Cancel at many points around the moment when the key is acquired."""
 
     async def main() -> None:
@@ -175,7 +175,7 @@ def test_a_cancelled_wait_for_the_work_keeps_it_from_nobody(client: Runstate) ->
     asyncio.run(main())
 
 
-def test_results_that_nobody_else_could_have(client: Runstate) -> None:
+def test_rejects_unstorable_results_and_invalid_options(client: Runstate) -> None:
     with pytest.raises(ConfigError, match="not JSON-serializable"):
         client.once(lambda: object(), name="an object")()
     with pytest.raises(ResultTooLargeError, match="exceeds 65536 bytes"):
@@ -201,7 +201,7 @@ def test_nothing_starts_in_a_run_that_was_stopped(client: Runstate, other: Runst
     fresh.close()
 
 
-def test_work_that_fails_because_another_run_has_ended_ends_only_itself(client: Runstate, other: Runstate) -> None:
+def test_stopped_error_from_another_run_does_not_stop_this_one(client: Runstate, other: Runstate) -> None:
     elsewhere = other.child()
     elsewhere.stop()
     with pytest.raises(StoppedError):
@@ -215,7 +215,7 @@ def options_of(client: Runstate) -> dict[str, Any]:
     return {name: getattr(given, name) for name in ("api_key", "space_id", "endpoints", "run")}
 
 
-def test_errors_of_the_cluster_keep_their_kind(shared_space: Space) -> None:
+def test_cluster_errors_keep_their_code(shared_space: Space) -> None:
     with Runstate(**options(shared_space, api_key="rsk_wrong")) as stranger, pytest.raises(RunstateError) as caught:
         stranger.once(lambda: 1, name="a")()
     assert caught.value.code == "UNAUTHENTICATED"

@@ -31,7 +31,7 @@ def attempt(rs: Runstate) -> int:
     return context.attempt
 
 
-def test_refusals_between_failures_leave_exactly_the_allowed_attempts(rs: Runstate) -> None:
+def test_budget_rejections_between_failures_use_no_attempt(rs: Runstate) -> None:
     attempts = []
 
     @rs.once
@@ -81,7 +81,7 @@ def test_cancelling_while_waiting_for_a_slot_uses_no_attempt(rs: Runstate) -> No
     assert asyncio.run(render()) == 1
 
 
-def test_a_refusal_inside_the_body_uses_an_attempt(rs: Runstate) -> None:
+def test_budget_rejection_inside_the_body_uses_an_attempt(rs: Runstate) -> None:
     ask = rs.budget("llm", reserve=0.60)(lambda: attempt(rs))
 
     @rs.once

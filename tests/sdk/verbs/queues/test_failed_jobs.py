@@ -78,7 +78,7 @@ def test_retry_leaves_a_waiting_job_unchanged(client):
     assert job.retry().id == before
 
 
-def test_gather_returns_failures_in_place(invert):
+def test_gather_returns_exceptions_in_input_order(invert):
     results = invert.gather([1, 0, 2, 0, 3], accept=lambda result, _: result > -3, return_exceptions=True)
     assert [results[0], results[2]] == [-1, -2]
     assert [(results[index].input, results[index].reason) for index in (1, 3, 4)] == [

@@ -64,7 +64,7 @@ def unfinished(space: Space, name: str) -> list[str]:
     return [row["state"] for row in rows if row["state"] in ("PENDING", "RUNNING")]
 
 
-def test_enough_results_in_the_order_of_the_inputs(shared_space: Space, worker: Runstate, name: str) -> None:
+def test_gather_returns_the_needed_results_in_input_order(shared_space: Space, worker: Runstate, name: str) -> None:
     queue = worker.queue(name)
     numbers, told = list(range(20)), list[tuple[int, int]]()
     assert queue.gather([]) == []
@@ -99,7 +99,9 @@ def test_enough_results_in_the_order_of_the_inputs(shared_space: Space, worker: 
     eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
 
 
-def test_what_cannot_come_any_more(shared_space: Space, worker: Runstate, name: str) -> None:
+def test_gather_raises_and_cancels_the_rest_when_it_cannot_finish(
+    shared_space: Space, worker: Runstate, name: str
+) -> None:
     queue = worker.queue(name)
     slow = jobs(100, slow=True)
     with pytest.raises(TaskFailedError, match="a bad one") as caught:
@@ -139,7 +141,7 @@ def test_a_cancelled_gather_leaves_nothing(shared_space: Space, worker: Runstate
     eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
 
 
-def test_a_run_that_ends_ends_a_gather(worker: Runstate, name: str) -> None:
+def test_stopping_the_run_ends_a_gather(worker: Runstate, name: str) -> None:
     for want in ({}, {"need": 1}):
         child = worker.child()
         stopping = threading.Timer(0.3, child.stop)
@@ -149,7 +151,7 @@ def test_a_run_that_ends_ends_a_gather(worker: Runstate, name: str) -> None:
         stopping.join()
 
 
-def test_who_waits_outlasts_a_cut_network(
+def test_gather_and_result_survive_a_partition(
     shared_space: Space, worker: Runstate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The outage lasts longer than the client's request timeout. The jobs and their waiters both continue."""
@@ -212,7 +214,7 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
         assert requests(need=300) < 500  # each of the 300 results is checked on arrival
 
 
-def test_a_key_that_may_not_see_events(shared_space: Space, worker: Runstate, name: str) -> None:
+def test_gather_works_without_the_read_permission(shared_space: Space, worker: Runstate, name: str) -> None:
     assert worker.queue(name).gather(jobs(0)) == [0]  # the queue must exist, because the new key cannot create it
     made = shared_space.do(shared_space.cluster.nodes[0], "POST", "/keys", {"permissions": ["work"]})
     run = worker._space.session.config.run
@@ -220,7 +222,7 @@ def test_a_key_that_may_not_see_events(shared_space: Space, worker: Runstate, na
         assert producer.queue(name).gather(jobs(1, 2, 3), need=3) == [1, 2, 3]
 
 
-def test_a_loop_that_runs_already_is_left_alone(worker: Runstate, name: str) -> None:
+def test_gather_works_inside_a_running_loop(worker: Runstate, name: str) -> None:
     """As in a notebook."""
 
     async def main() -> list[Any]:
@@ -240,7 +242,7 @@ def test_progress_on_a_terminal(worker: Runstate, name: str, monkeypatch: pytest
 
 
 @pytest.mark.parametrize(("numbers", "expected"), [([0, 1, 1], [1, 1]), ([0, 1, 2, 3, 3], [1, 2])])
-def test_a_failed_job_does_not_end_a_gather_with_repeated_inputs(
+def test_failed_job_does_not_end_a_gather_with_duplicate_inputs(
     each_level: Runstate, numbers: list[int], expected: list[int], caplog: pytest.LogCaptureFixture
 ) -> None:
     @each_level.queue("q", attempts=1, concurrency=1)

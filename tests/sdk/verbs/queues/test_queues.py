@@ -96,7 +96,9 @@ def test_a_queue_is_called_as_its_function(worker: Runstate, producer: Runstate,
     assert runstate.context() is None
 
 
-def test_a_job_is_one_wherever_it_is(shared_space: Space, worker: Runstate, producer: Runstate, name: str) -> None:
+def test_job_is_deduplicated_by_key_and_can_be_pickled(
+    shared_space: Space, worker: Runstate, producer: Runstate, name: str
+) -> None:
     queue = producer.queue(name, key=lambda document: document["id"])
     job = queue.send({"id": "a", "text": "x"})
     assert queue.send({"id": "a", "text": "y"}).id == job.id
@@ -108,7 +110,7 @@ def test_a_job_is_one_wherever_it_is(shared_space: Space, worker: Runstate, prod
         assert pickle.loads(pickle.dumps(job)).result("10s") == "x"
 
 
-def test_a_plain_function_around_a_coroutine_function(worker: Runstate, name: str) -> None:
+def test_coroutine_returned_by_a_sync_handler_is_awaited(worker: Runstate, name: str) -> None:
     async def double(number: int) -> int:
         context = runstate.context()
         assert context is not None
@@ -119,7 +121,7 @@ def test_a_plain_function_around_a_coroutine_function(worker: Runstate, name: st
         assert queue(4) == 8
 
 
-def test_what_fails_is_tried_again_as_often_as_allowed(worker: Runstate, name: str) -> None:
+def test_failed_job_is_retried_up_to_the_attempt_limit(worker: Runstate, name: str) -> None:
     attempts: list[int] = []
 
     @worker.queue(name, attempts=3, backoff=0)
@@ -139,7 +141,7 @@ def test_what_fails_is_tried_again_as_often_as_allowed(worker: Runstate, name: s
     assert attempts == [1, 2, 1, 2, 3]
 
 
-def test_a_result_that_nobody_could_record_is_not_tried_again(worker: Runstate, name: str) -> None:
+def test_unstorable_result_is_not_retried(worker: Runstate, name: str) -> None:
     results = {"long": "x" * 65_535, "an object": object(), "fits": "x" * 65_534}
     calls: list[str] = []
 
@@ -159,7 +161,7 @@ def test_a_result_that_nobody_could_record_is_not_tried_again(worker: Runstate, 
         make.send("x" * 65_536)
 
 
-def test_a_handler_with_an_ended_run_of_its_own_ends_no_worker(worker: Runstate, name: str) -> None:
+def test_stopped_child_run_fails_the_job_but_not_the_worker(worker: Runstate, name: str) -> None:
     @worker.queue(name, attempts=1)
     def stops(number: int) -> int:
         if number:
@@ -175,7 +177,7 @@ def test_a_handler_with_an_ended_run_of_its_own_ends_no_worker(worker: Runstate,
         assert stops(1) == 1
 
 
-def test_a_job_takes_what_it_needs_and_is_charged(shared_space: Space, worker: Runstate, name: str) -> None:
+def test_job_acquires_its_requirements_and_is_charged(shared_space: Space, worker: Runstate, name: str) -> None:
     worker.setup(
         slots={name: {"max": 1}},
         limits={name: {"max": 5, "per": "day"}},
@@ -206,7 +208,7 @@ def test_a_job_takes_what_it_needs_and_is_charged(shared_space: Space, worker: R
     eventually(lambda: books() == ("80", "0"), within_seconds=10, what=lambda: str(books()))
 
 
-def test_settings_that_do_not_fit(worker: Runstate, producer: Runstate, name: str) -> None:
+def test_rejects_invalid_and_conflicting_queue_settings(worker: Runstate, producer: Runstate, name: str) -> None:
     for wrong in (
         {"attempts": 0},
         {"concurrency": 1.5},
@@ -234,14 +236,14 @@ def test_settings_that_do_not_fit(worker: Runstate, producer: Runstate, name: st
         producer.queue(name, slots="no such pool").send(1)
 
 
-def test_what_keeps_a_queue_from_being_served_is_raised(shared_space: Space, name: str) -> None:
+def test_serve_raises_for_an_invalid_api_key(shared_space: Space, name: str) -> None:
     with Runstate(**options(shared_space, api_key="rsk_wrong")) as stranger:
         stranger.queue(name, len)
         with pytest.raises(AuthError):
             stranger.serve()
 
 
-def test_a_run_that_ends_ends_its_workers(worker: Runstate, producer: Runstate, name: str) -> None:
+def test_finishing_the_run_stops_its_workers(worker: Runstate, producer: Runstate, name: str) -> None:
     begun, may_end = threading.Event(), threading.Event()
 
     @worker.queue(name)
@@ -267,7 +269,7 @@ def test_a_run_that_ends_ends_its_workers(worker: Runstate, producer: Runstate, 
         producer.queue(name).send(3)
 
 
-def test_a_worker_that_ends_takes_nothing_with_it(worker: Runstate, producer: Runstate, name: str) -> None:
+def test_graceful_shutdown_uses_no_attempt(worker: Runstate, producer: Runstate, name: str) -> None:
     """Cancel at many points around a job's delivery."""
     steps = 25
 
@@ -297,7 +299,7 @@ def test_a_worker_that_ends_takes_nothing_with_it(worker: Runstate, producer: Ru
     asyncio.run(main())
 
 
-def test_a_worker_that_ends_at_once_keeps_no_job(worker: Runstate, producer: Runstate, name: str) -> None:
+def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate, name: str) -> None:
     """Cancel twice, at many points around a job's delivery."""
 
     async def never(number: int) -> int:
@@ -332,9 +334,7 @@ def test_a_worker_that_ends_at_once_keeps_no_job(worker: Runstate, producer: Run
     asyncio.run(main())
 
 
-def test_cancelled_once_it_finishes_and_cancelled_twice_it_hands_back(
-    worker: Runstate, producer: Runstate, name: str
-) -> None:
+def test_first_cancellation_drains_and_second_returns_the_jobs(worker: Runstate, producer: Runstate, name: str) -> None:
     begun: list[int] = []
     plain_signals: list[Any] = []
 
@@ -389,7 +389,7 @@ def test_cancelled_once_it_finishes_and_cancelled_twice_it_hands_back(
     asyncio.run(main())
 
 
-def test_a_thread_that_heeds_no_signal_keeps_no_worker_from_ending(
+def test_stuck_thread_of_a_cancelled_job_does_not_block_shutdown(
     shared_space: Space, worker: Runstate, name: str
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()
@@ -410,7 +410,7 @@ def test_a_thread_that_heeds_no_signal_keeps_no_worker_from_ending(
 
 
 @pytest.mark.slow
-def test_ctrl_c_finishes_what_runs_and_a_second_one_hands_it_back(
+def test_first_ctrl_c_drains_and_second_returns_the_jobs(
     shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes

@@ -86,7 +86,7 @@ def test_a_misconfigured_worker_raises_and_leaves_the_job_to_another(rs: Runstat
     assert worker.finish(rs.budget("llm", reserve=1)) == "SUCCEEDED"
 
 
-def test_a_refusal_inside_the_handler_uses_an_attempt(rs: Runstate, worker: Worker) -> None:
+def test_budget_rejection_inside_the_handler_uses_an_attempt(rs: Runstate, worker: Worker) -> None:
     assert worker.finish(lambda handler: handler, rs.budget("llm", lambda: 1, reserve=2)) == "FAILED"
 
 
@@ -95,7 +95,7 @@ def test_an_input_without_a_key_fails_its_job(rs: Runstate, worker: Worker) -> N
 
 
 @pytest.mark.parametrize("reserve", [1, 2])
-def test_a_refusal_counts_as_started_if_a_decorator_ran_the_function_before(rs: Runstate, reserve: int) -> None:
+def test_rejection_counts_as_started_if_a_decorator_already_ran_the_function(rs: Runstate, reserve: int) -> None:
     inner = rs.budget("llm", lambda: 1, reserve=reserve)
 
     @rs.slots("gpu", max=1)
