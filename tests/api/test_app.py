@@ -33,7 +33,7 @@ def config(tmp_path: Path, key: str, port: int) -> NodeConfig:
     )
 
 
-def test_it_listens_where_the_configuration_says(tmp_path: Path) -> None:
+def test_listens_on_the_configured_address(tmp_path: Path) -> None:
     async def scenario() -> None:
         port = free_port()
         server = await serve_http(LocalReplica(), config(tmp_path, "rsop_0123456789abcdef\n", port))
@@ -51,13 +51,13 @@ def test_it_listens_where_the_configuration_says(tmp_path: Path) -> None:
     uvloop.run(scenario())
 
 
-def test_it_does_not_start_with_an_operator_key_that_is_none(tmp_path: Path) -> None:
+def test_invalid_operator_key_prevents_startup(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError):
         asyncio.run(serve_http(LocalReplica(), config(tmp_path, "short", free_port())))
 
 
 @served
-async def test_what_is_in_flight_is_answered_before_it_stops(api: Api) -> None:
+async def test_stop_waits_for_requests_in_flight(api: Api) -> None:
     run = await api.run()
     api.replica.led = False
     write = asyncio.create_task(api.call("PUT", "/runs/late", {}))
@@ -74,7 +74,7 @@ async def test_what_is_in_flight_is_answered_before_it_stops(api: Api) -> None:
 
 
 @served
-async def test_a_client_that_sends_while_it_stops_is_answered_and_told_to_go(api: Api) -> None:
+async def test_request_during_shutdown_is_served_with_connection_close(api: Api) -> None:
     await api.run()  # leaves a connection that is kept alive
     stopping = asyncio.create_task(api.server.stop(5.0))
     await asyncio.sleep(0)
@@ -85,7 +85,7 @@ async def test_a_client_that_sends_while_it_stops_is_answered_and_told_to_go(api
 
 
 @served
-async def test_a_connection_that_says_nothing_does_not_hold_it_up(api: Api) -> None:
+async def test_idle_connection_does_not_delay_shutdown(api: Api) -> None:
     await api.run()
     assert api.server._http.limiter.count == 1
     await asyncio.wait_for(api.server.stop(5.0), IDLE_DRAIN_SECONDS + 1)
@@ -93,7 +93,7 @@ async def test_a_connection_that_says_nothing_does_not_hold_it_up(api: Api) -> N
 
 
 @served
-async def test_polls_are_answered_early_when_it_stops(api: Api) -> None:
+async def test_stop_ends_long_polls_early(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/once/acquire", {"key": "w", "scopeId": run, "holder": "h", "holderSession": "s"})
     poll = asyncio.create_task(api.call("GET", f"/once?scopeId={run}&key=w&waitMs=30000"))
@@ -103,7 +103,7 @@ async def test_polls_are_answered_early_when_it_stops(api: Api) -> None:
 
 
 @served
-async def test_what_does_not_end_in_time_is_cut_off(api: Api) -> None:
+async def test_stop_aborts_requests_after_the_timeout(api: Api) -> None:
     api.replica.led = False
     write = asyncio.create_task(api.call("PUT", "/runs/late", {}))
     await eventually(lambda: api.server.handler.in_flight == 1)

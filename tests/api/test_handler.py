@@ -17,7 +17,7 @@ CLAIM = {"key": "k", "holder": "h", "holderSession": "s"}
 
 
 @served
-async def test_every_answer_says_where_it_comes_from(api: Api) -> None:
+async def test_every_response_has_the_standard_headers(api: Api) -> None:
     run = await api.run()
     ids = set()
     for reply in (
@@ -39,7 +39,7 @@ async def test_every_answer_says_where_it_comes_from(api: Api) -> None:
 
 
 @served
-async def test_without_a_leader_there_is_none_to_name(api: Api) -> None:
+async def test_leader_header_is_absent_without_a_leader(api: Api) -> None:
     api.replica.led = False
     await asyncio.sleep(0.11)  # the leader header is cached for 0.1 s
     reply = await api.request("GET", "/healthz")
@@ -47,7 +47,7 @@ async def test_without_a_leader_there_is_none_to_name(api: Api) -> None:
 
 
 @served
-async def test_the_order_of_checks(api: Api) -> None:
+async def test_checks_key_then_permission_then_input(api: Api) -> None:
     """Key and space, then permission, then validation: each error hides the later ones."""
     other = await api.make_space()
     reader = await api.make_key("read")
@@ -72,7 +72,7 @@ async def test_the_order_of_checks(api: Api) -> None:
 
 
 @served
-async def test_nobody_fills_the_log_without_a_key(api: Api) -> None:
+async def test_unauthorized_requests_write_no_log_entry(api: Api) -> None:
     index = api.replica.machine.index
     for key in ("unknown", OPERATOR_KEY, api.space):
         assert (await api.call("POST", "/claims", {**CLAIM, "scopeId": "x"}, key=key)).status == 401
@@ -82,7 +82,7 @@ async def test_nobody_fills_the_log_without_a_key(api: Api) -> None:
 
 
 @served
-async def test_a_key_that_was_revoked_is_gone_at_once(api: Api) -> None:
+async def test_revoked_key_is_rejected_at_once(api: Api) -> None:
     key = await api.make_key("work")
     keys = await api.operate("GET", f"/spaces/{api.space}/keys")
     (key_id,) = [k["id"] for k in keys["keys"] if k["permissions"] == ["work"]]
@@ -93,7 +93,7 @@ async def test_a_key_that_was_revoked_is_gone_at_once(api: Api) -> None:
 
 
 @served
-async def test_a_suspended_space_says_so(api: Api) -> None:
+async def test_suspended_space_rejects_every_request(api: Api) -> None:
     await api.operate("PATCH", f"/spaces/{api.space}", {"suspended": True})
     for reply in (
         await api.call("GET", "/scopes"),
@@ -105,7 +105,7 @@ async def test_a_suspended_space_says_so(api: Api) -> None:
 
 
 @served
-async def test_names_go_through_the_path_in_any_spelling(api: Api) -> None:
+async def test_names_in_the_path_are_decoded_and_validated(api: Api) -> None:
     for spelled, name in (
         ("a%2Fb%3Ac", "a/b:c"),
         ("a+b", "a+b"),
@@ -146,7 +146,7 @@ async def _broken(_: Call) -> None:
     raise RuntimeError("as every defect")
 
 
-def test_a_defect_is_told_in_the_envelope_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_internal_error_returns_500_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with serving() as api:
             endpoint = NodeEndpoint("broken", "GET", "/healthz", None, "It fails.", _broken)  # type: ignore[arg-type]

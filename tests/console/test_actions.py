@@ -22,7 +22,7 @@ def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swa
     assert swarm.do("GET", f"/scopes/{run}")["effective"] == "CANCELLED"
 
 
-def test_a_task_is_cancelled_or_left(console: Screen, swarm: Swarm) -> None:
+def test_task_is_cancelled_only_after_confirmation(console: Screen, swarm: Swarm) -> None:
     task = swarm.submit("not wanted", "editor-inbox", "nightly-eval")
     console.open("tasks", task)
     console.button("Cancel task…").click()
@@ -69,7 +69,7 @@ def test_dead_messages_are_requeued_and_discarded_by_their_cause(console: Screen
     assert counts(swarm, gone) == (0, 0)
 
 
-def test_a_claim_is_taken_by_force_but_not_from_the_next_owner(console: Screen, swarm: Swarm) -> None:
+def test_force_release_does_not_revoke_the_next_holder(console: Screen, swarm: Swarm) -> None:
     first = swarm.claim("file:report", "writer-1", "report")
     console.open("claims", swarm.runs["report"], "file:report")
     console.button("Force release…").click()
@@ -185,7 +185,7 @@ def test_a_queue_is_paused_and_resumed(console: Screen, swarm: Swarm) -> None:
     assert not swarm.do("GET", f"/ops/queues/{mailbox}")["paused"]
 
 
-def test_a_key_that_may_only_read_is_told_what_it_lacks(
+def test_read_only_key_disables_actions_and_names_the_permission(
     browser: Browser, cluster: Cluster, space: Space, swarm: Swarm
 ) -> None:
     path = f"/spaces/{space.id}/keys"

@@ -21,7 +21,7 @@ def test_markup_in_names_and_errors_is_text(console: Screen, swarm: Swarm) -> No
     assert "owned" not in console.page.title()
 
 
-def test_markup_in_a_question_and_in_the_list_of_targets_is_text(console: Screen, swarm: Swarm) -> None:
+def test_markup_in_dialogs_and_search_results_is_text(console: Screen, swarm: Swarm) -> None:
     console.open("claims", swarm.runs["verify"], HOSTILE)
     console.button("Force release…").click()
     expect(console.dialog).to_contain_text(f"Force release claim {HOSTILE} held by {HOSTILE}?")

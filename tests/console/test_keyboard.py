@@ -46,7 +46,7 @@ def test_tree_and_tabs_are_walked_with_arrows(console: Screen, swarm: Swarm) -> 
     expect(console.page.get_by_role("tabpanel")).to_contain_text("verify:globex-revenue")
 
 
-def test_single_keys_can_be_switched_off_and_are_dead_while_typing(console: Screen) -> None:
+def test_shortcuts_can_be_disabled_and_are_ignored_while_typing(console: Screen) -> None:
     press = console.page.keyboard.press
     console.open("events")
     console.page.get_by_placeholder("Key, worker or type").focus()

@@ -7,7 +7,7 @@ from tests.console.screen import Screen, screen
 from tests.console.swarm import Swarm
 
 
-def test_a_view_follows_what_happens(console: Screen, swarm: Swarm) -> None:
+def test_view_updates_live(console: Screen, swarm: Swarm) -> None:
     first = swarm.claim("lock", "runner-1", "nightly-eval")
     console.open("claims", swarm.runs["nightly-eval"], "lock")
     expect(console.main).to_contain_text("Held by runner-1")
@@ -16,7 +16,7 @@ def test_a_view_follows_what_happens(console: Screen, swarm: Swarm) -> None:
     expect(console.main).to_contain_text("Held by runner-2")
 
 
-def test_events_come_in_but_never_under_the_pointer_nor_while_paused(console: Screen, swarm: Swarm) -> None:
+def test_feed_updates_unless_hovered_or_paused(console: Screen, swarm: Swarm) -> None:
     console.open("events")
     feed = console.page.locator("#feed")
     swarm.claim("one", "runner-1", "nightly-eval")
@@ -54,7 +54,7 @@ def test_an_event_that_arrives_while_the_feed_is_loading_is_shown(console: Scree
     expect(console.page.locator("#feed")).to_contain_text("claim.acquired meanwhile")
 
 
-def test_an_empty_space_has_first_steps_until_something_happens(browser: Browser, cluster: Cluster) -> None:
+def test_empty_space_shows_get_started_until_its_first_run(browser: Browser, cluster: Cluster) -> None:
     empty = cluster.space("empty")
     with screen(browser, cluster.nodes[0].url) as console:
         console.sign_in(empty.key)
@@ -64,7 +64,7 @@ def test_an_empty_space_has_first_steps_until_something_happens(browser: Browser
         expect(console.heading).to_have_text("No alerts")
 
 
-def test_a_key_stays_in_its_tab_and_in_no_address(browser: Browser, cluster: Cluster, space: Space) -> None:
+def test_api_key_stays_out_of_urls_and_is_cleared_on_sign_out(browser: Browser, cluster: Cluster, space: Space) -> None:
     with screen(browser, cluster.nodes[0].url) as console:
         console.accepted.append("status of 401")
         addresses: list[str] = []
@@ -83,7 +83,7 @@ def test_a_key_stays_in_its_tab_and_in_no_address(browser: Browser, cluster: Clu
         assert not any(space.key in address for address in [*addresses, console.page.url])
 
 
-def test_a_node_that_is_gone_and_comes_back(console: Screen, cluster: Cluster, swarm: Swarm) -> None:
+def test_shows_an_outage_and_reconnects(console: Screen, cluster: Cluster, swarm: Swarm) -> None:
     node = cluster.nodes[0]
     console.accepted += ["ERR_CONNECTION", "ERR_INCOMPLETE", "ERR_EMPTY", "status of 503"]
     console.open("runs", swarm.runs["market-map-q3"])

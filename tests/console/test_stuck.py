@@ -7,7 +7,7 @@ from tests.console.screen import screen
 from tests.console.swarm import empty_swarm
 
 
-def test_a_task_that_takes_far_too_long_is_told_everywhere(browser: Browser) -> None:
+def test_stuck_task_is_flagged_in_every_view(browser: Browser) -> None:
     with runstate.testing.server() as server:
         swarm = empty_swarm(server, run="verify", queue="verify")
         for firm in ("acme", "hooli", "stark", "wonka", "tyrell"):

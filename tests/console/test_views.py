@@ -87,7 +87,7 @@ def where(view: str, swarm: Swarm) -> tuple[list[str], str]:
     return [kind, ids[name]] if name else [kind], query
 
 
-def test_every_view_says_what_is_true(console: Screen, swarm: Swarm) -> None:
+def test_every_view_shows_the_sample_data(console: Screen, swarm: Swarm) -> None:
     for view, texts in VIEWS.items():
         path, query = where(view, swarm)
         console.open(*path, query=query)
@@ -116,7 +116,7 @@ def test_every_view_fits_a_phone(browser: Browser, cluster: Cluster, space: Spac
             assert console.overflow() <= 0, view
 
 
-def test_the_timeline_shows_who_took_over(console: Screen, swarm: Swarm) -> None:
+def test_timeline_shows_takeovers(console: Screen, swarm: Swarm) -> None:
     console.open("runs", swarm.runs["market-map-q3"])
     hop = console.page.get_by_role("img", name="Takeover: checker-4 from reader-7, claim company:globex, generation 3")
     gained = console.page.get_by_role("button", name="checker-4: claim company:globex, generation 3")
@@ -147,7 +147,7 @@ def test_events_are_found_by_kind_run_and_text(console: Screen, swarm: Swarm) ->
     expect(rows).to_have_count(1)
 
 
-def test_an_operator_sees_disks_and_who_changed_what(console: Screen) -> None:
+def test_operator_key_reveals_disk_space_and_the_audit_log(console: Screen) -> None:
     console.open("cluster")
     console.accepted.append("status of 401")
     for key, answer in (("rsop_of-nobody", "Invalid operator key."), (OPERATOR_KEY, "Free disk space")):

@@ -46,7 +46,7 @@ def test_the_largest_body_that_a_node_accepts_passes(http: httpx.Client) -> None
     assert http.post("/batch", content=body).json() == {"results": []}
 
 
-def test_the_recipe_keeps_names_and_the_date_for_any_client(fronts: dict[str, Front], space: Space) -> None:
+def test_documented_config_preserves_names_and_the_date(fronts: dict[str, Front], space: Space) -> None:
     with connect(fronts["documented"], space) as http:
         for name in NAMES:
             if name.startswith("../"):  # nginx picks the location by the resolved path

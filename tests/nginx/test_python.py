@@ -115,7 +115,7 @@ def test_error_pages_become_errors_that_name_the_cause(space: Space) -> None:
                 client.scope("scp_1").claim("🐌" * 512).acquire()
 
 
-def test_the_recipe_hides_the_loss_of_the_leader(fronts: dict[str, Front], space: Space) -> None:
+def test_documented_config_hides_a_leader_failure(fronts: dict[str, Front], space: Space) -> None:
     with fronts["documented"].client(space) as client:
         run = client.scopes.create()
         lease = run.claim("src/main.py").acquire()

@@ -24,17 +24,17 @@ def test_a_key_becomes_its_digest() -> None:
     assert Authenticator(Credentials(frozenset({digest(KEY)}))).actor(f"Bearer {KEY}x") == digest(f"{KEY}x")
 
 
-def test_the_operator_key_makes_the_operator_where_there_is_one() -> None:
+def test_operator_key_identifies_the_operator_only_if_configured() -> None:
     assert Authenticator(Credentials(frozenset({digest(KEY)}))).actor(f"Bearer {KEY}") == OPERATOR
     assert Authenticator(Credentials()).actor(f"Bearer {KEY}") == digest(KEY)
 
 
-def test_a_key_of_any_bytes_is_just_unknown() -> None:
+def test_key_with_arbitrary_bytes_is_hashed() -> None:
     assert len(Authenticator(Credentials()).actor("Bearer \udcff\u00e9")) == 32
 
 
 @pytest.mark.parametrize("header", [None, "", "secret", "Basic secret", "Bearer", "Bearer ", "Bearer    "])
-def test_without_a_bearer_key_nobody_asks(header: str | None) -> None:
+def test_missing_bearer_key_is_unauthenticated(header: str | None) -> None:
     with pytest.raises(ApiError) as refused:
         Authenticator(Credentials()).actor(header)
     assert refused.value.error is UNAUTHENTICATED

@@ -38,7 +38,7 @@ async def refusal(api: Api, call: Call, access: Access = Access.SPACE) -> object
 
 
 @served
-async def test_a_key_is_known_or_is_not(api: Api) -> None:
+async def test_key_is_known_only_for_its_own_kind_of_endpoint(api: Api) -> None:
     gate, create, spaces = Authorizer(api.replica), OPERATIONS["scopes.create"], OPERATIONS["spaces.create"]
     actor = actor_of(api)
     assert gate.is_known(call_of(api, actor), create)
@@ -49,7 +49,7 @@ async def test_a_key_is_known_or_is_not(api: Api) -> None:
 
 
 @served
-async def test_who_has_a_key_that_ended_or_a_closed_space_leaves_no_trace_in_the_log(api: Api) -> None:
+async def test_expired_key_or_suspended_space_writes_no_log_entry(api: Api) -> None:
     run = await api.run()
     body = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     token = (await api.call("POST", "/claims", body))["token"]
@@ -69,7 +69,7 @@ async def test_who_has_a_key_that_ended_or_a_closed_space_leaves_no_trace_in_the
 
 
 @served
-async def test_a_key_ends_on_time_also_while_nothing_happens(api: Api) -> None:
+async def test_key_expires_on_time_on_an_idle_cluster(api: Api) -> None:
     (key,) = (await api.operate("GET", f"/spaces/{api.space}/keys"))["keys"]
     await api.operate("POST", f"/spaces/{api.space}/keys/{key['id']}/rotate", {"overlapSeconds": 60})
     assert (await api.call("GET", "/scopes")).status == 200
@@ -81,7 +81,7 @@ async def test_a_key_ends_on_time_also_while_nothing_happens(api: Api) -> None:
 
 
 @served
-async def test_it_asks_the_cluster_before_it_judges(api: Api) -> None:
+async def test_authorizes_after_a_read_index(api: Api) -> None:
     reads = api.replica.reads
     call = call_of(api, b"x" * 32)
     assert await refusal(api, call) is UNAUTHENTICATED
@@ -91,7 +91,7 @@ async def test_it_asks_the_cluster_before_it_judges(api: Api) -> None:
 
 
 @served
-async def test_the_kept_answer_comes_before_permission_and_validity(api: Api) -> None:
+async def test_admission_replays_a_stored_response_or_reports_a_conflict(api: Api) -> None:
     body = b'{"name":"x"}'
     first = await api.call("POST", "/scopes", body, idempotency_key="i")
     gate, create = Authorizer(api.replica), OPERATIONS["scopes.create"]

@@ -43,7 +43,7 @@ def test_the_keys_are_read_from_their_file(tmp_path: Path) -> None:
     ],
     ids=range(9),
 )
-def test_a_file_without_usable_keys_is_refused_and_not_quoted(tmp_path: Path, content: str) -> None:
+def test_invalid_key_file_is_rejected_without_quoting_it(tmp_path: Path, content: str) -> None:
     path = tmp_path / "operator.key"
     path.write_text(content, encoding="utf-8")
     with pytest.raises(KeyFileError, match="must have 1 to 16 keys, one per line") as refused:
@@ -51,7 +51,7 @@ def test_a_file_without_usable_keys_is_refused_and_not_quoted(tmp_path: Path, co
     assert OLD not in str(refused.value)
 
 
-def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
+def test_unreadable_key_file_error_states_the_cause(tmp_path: Path) -> None:
     with pytest.raises(KeyFileError, match=r"failed to read .*: No such file"):
         read_keys(tmp_path / "operator.key", "operator_key_file")
     (tmp_path / "binary").write_bytes(b"\xff\xfe" * 20)
@@ -59,7 +59,7 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
         read_keys(tmp_path / "binary", "operator_key_file")
 
 
-def test_a_key_is_changed_with_both_open_meanwhile(
+def test_reload_rotates_keys_and_ignores_an_invalid_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "operator.key"

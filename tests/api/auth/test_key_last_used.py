@@ -8,7 +8,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_a_use_is_told_once_an_hour(api: Api) -> None:
+async def test_last_use_is_recorded_once_an_hour(api: Api) -> None:
     unused = await api.make_key()
 
     async def last_uses() -> set[str | None]:

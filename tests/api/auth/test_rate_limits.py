@@ -33,7 +33,7 @@ async def until_refused(call: Callable[[], Coroutine[None, None, Reply]]) -> Rep
     raise AssertionError("nothing is ever refused")
 
 
-def test_a_key_over_its_rate_waits_and_still_keeps_what_it_holds() -> None:
+def test_rate_limited_key_can_still_renew_and_release() -> None:
     async def scenario(api: Api) -> None:
         run = await api.run()
         body = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
@@ -82,7 +82,7 @@ def test_keys_share_the_rate_of_their_space_and_of_the_node(whose: str) -> None:
     limited(ClientLimits(rate_of_space=2) if whose == "space" else ClientLimits(rate_of_node=2), scenario)
 
 
-def test_strangers_are_one_caller_and_take_nothing_from_who_is_known() -> None:
+def test_unknown_keys_share_one_rate_separate_from_known_keys() -> None:
     async def scenario(api: Api) -> None:
         codes = [(await api.call("GET", "/scopes", key=f"guess-{i}")).code for i in range(2 * AT_ONCE)]
         assert codes[0] == "UNAUTHENTICATED"
@@ -94,7 +94,7 @@ def test_strangers_are_one_caller_and_take_nothing_from_who_is_known() -> None:
     limited(ClientLimits(rate_of_key=2, rate_of_space=3), scenario)
 
 
-def test_who_had_a_key_is_a_stranger_once_it_has_ended() -> None:
+def test_revoked_keys_share_the_rate_of_unknown_keys() -> None:
     async def scenario(api: Api) -> None:
         keys = [await api.make_key() for _ in range(2)]
         for key in keys:
@@ -109,7 +109,7 @@ def test_who_had_a_key_is_a_stranger_once_it_has_ended() -> None:
     limited(ClientLimits(rate_of_key=2), scenario)
 
 
-def test_a_key_may_have_so_many_requests_that_wait() -> None:
+def test_long_polls_are_limited_per_key() -> None:
     async def scenario(api: Api) -> None:
         run = await api.run()
         body = {"key": "w", "scopeId": run, "holder": "h", "holderSession": "s"}

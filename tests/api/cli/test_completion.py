@@ -69,7 +69,7 @@ def test_fish(script: Path, typed: str, offer: str) -> None:
 
 
 @pytest.mark.parametrize("script", ["zsh"], indirect=True)
-def test_zsh_reads_it(script: Path) -> None:
+def test_zsh_loads_the_script(script: Path) -> None:
     """Completion needs a terminal, so this checks only that the whole function gets defined."""
     load = f"autoload -Uz compinit; compinit -u -D; source {script}; print $_comps[runstate]; functions _runstate"
     said = ask("zsh", "-f", "-c", load)
@@ -78,6 +78,6 @@ def test_zsh_reads_it(script: Path) -> None:
 
 
 @pytest.mark.parametrize("script", ["bash", "zsh", "fish"], indirect=True)
-def test_a_folder_follows_a_flag_for_one(script: Path) -> None:
+def test_directory_flags_complete_directories(script: Path) -> None:
     text = script.read_text()
     assert {"bash": "files=-d", "zsh": "_files -/", "fish": "__fish_complete_directories"}[script.name] in text

@@ -17,7 +17,7 @@ COMMANDS = ("up", "demo", "status", "space", "key", "node", "bootstrap")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_prints_its_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main([command, "--help"])
     assert ended.value.code == 0
@@ -33,16 +33,14 @@ def test_help_lists_each_command_once_under_a_heading() -> None:
 
 
 @pytest.mark.parametrize("arguments", [[], ["nonsense"], ["up", "--nodes", "many"], ["key", "create", "--nonsense"]])
-def test_a_wrong_command_line_is_no_status_of_a_cluster(
-    arguments: list[str], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_arguments_exit_with_the_usage_status(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(arguments)
     assert ended.value.code == EXIT_USAGE
     assert capsys.readouterr().err.startswith("usage: runstate")
 
 
-def test_a_failure_is_a_sentence_and_an_exit_status(
+def test_failure_prints_one_message_and_sets_the_exit_status(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -55,7 +53,7 @@ def test_a_failure_is_a_sentence_and_an_exit_status(
     )
 
 
-def test_the_module_is_the_command(tmp_path: Path) -> None:
+def test_module_runs_without_importing_from_the_working_directory(tmp_path: Path) -> None:
     (tmp_path / "runstate_api.py").write_text("raise SystemExit('a file of the user was run')")
     # As `runstate up` starts nodes: the working directory is not searched.
     ran = subprocess.run(

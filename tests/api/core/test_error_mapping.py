@@ -13,17 +13,17 @@ from runstate_statemachine.schema.errors import CONFLICT, INTERNAL, RESOURCE_EXH
 from tests.api.support.server import Api, served
 
 
-def test_a_refusal_stays_what_it_is() -> None:
+def test_api_error_passes_through() -> None:
     refused = ApiError(CONFLICT, "other settings", differs=["units"])
     assert to_api_error(refused, "req_1") is refused
 
 
-def test_want_of_a_leader_says_that_nothing_was_changed() -> None:
+def test_missing_leader_maps_to_unavailable() -> None:
     refused = to_api_error(Unavailable("no leader took it"), "req_1")
     assert (refused.error, refused.message) == (UNAVAILABLE, "no leader took it; nothing was changed")
 
 
-def test_want_of_disk_space_is_told_as_it_is() -> None:
+def test_full_disk_maps_to_resource_exhausted() -> None:
     refused = to_api_error(DiskExhausted("n1 has 3 MiB"), "req_1")
     assert (refused.error, refused.message) == (RESOURCE_EXHAUSTED, "n1 has 3 MiB")
 
@@ -46,13 +46,13 @@ def test_a_rejected_request_is_freed_without_the_garbage_collector() -> None:
     assert alive() is None
 
 
-def test_a_failed_allocation_names_memory_and_promises_nothing() -> None:
+def test_memory_error_says_the_outcome_is_unknown() -> None:
     failed = to_api_error(MemoryError(), "req_1")
     assert failed.error == INTERNAL
     assert "ran out of memory, and the request may have been applied" in failed.message
 
 
-def test_everything_else_is_a_defect_that_is_logged_but_not_told(caplog: pytest.LogCaptureFixture) -> None:
+def test_unexpected_exception_is_logged_but_not_returned(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR, "runstate.http"):
         refused = to_api_error(KeyError("secret"), "req_1")
     assert refused.error is INTERNAL
@@ -62,7 +62,7 @@ def test_everything_else_is_a_defect_that_is_logged_but_not_told(caplog: pytest.
 
 
 @served
-async def test_without_disk_space_new_work_is_refused_and_work_is_handed_back(api: Api) -> None:
+async def test_full_disk_rejects_new_work_but_allows_renewal_and_release(api: Api) -> None:
     run = await api.run()
     claim = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     token = {"token": (await api.call("POST", "/claims", claim))["token"]}
@@ -85,7 +85,7 @@ async def test_without_disk_space_new_work_is_refused_and_work_is_handed_back(ap
 
 
 @served
-async def test_without_disk_space_a_repeat_gets_its_answer_and_who_may_not_ask_learns_that_first(api: Api) -> None:
+async def test_replay_and_authorization_precede_the_full_disk_error(api: Api) -> None:
     run = await api.run()
     claim = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     reader = await api.make_key("read")

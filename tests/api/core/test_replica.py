@@ -62,7 +62,7 @@ async def node(config: NodeConfig) -> AsyncIterator[Api]:
         await replica.stop(1.0)
 
 
-def test_what_was_answered_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         settings = config(tmp_path)
         async with node(settings) as api:

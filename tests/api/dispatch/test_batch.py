@@ -64,7 +64,7 @@ async def test_operations_of_a_batch_share_an_entry(api: Api) -> None:
 
 
 @served
-async def test_idempotency_keys_are_those_of_the_operations(api: Api) -> None:
+async def test_idempotency_keys_apply_per_operation(api: Api) -> None:
     run = await api.run()
     one = await batch(api, acquire(run, "a", idempotencyKey="i"))
     two = await batch(api, acquire(run, "a", idempotencyKey="i"), acquire(run, "b", idempotencyKey="i"))
@@ -94,9 +94,7 @@ async def test_idempotency_keys_are_those_of_the_operations(api: Api) -> None:
     ],
 )
 @served
-async def test_what_is_no_operation_of_the_space_is_refused_by_itself(
-    api: Api, item: dict[str, Any], message: str
-) -> None:
+async def test_invalid_operation_fails_without_affecting_others(api: Api, item: dict[str, Any], message: str) -> None:
     result, fine = (await batch(api, item, {"method": "POST", "path": "/scopes"}))["results"]
     assert result["status"] in (400, 404, 405)
     assert message in result["body"]["error"]["message"]
@@ -118,7 +116,7 @@ async def test_what_is_no_operation_of_the_space_is_refused_by_itself(
     ],
 )
 @served
-async def test_a_batch_that_is_none_is_refused_as_a_whole(api: Api, body: bytes, message: str) -> None:
+async def test_malformed_batch_is_rejected_as_a_whole(api: Api, body: bytes, message: str) -> None:
     reply = await api.call("POST", "/batch", body)
     assert (reply.status, reply.code) == (400, "VALIDATION_FAILED")
     assert message in reply.error["message"]
@@ -126,14 +124,14 @@ async def test_a_batch_that_is_none_is_refused_as_a_whole(api: Api, body: bytes,
 
 
 @served
-async def test_an_empty_batch_is_for_those_who_may_ask(api: Api) -> None:
+async def test_empty_batch_requires_authorization(api: Api) -> None:
     assert (await batch(api)).body == {"results": []}
     assert (await batch(api, key="unknown")).status == 401
     assert (await batch(api, key=await api.make_key(space=await api.make_space()))).status == 403
 
 
 @served
-async def test_permissions_are_those_of_each_operation(api: Api) -> None:
+async def test_permissions_are_checked_per_operation(api: Api) -> None:
     reader = await api.make_key("read")
     (result,) = (await batch(api, {"method": "POST", "path": "/scopes"}, key=reader))["results"]
     assert (result["status"], result["body"]["error"]["code"]) == (403, "FORBIDDEN")
@@ -141,7 +139,7 @@ async def test_permissions_are_those_of_each_operation(api: Api) -> None:
 
 
 @served
-async def test_an_outcome_that_nobody_knows_ends_the_batch_unless_repeats_are_safe(api: Api) -> None:
+async def test_unknown_outcome_drops_the_connection_unless_all_operations_have_keys(api: Api) -> None:
     run = await api.run()
     api.replica.losing = True
     with held_for(pytest.MonkeyPatch(), 0.05):

@@ -8,7 +8,7 @@ from tests.api.support.server import OPERATOR_KEY, Api, served
 
 
 @served
-async def test_unknown_paths(api: Api) -> None:
+async def test_unknown_path_gets_404(api: Api) -> None:
     for method, path, key in (
         ("GET", f"/v1/spaces/{api.space}/nothing", api.key),
         ("POST", f"/v1/spaces/{api.space}", api.key),
@@ -26,14 +26,14 @@ async def test_unknown_paths(api: Api) -> None:
 
 @pytest.mark.parametrize("path", ["/batch/", "/claims/"])
 @served
-async def test_a_slash_too_many_is_no_redirect_but_a_hint(api: Api, path: str) -> None:
+async def test_trailing_slash_gets_a_hint_instead_of_a_redirect(api: Api, path: str) -> None:
     reply = await api.call("POST", path, {})
     assert reply.status == 404
     assert "remove the trailing slash" in reply.error["message"]
 
 
 @served
-async def test_methods_that_a_path_does_not_take(api: Api) -> None:
+async def test_unsupported_method_gets_405_with_allow(api: Api) -> None:
     for method, path, key, allow in (
         ("DELETE", f"/v1/spaces/{api.space}/claims", api.key, "GET, POST"),
         ("POST", "/v1/whoami", api.key, "GET"),
@@ -47,7 +47,7 @@ async def test_methods_that_a_path_does_not_take(api: Api) -> None:
 
 
 @served
-async def test_only_who_may_ask_learns_that_there_is_nothing(api: Api) -> None:
+async def test_authorization_precedes_404_and_405(api: Api) -> None:
     other = await api.make_space()
     for path in ("nothing", "claims"):
         for key, status in ((None, 401), ("unknown", 401), (OPERATOR_KEY, 401)):

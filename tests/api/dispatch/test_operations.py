@@ -32,7 +32,7 @@ async def eventually(true: Any) -> None:
 
 
 @served
-async def test_an_operation_carries_what_its_request_said(api: Api) -> None:
+async def test_log_entry_has_the_arguments_deadline_and_idempotency_key(api: Api) -> None:
     run = await api.run()
     api.replica.clocks.lease_ms = 5_000
     await api.call("POST", "/claims/a%2Fb/release", {"token": "t", "observation": {"n": 1.0}}, idempotency_key="i")
@@ -46,7 +46,7 @@ async def test_an_operation_carries_what_its_request_said(api: Api) -> None:
 
 
 @served
-async def test_a_node_that_does_not_know_lease_time_yet_asks_again(api: Api) -> None:
+async def test_proposes_again_when_its_lease_time_was_stale(api: Api) -> None:
     api.replica.machine.lease_now_ms = 60_000
     run = await api.run()
     assert [decode_operation(data).deadline_ms for data in api.replica.entries[-1]] == [70_000]
@@ -65,7 +65,7 @@ async def test_a_node_that_does_not_know_lease_time_yet_asks_again(api: Api) -> 
 
 
 @served
-async def test_requests_of_one_turn_share_an_entry_with_hand_backs_first(api: Api) -> None:
+async def test_renewals_precede_other_operations_in_an_entry(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "key": "first", "scopeId": run})
     operations_ = [
@@ -80,7 +80,7 @@ async def test_requests_of_one_turn_share_an_entry_with_hand_backs_first(api: Ap
 
 
 @served
-async def test_a_repeat_gets_the_first_answer(api: Api) -> None:
+async def test_retry_replays_the_first_response(api: Api) -> None:
     run = await api.run()
     body = {**CLAIM, "scopeId": run}
     first = await api.call("POST", "/claims", body, idempotency_key="i")
@@ -96,7 +96,7 @@ async def test_a_repeat_gets_the_first_answer(api: Api) -> None:
 
 
 @served
-async def test_a_repeat_waits_for_the_first(api: Api) -> None:
+async def test_concurrent_retries_wait_for_the_first_request(api: Api) -> None:
     run = await api.run()
     body = {**CLAIM, "scopeId": run}
     replies = await asyncio.gather(*[api.call("POST", "/claims", body, idempotency_key="i") for _ in range(8)])
@@ -108,7 +108,7 @@ async def test_a_repeat_waits_for_the_first(api: Api) -> None:
 
 
 @served
-async def test_a_repeat_after_a_refusal_runs_for_itself(api: Api) -> None:
+async def test_retry_after_an_error_is_executed_again(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     body = {**CLAIM, "scopeId": run, "holder": "other"}
@@ -120,7 +120,7 @@ async def test_a_repeat_after_a_refusal_runs_for_itself(api: Api) -> None:
 
 
 @served
-async def test_keys_of_two_spaces_have_nothing_to_do_with_each_other(api: Api) -> None:
+async def test_idempotency_keys_are_scoped_to_a_space(api: Api) -> None:
     other = await api.make_space()
     key = await api.make_key(space=other)
     one = await api.call("POST", "/scopes", {"name": "one"}, idempotency_key="i")
@@ -144,7 +144,7 @@ async def test_a_request_waits_for_a_leader(api: Api) -> None:
 
 
 @served
-async def test_it_gives_up_when_there_is_none_for_too_long(api: Api) -> None:
+async def test_returns_503_when_no_leader_appears_in_time(api: Api) -> None:
     run = await api.run()
     api.replica.led = False
     with held_for(pytest.MonkeyPatch(), 0.05):
@@ -161,7 +161,7 @@ async def test_it_gives_up_when_there_is_none_for_too_long(api: Api) -> None:
 
 
 @served
-async def test_an_unknown_outcome_is_only_told_to_who_can_repeat(api: Api) -> None:
+async def test_unknown_outcome_is_503_only_if_a_retry_is_safe(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "key": "held", "scopeId": run})
     api.replica.losing = True
@@ -182,7 +182,7 @@ async def test_an_unknown_outcome_is_only_told_to_who_can_repeat(api: Api) -> No
 
 
 @served
-async def test_a_put_of_what_exists_makes_no_entry(api: Api) -> None:
+async def test_put_of_an_existing_resource_writes_no_entry(api: Api) -> None:
     made = await api.call("PUT", "/runs/r", {})
     index = api.replica.machine.index
     again = await api.call("PUT", "/runs/r", {})
@@ -204,7 +204,7 @@ def waiting(api: Api, run: str, holder: str, wait_ms: int = 20_000, **options: A
 
 
 @served
-async def test_a_request_stands_in_line_until_its_turn(api: Api) -> None:
+async def test_waiters_are_granted_in_fifo_order(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first")
@@ -224,7 +224,7 @@ async def test_a_request_stands_in_line_until_its_turn(api: Api) -> None:
 
 
 @served
-async def test_a_place_whose_time_is_up_is_given_up(api: Api) -> None:
+async def test_waiter_is_removed_when_its_wait_times_out(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     reply = await waiting(api, run, "late", wait_ms=30)
@@ -234,7 +234,7 @@ async def test_a_place_whose_time_is_up_is_given_up(api: Api) -> None:
 
 
 @served
-async def test_a_place_whose_client_has_gone_is_given_up_and_takes_nothing(api: Api) -> None:
+async def test_disconnected_waiter_is_removed_and_acquires_nothing(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     gone = waiting(api, run, "gone")
@@ -246,7 +246,7 @@ async def test_a_place_whose_client_has_gone_is_given_up_and_takes_nothing(api: 
 
 
 @served
-async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -> None:
+async def test_reconnecting_waiter_keeps_its_position(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first", idempotency_key="i")
@@ -265,7 +265,7 @@ async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -
 
 
 @served
-async def test_who_waits_longer_than_a_request_lasts_goes_on_in_the_same_place(api: Api) -> None:
+async def test_waiter_with_a_ttl_keeps_its_position_across_requests(api: Api) -> None:
     run = await api.run()
     claim = await api.call("POST", "/claims", {**CLAIM, "scopeId": run, "leaseSeconds": 3600})
     body = {**CLAIM, "scopeId": run, "holder": "first", "waitMs": 30, "ttlSeconds": 3600}
@@ -284,7 +284,7 @@ async def test_who_waits_longer_than_a_request_lasts_goes_on_in_the_same_place(a
 
 
 @served
-async def test_a_place_that_outlasts_its_request_needs_a_key_to_be_found_by(api: Api) -> None:
+async def test_waiter_with_a_ttl_requires_an_idempotency_key(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     refused = await api.call("POST", "/claims", {**CLAIM, "scopeId": run, "waitMs": 30, "ttlSeconds": 60})
@@ -294,7 +294,7 @@ async def test_a_place_that_outlasts_its_request_needs_a_key_to_be_found_by(api:
 
 
 @served
-async def test_with_a_key_that_nobody_comes_back_with_the_place_goes_too(api: Api) -> None:
+async def test_keyed_waiter_is_removed_if_it_does_not_reconnect(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     first = waiting(api, run, "first", idempotency_key="i")
@@ -304,7 +304,7 @@ async def test_with_a_key_that_nobody_comes_back_with_the_place_goes_too(api: Ap
 
 
 @served
-async def test_a_place_in_the_line_of_a_run_that_ends(api: Api) -> None:
+async def test_waiter_fails_when_its_run_is_cancelled(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     waiter = waiting(api, run, "first")
@@ -315,7 +315,7 @@ async def test_a_place_in_the_line_of_a_run_that_ends(api: Api) -> None:
 
 
 @served
-async def test_a_draining_node_lets_nobody_wait(api: Api) -> None:
+async def test_draining_node_ends_waits_at_once(api: Api) -> None:
     run = await api.run()
     await api.call("POST", "/claims", {**CLAIM, "scopeId": run})
     waiter = waiting(api, run, "first")
@@ -326,7 +326,7 @@ async def test_a_draining_node_lets_nobody_wait(api: Api) -> None:
 
 
 @served
-async def test_nobody_waits_in_a_batch(api: Api) -> None:
+async def test_wait_is_rejected_in_a_batch(api: Api) -> None:
     run = await api.run()
     item = {"method": "POST", "path": "/claims", "body": {**CLAIM, "scopeId": run, "waitMs": 1}}
     (result,) = (await api.call("POST", "/batch", {"operations": [item]}))["results"]

@@ -24,7 +24,7 @@ async def held(api: Api) -> tuple[str, str]:
 
 
 @served
-async def test_a_read_is_behind_a_read_index_and_makes_no_entry(api: Api) -> None:
+async def test_read_uses_a_read_index_and_writes_no_entry(api: Api) -> None:
     run = await api.run()
     index, reads = api.replica.machine.index, api.replica.reads
     reply = await api.call("GET", f"/scopes/{run}")
@@ -54,7 +54,7 @@ async def test_a_read_by_post_takes_a_body_and_makes_no_entry(api: Api) -> None:
 
 
 @served
-async def test_a_poll_answers_with_the_entry_that_settles_it(api: Api) -> None:
+async def test_poll_returns_when_its_key_completes(api: Api) -> None:
     run, token = await held(api)
     polls = [poll(api, run) for _ in range(5)]
     await eventually(lambda: len(api.server._registry) == 5)
@@ -71,20 +71,20 @@ async def test_a_poll_answers_with_the_entry_that_settles_it(api: Api) -> None:
 
 
 @served
-async def test_a_poll_answers_the_present_state_when_its_time_is_up(api: Api) -> None:
+async def test_poll_returns_the_current_state_on_timeout(api: Api) -> None:
     run, _ = await held(api)
     assert (await poll(api, run, 30))["state"] == "HELD"
     assert (await poll(api, run, 0))["state"] == "HELD"
 
 
 @served
-async def test_a_poll_of_what_is_settled_does_not_wait(api: Api) -> None:
+async def test_poll_of_an_open_key_does_not_wait(api: Api) -> None:
     run = await api.run()
     assert (await poll(api, run))["state"] == "OPEN"
 
 
 @served
-async def test_a_poll_ends_when_there_can_be_no_answer_any_more(api: Api) -> None:
+async def test_poll_returns_when_its_run_is_cancelled(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
     await eventually(lambda: len(api.server._registry) == 1)
@@ -93,7 +93,7 @@ async def test_a_poll_ends_when_there_can_be_no_answer_any_more(api: Api) -> Non
 
 
 @served
-async def test_a_lapse_ends_a_poll_with_no_client_asking(api: Api) -> None:
+async def test_poll_returns_when_the_lease_expires(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
     await eventually(lambda: len(api.server._registry) == 1)
@@ -102,7 +102,7 @@ async def test_a_lapse_ends_a_poll_with_no_client_asking(api: Api) -> None:
 
 
 @served
-async def test_a_poll_costs_the_log_nothing_and_outlives_its_leader(api: Api) -> None:
+async def test_poll_writes_no_entry_and_survives_a_leader_change(api: Api) -> None:
     run, token = await held(api)
     index, reads = api.replica.machine.index, api.replica.reads
     task = poll(api, run)
@@ -117,7 +117,7 @@ async def test_a_poll_costs_the_log_nothing_and_outlives_its_leader(api: Api) ->
 
 
 @served
-async def test_a_poll_whose_client_has_gone_is_forgotten(api: Api) -> None:
+async def test_poll_is_removed_when_its_client_disconnects(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
     await eventually(lambda: len(api.server._registry) == 1)
@@ -127,7 +127,7 @@ async def test_a_poll_whose_client_has_gone_is_forgotten(api: Api) -> None:
 
 
 @served
-async def test_a_draining_node_answers_polls_early(api: Api) -> None:
+async def test_draining_node_ends_polls_early(api: Api) -> None:
     run, _ = await held(api)
     task = poll(api, run)
     await eventually(lambda: len(api.server._registry) == 1)
@@ -150,7 +150,7 @@ async def test_a_key_that_is_revoked_ends_its_polls(api: Api) -> None:
 
 
 @served
-async def test_a_watch_goes_on_where_it_was(api: Api) -> None:
+async def test_watch_resumes_from_its_cursor(api: Api) -> None:
     start = (await api.call("GET", "/watch?waitSeconds=0"))["nextCursor"]
     task = asyncio.create_task(api.call("GET", f"/watch?types=claim.acquired&cursor={start}&waitSeconds=20"))
     await eventually(lambda: len(api.server._registry) == 1)
@@ -168,13 +168,13 @@ async def test_a_watch_goes_on_where_it_was(api: Api) -> None:
 
 @pytest.mark.parametrize("wait", [0, 1, 30_000, 30_001, 2**63, 10**40])
 @served
-async def test_any_wait_is_taken(api: Api, wait: int) -> None:
+async def test_accepts_any_wait_duration(api: Api, wait: int) -> None:
     run = await api.run()
     assert (await poll(api, run, wait)).status == 200
 
 
 @served
-async def test_thousands_of_idle_polls_are_cheap(api: Api) -> None:
+async def test_polls_of_one_key_share_their_watch_topics(api: Api) -> None:
     run, token = await held(api)
     tasks = [poll(api, run) for _ in range(500)]
     async with asyncio.timeout(60):

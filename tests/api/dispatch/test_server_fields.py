@@ -14,7 +14,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_a_secret_is_in_the_first_answer_alone(api: Api) -> None:
+async def test_secret_is_only_in_the_first_response(api: Api) -> None:
     body = {"name": "n", "permissions": ["work", "read"]}
     first = await api.operate("POST", f"/spaces/{api.space}/keys", body, idempotency_key="a")
     secret = first["key"]
@@ -60,7 +60,7 @@ async def test_the_incarnation_is_that_of_the_connected_node(api: Api) -> None:
 
 
 @served
-async def test_the_first_time_of_a_cron_line_is_told_by_the_node(api: Api) -> None:
+async def test_node_computes_the_first_cron_time(api: Api) -> None:
     run = await api.run()
     body = {"scopeId": run, "cron": "30 2 * * *", "timeZone": "Europe/Berlin"}
     made = await api.call("POST", "/timers", body)
@@ -84,7 +84,7 @@ async def test_the_first_time_of_a_cron_line_is_told_by_the_node(api: Api) -> No
 
 
 @served
-async def test_the_first_time_lies_behind_what_the_cluster_says_the_time_is(api: Api) -> None:
+async def test_first_cron_time_is_after_the_current_cluster_time(api: Api) -> None:
     """The time of the last log entry may be far in the past."""
     run = await api.run()
     api.replica.machine.read_wall_ms = lambda: api.replica.clocks.wall_ms + 3_600_000
@@ -93,7 +93,7 @@ async def test_the_first_time_lies_behind_what_the_cluster_says_the_time_is(api:
 
 
 @served
-async def test_a_cron_line_that_cannot_be_used_is_refused_before_it_is_written(api: Api) -> None:
+async def test_invalid_schedule_is_rejected_before_the_log(api: Api) -> None:
     run = await api.run()
     written = len(api.replica.entries)
     for body, message in (
@@ -117,7 +117,7 @@ async def test_a_cron_line_that_cannot_be_used_is_refused_before_it_is_written(a
 
 
 @served
-async def test_who_may_not_arm_a_timer_learns_that_before_anything_of_its_cron_line(api: Api) -> None:
+async def test_authorization_precedes_cron_validation(api: Api) -> None:
     run = await api.run()
     reader = await api.make_key("read")
     body = {"scopeId": run, "cron": "61 * * * *"}
@@ -126,7 +126,7 @@ async def test_who_may_not_arm_a_timer_learns_that_before_anything_of_its_cron_l
 
 
 @served
-async def test_a_repeat_with_its_idempotency_key_arms_no_second_timer(api: Api) -> None:
+async def test_retry_creates_no_second_timer(api: Api) -> None:
     run = await api.run()
     body = {"scopeId": run, "cron": "* * * * *"}
     first = await api.call("POST", "/timers", body, idempotency_key="k")
@@ -136,9 +136,7 @@ async def test_a_repeat_with_its_idempotency_key_arms_no_second_timer(api: Api) 
 
 
 @served
-async def test_a_batch_of_lines_that_come_rarely_or_never_keeps_nobody_waiting(
-    api: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_cron_expressions_yield_to_the_event_loop(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each expression is slow to evaluate, so other work must run in between."""
     run = await api.run()
     passes = 0

@@ -7,7 +7,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_members_with_what_is_known_of_them(api: Api) -> None:
+async def test_status_lists_members_with_their_progress(api: Api) -> None:
     body = (await api.operate("GET", "/cluster")).body
     index = api.replica.machine.index
     assert (body["node"], body["leader"], body["leaderUrl"]) == ("n1", "n1", api.url)
@@ -52,7 +52,7 @@ async def test_members_with_what_is_known_of_them(api: Api) -> None:
 
 
 @served
-async def test_it_is_told_without_a_leader_but_never_without_the_key(api: Api) -> None:
+async def test_status_needs_the_operator_key_but_no_leader(api: Api) -> None:
     assert (await api.operate("GET", "/cluster", key=api.key)).code == "FORBIDDEN"
     assert (await api.operate("GET", "/cluster", key=None)).code == "UNAUTHENTICATED"
     assert (await api.operate("GET", "/cluster", key="unknown")).code == "UNAUTHENTICATED"
@@ -61,7 +61,7 @@ async def test_it_is_told_without_a_leader_but_never_without_the_key(api: Api) -
 
 
 @served
-async def test_leadership_is_handed_over(api: Api) -> None:
+async def test_transfer_requires_a_connected_voter(api: Api) -> None:
     for body in ({}, {"nodeId": "n1"}, {"nodeId": None}, b""):
         reply = await api.operate("POST", "/cluster/transfer", body)
         assert reply.body == {"leader": "n1", "leaderUrl": api.url, "term": 1}
@@ -71,7 +71,7 @@ async def test_leadership_is_handed_over(api: Api) -> None:
 
 
 @served
-async def test_a_transfer_that_cannot_be_is_refused_by_name(api: Api) -> None:
+async def test_invalid_transfer_is_rejected_with_the_cause(api: Api) -> None:
     for body, message in (
         ({"nodeId": "n9"}, "nodeId: 'n9' is not a member; the members are n1"),
         ({"nodeId": 7}, "nodeId: must be"),

@@ -26,7 +26,7 @@ def parts_of(api: Api, monkeypatch: pytest.MonkeyPatch, parts: AsyncIterator[byt
 
 
 @served
-async def test_the_operator_gets_everything(api: Api) -> None:
+async def test_backup_contains_every_space(api: Api) -> None:
     run = await api.run("kept")
     await api.operate("POST", "/spaces", {"name": "another"}, idempotency_key="whose answer is of no space")
     reply = await api.operate("GET", "/backup")
@@ -40,14 +40,14 @@ async def test_the_operator_gets_everything(api: Api) -> None:
 
 
 @served
-async def test_nobody_else_does(api: Api) -> None:
+async def test_backup_requires_the_operator_key(api: Api) -> None:
     for key in (None, "rsk_unknown"):
         assert (await api.request("GET", PATH, key=key)).code == "UNAUTHENTICATED"
     assert (await api.request("GET", PATH, key=await api.make_key("admin", "read", "work"))).code == "FORBIDDEN"
 
 
 @served
-async def test_what_breaks_off_is_no_answer_that_ended(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_during_the_download_aborts_the_response(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     async def broken() -> AsyncGenerator[bytes, None]:
         yield b'{"runstateBackup":1'
         raise BackupError("the disk fails")
@@ -58,7 +58,7 @@ async def test_what_breaks_off_is_no_answer_that_ended(api: Api, monkeypatch: py
 
 
 @served
-async def test_a_node_that_cannot_even_begin_says_why(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failure_before_the_first_byte_is_503(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     async def none() -> AsyncGenerator[bytes, None]:
         raise BackupError("the disk fails")
         yield b""
@@ -70,7 +70,9 @@ async def test_a_node_that_cannot_even_begin_says_why(api: Api, monkeypatch: pyt
 
 
 @served
-async def test_a_reader_that_stands_still_is_given_up_and_makes_room(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_backups_are_limited_and_stalled_ones_are_dropped(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     closed = 0
 
     async def endless() -> AsyncGenerator[bytes, None]:

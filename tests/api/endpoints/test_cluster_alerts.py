@@ -16,7 +16,7 @@ def health(may_lose: int, *members: tuple[State, bool | None], refuses: bool | N
 
 
 @served
-async def test_a_space_hears_that_a_node_is_gone_and_that_new_work_is_refused(api: Api) -> None:
+async def test_space_alerts_include_an_unreachable_node_and_a_full_disk(api: Api) -> None:
     answer = await api.call("GET", "/ops/attention")
     (gone,) = answer["attention"]
     assert (gone["kind"], gone["severity"], gone["id"]) == ("NODE", "warn", "n2")
@@ -26,7 +26,7 @@ async def test_a_space_hears_that_a_node_is_gone_and_that_new_work_is_refused(ap
     assert [(one["kind"], one["severity"]) for one in answer["attention"]] == [("DISK", "bad"), ("NODE", "warn")]
 
 
-def test_what_may_yet_be_lost_is_said() -> None:
+def test_node_alert_states_the_remaining_fault_tolerance() -> None:
     leads, follows, gone = ("leader", True), ("follower", True), ("unreachable", None)
     assert list(cluster_alerts(health(1, leads, follows, follows, refuses=None))) == []
     (last,) = cluster_alerts(health(0, leads, follows, gone))

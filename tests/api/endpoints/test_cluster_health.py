@@ -8,7 +8,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_a_key_that_may_read_is_told_who_is_there(api: Api) -> None:
+async def test_health_lists_the_members(api: Api) -> None:
     body = (await api.call("GET", "/ops/cluster")).body
     assert body == {
         "node": "n1",
@@ -45,7 +45,7 @@ async def test_a_key_that_may_read_is_told_who_is_there(api: Api) -> None:
 
 
 @served
-async def test_health_and_alerts_name_what_is_lacking(api: Api) -> None:
+async def test_health_and_alerts_name_the_exhausted_resource(api: Api) -> None:
     for reason, kind in (("not enough free disk space: n1", "DISK"), ("not enough memory: n1", "MEMORY")):
         api.replica.exhausted = reason
         assert (await api.call("GET", "/ops/cluster"))["shortage"] == kind
@@ -54,7 +54,7 @@ async def test_health_and_alerts_name_what_is_lacking(api: Api) -> None:
 
 
 @served
-async def test_it_is_told_without_a_leader(api: Api) -> None:
+async def test_health_is_served_without_a_leader(api: Api) -> None:
     api.replica.led = False
     body = (await api.call("GET", "/ops/cluster")).body
     assert (body["health"], body["leader"], body["mayLose"], body["refusesNewWork"]) == ("NO_LEADER", None, 0, None)
@@ -72,7 +72,7 @@ async def test_a_key_that_this_node_does_not_know_waits_for_a_leader(api: Api) -
 
 
 @served
-async def test_it_needs_read(api: Api) -> None:
+async def test_health_requires_the_read_permission(api: Api) -> None:
     made = await api.operate("POST", f"/spaces/{api.space}/keys", {"permissions": ["work"]})
     assert (await api.call("GET", "/ops/cluster", key=made["key"])).code == "FORBIDDEN"
     assert (await api.call("GET", "/ops/cluster", key=None)).code == "UNAUTHENTICATED"

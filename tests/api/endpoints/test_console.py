@@ -33,7 +33,7 @@ def imports() -> dict[Path, set[Path]]:
 
 
 @served
-async def test_every_file_is_served_without_a_key_and_locked_in(api: Api) -> None:
+async def test_every_file_is_served_without_a_key_and_with_security_headers(api: Api) -> None:
     for path, file in [("/console", FOLDER / "index.html"), *((f"/console/{name_of(file)}", file) for file in FILES)]:
         reply = await api.request("GET", path)
         assert (reply.status, reply.content) == (200, file.read_bytes()), path
@@ -44,7 +44,7 @@ async def test_every_file_is_served_without_a_key_and_locked_in(api: Api) -> Non
 
 
 @served
-async def test_what_a_browser_has_is_not_sent_again(api: Api) -> None:
+async def test_matching_etag_gets_304(api: Api) -> None:
     first = await api.request("GET", "/console/app.js")
     assert first.headers["Cache-Control"] == "no-cache"
     again = await api.request("GET", "/console/app.js", headers={"If-None-Match": first.headers["ETag"]})
@@ -54,7 +54,7 @@ async def test_what_a_browser_has_is_not_sent_again(api: Api) -> None:
 
 
 @served
-async def test_paths_that_are_none(api: Api) -> None:
+async def test_unknown_paths_get_404_and_a_trailing_slash_redirects(api: Api) -> None:
     moved = await api.request("GET", "/console/")
     assert (moved.status, moved.headers["Location"]) == (308, "../console")
     for path in (
@@ -110,6 +110,6 @@ def test_imports_have_no_cycles() -> None:
     TopologicalSorter(imports()).prepare()  # raises CycleError, which lists the cycle
 
 
-def test_no_script_and_no_style_stands_in_the_page() -> None:
+def test_page_has_no_inline_script_or_style() -> None:
     page = (FOLDER / "index.html").read_text(encoding="utf-8")
     assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\sstyle=|\son\w+=", page)

@@ -72,7 +72,7 @@ async def test_events_come_as_they_happen(api: Api) -> None:
 
 
 @served
-async def test_a_reader_resumes_where_it_was(api: Api) -> None:
+async def test_stream_resumes_from_the_last_event_id_or_cursor(api: Api) -> None:
     async with Reader(api) as reader:
         await api.run("one")
         await reader.event()
@@ -95,7 +95,7 @@ async def test_the_cursor_moves_while_nothing_matches(api: Api, monkeypatch: pyt
 
 
 @served
-async def test_who_is_left_behind_by_retention_is_told_so(api: Api) -> None:
+async def test_stream_fails_with_cursor_expired_when_events_are_purged(api: Api) -> None:
     """A gap is never silent, even for a client that stayed connected."""
     async with Reader(api) as reader:
         await reader.block()
@@ -112,7 +112,7 @@ async def test_who_is_left_behind_by_retention_is_told_so(api: Api) -> None:
 
 
 @served
-async def test_what_is_wrong_is_told_before_it_begins(api: Api) -> None:
+async def test_invalid_request_is_rejected_before_streaming(api: Api) -> None:
     for query, status in (("?x=1", 400), ("?cursor=none", 400), ("?scopeId=none", 404), ("?limit=0", 400)):
         assert (await api.call("GET", f"/watch/stream{query}")).status == status
     assert (await api.call("GET", "/watch/stream", key="unknown")).status == 401
@@ -121,7 +121,7 @@ async def test_what_is_wrong_is_told_before_it_begins(api: Api) -> None:
 
 
 @served
-async def test_head_is_no_stream(api: Api) -> None:
+async def test_head_returns_headers_without_streaming(api: Api) -> None:
     reply = await api.call("HEAD", "/watch/stream")
     assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
 
@@ -139,7 +139,7 @@ async def test_a_key_that_is_revoked_ends_the_stream(api: Api) -> None:
 
 
 @served
-async def test_it_ends_with_its_client_and_with_the_node(api: Api) -> None:
+async def test_stream_ends_on_disconnect_and_on_shutdown(api: Api) -> None:
     async with Reader(api):
         await eventually(lambda: len(api.server._registry) == 1)
     await eventually(lambda: api.server.handler.in_flight == 0)

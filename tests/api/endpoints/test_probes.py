@@ -28,7 +28,7 @@ async def test_a_node_that_serves_is_ready(api: Api) -> None:
 
 
 @served
-async def test_without_a_leader_it_lives_but_is_not_ready(api: Api) -> None:
+async def test_node_without_a_leader_is_live_but_not_ready(api: Api) -> None:
     api.replica.led = False
     assert (await api.request("GET", "/healthz")).status == 200
     reply = await api.request("GET", "/readyz")

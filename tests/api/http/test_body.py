@@ -16,7 +16,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_the_bound_on_bodies(api: Api) -> None:
+async def test_body_size_is_limited(api: Api) -> None:
     padded = b'{"name":"x"' + b" " * (BODY_BYTES - 12) + b"}"
     assert len(padded) == BODY_BYTES
     assert (await api.call("POST", "/scopes", padded)).status == 201
@@ -38,7 +38,7 @@ async def test_a_compressed_body_gets_415_and_a_mislabelled_plain_one_is_served(
 
 
 @served
-async def test_a_body_in_chunks_has_the_same_bound(api: Api) -> None:
+async def test_chunked_body_has_the_same_limit(api: Api) -> None:
     async def chunks(size: int) -> bytes:
         head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
         head += "Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -55,7 +55,7 @@ async def test_a_body_in_chunks_has_the_same_bound(api: Api) -> None:
 
 
 @served
-async def test_who_expects_to_be_asked_for_the_body_is_asked(api: Api) -> None:
+async def test_expect_header_gets_100_continue(api: Api) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     writer.write(f"{head}Content-Length: 2\r\nExpect: 100-continue\r\n\r\n".encode())
@@ -67,7 +67,7 @@ async def test_who_expects_to_be_asked_for_the_body_is_asked(api: Api) -> None:
 
 
 @served
-async def test_who_expects_to_be_asked_for_too_much_is_told_at_once(api: Api) -> None:
+async def test_expect_header_with_an_oversized_body_is_rejected_at_once(api: Api) -> None:
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 9999999\r\nExpect: 100-continue\r\n\r\n".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")
@@ -75,7 +75,7 @@ async def test_who_expects_to_be_asked_for_too_much_is_told_at_once(api: Api) ->
 
 
 @served
-async def test_a_body_that_does_not_come_is_not_waited_for(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_incomplete_body_times_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.05)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode())
@@ -95,7 +95,7 @@ def test_the_budget_for_large_bodies_shrinks_with_free_memory() -> None:
 
 
 @served
-async def test_large_bodies_of_all_requests_together_have_a_bound(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_bodies_share_a_memory_budget(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise any client, even without a key, could make the node hold 1 MiB per connection."""
     handler = api.server.handler
     monkeypatch.setattr(handler, "body_budget", BodyBudget(2 * BODY_BYTES))

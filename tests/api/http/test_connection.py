@@ -52,7 +52,7 @@ def envelope(answer: bytes) -> dict[str, str]:
     ids=range(15),
 )
 @served
-async def test_what_is_no_http_is_answered_in_the_envelope(api: Api, request_: bytes) -> None:
+async def test_malformed_http_gets_an_error_envelope(api: Api, request_: bytes) -> None:
     answer = await api.wire(request_)
     assert answer.startswith(b"HTTP/1.1 400 "), answer
     assert envelope(answer)["code"] == "VALIDATION_FAILED"
@@ -68,7 +68,7 @@ async def test_a_header_that_is_too_long_is_not_echoed(api: Api) -> None:
 
 
 @served
-async def test_broken_chunks_are_answered_in_the_envelope(api: Api) -> None:
+async def test_malformed_chunks_get_an_error_envelope(api: Api) -> None:
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     for chunks in (b"zz\r\n", b"2\r\n{}x"):
         answer = await api.wire(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode() + chunks)
@@ -77,14 +77,14 @@ async def test_broken_chunks_are_answered_in_the_envelope(api: Api) -> None:
 
 
 @served
-async def test_a_client_that_leaves_in_the_middle_of_its_body_is_no_defect(api: Api) -> None:
+async def test_disconnect_during_the_body_is_not_an_internal_error(api: Api) -> None:
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     assert await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode(), end=True) == b""
     assert (await api.request("GET", "/healthz")).status == 200
 
 
 @served
-async def test_requests_in_a_pipeline_are_answered_in_order(api: Api) -> None:
+async def test_pipelined_responses_keep_their_order(api: Api) -> None:
     get = f"GET /v1/spaces/{api.space}/scopes?limit=%d HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n\r\n"
     last = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
     answer = await api.wire((get % 5 + get % 0 + get % 5).encode() + last)
@@ -92,14 +92,14 @@ async def test_requests_in_a_pipeline_are_answered_in_order(api: Api) -> None:
 
 
 @served
-async def test_http_1_0_is_answered_and_closed(api: Api) -> None:
+async def test_http_1_0_connection_closes_after_the_response(api: Api) -> None:
     answer = await api.wire(b"GET /healthz HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
     assert b"Connection: close" in answer
     assert answer.endswith(b'"node":"n1"}')
 
 
 @served
-async def test_a_connection_over_the_bound_is_told_so(api: Api) -> None:
+async def test_connection_over_the_limit_gets_429(api: Api) -> None:
     room = api.server._http.limiter
     await api.run()  # authenticates the connection
     room.limit = room.count
@@ -115,7 +115,7 @@ async def _ends(reader: asyncio.StreamReader) -> bytes:
 
 
 @served
-async def test_a_head_that_comes_byte_by_byte_is_given_up(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trickled_headers_time_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HEAD_SECONDS", 0.3)
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     ended = asyncio.create_task(_ends(reader))
@@ -133,7 +133,7 @@ async def test_a_head_that_comes_byte_by_byte_is_given_up(api: Api, monkeypatch:
 
 
 @served
-async def test_whose_head_comes_in_two_parts_is_answered(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_header_timeout_applies_per_request(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HEAD_SECONDS", 0.3)
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     for _ in range(2):
@@ -146,7 +146,7 @@ async def test_whose_head_comes_in_two_parts_is_answered(api: Api, monkeypatch: 
 
 
 @served
-async def test_who_does_not_read_a_large_answer_loses_the_connection(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_does_not_read_is_disconnected(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READER_SECONDS", 0.3)
     room = api.server._http.limiter
     before = room.count
@@ -162,7 +162,7 @@ async def test_who_does_not_read_a_large_answer_loses_the_connection(api: Api, m
 
 
 @served
-async def test_a_node_full_of_silent_connections_still_serves_who_works(api: Api) -> None:
+async def test_silent_connections_are_evicted_for_active_clients(api: Api) -> None:
     run = await api.run()
     body = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     token = (await api.call("POST", "/claims", body))["token"]
@@ -181,7 +181,7 @@ async def test_a_node_full_of_silent_connections_still_serves_who_works(api: Api
 
 
 @served
-async def test_the_kernel_ends_connections_without_a_sign_of_life(api: Api) -> None:
+async def test_sockets_have_keepalive_and_a_user_timeout(api: Api) -> None:
     await api.run()
     (connection, *_) = api.server._http
     assert connection.transport is not None
@@ -192,9 +192,7 @@ async def test_the_kernel_ends_connections_without_a_sign_of_life(api: Api) -> N
 
 
 @served
-async def test_a_body_that_breaks_on_its_way_is_answered_by_the_body_timeout(
-    api: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_late_malformed_chunk_gets_400_by_the_body_timeout(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
@@ -209,7 +207,7 @@ async def test_a_body_that_breaks_on_its_way_is_answered_by_the_body_timeout(
 
 @pytest.mark.parametrize("protocol", ["h2c", "websocket"])
 @served
-async def test_who_offers_another_protocol_is_answered_in_this_one(api: Api, protocol: str) -> None:
+async def test_upgrade_header_is_ignored(api: Api, protocol: str) -> None:
     """As Java's client does with every first request."""
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     offer = f"{head}Connection: Upgrade, HTTP2-Settings\r\nUpgrade: {protocol}\r\nHTTP2-Settings: AAMAAABkAAQ\r\n"
@@ -225,7 +223,7 @@ async def test_who_offers_another_protocol_is_answered_in_this_one(api: Api, pro
 
 
 @served
-async def test_a_long_pipeline_is_answered_whole(api: Api) -> None:
+async def test_long_pipeline_is_served_completely(api: Api) -> None:
     """This also holds after bodies that arrived in parts, each of which counts as one request in progress."""
     head = f"PUT /v1/spaces/{api.space}/runs/%d HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
@@ -243,7 +241,7 @@ async def test_a_long_pipeline_is_answered_whole(api: Api) -> None:
 
 
 @served
-async def test_what_was_asked_before_the_client_left_is_done(api: Api) -> None:
+async def test_complete_request_is_applied_after_a_disconnect(api: Api) -> None:
     head = f"PUT /v1/spaces/{api.space}/runs/parting HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     index = api.replica.machine.index
     await api.wire(f"{head}Content-Length: 0\r\n\r\n".encode(), end=True)
@@ -251,9 +249,7 @@ async def test_what_was_asked_before_the_client_left_is_done(api: Api) -> None:
 
 
 @served
-async def test_who_asks_nothing_for_long_is_closed_and_who_waits_is_not(
-    api: Api, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_timeout_spares_long_polls(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "IDLE_SECONDS", 0.2)
     run = await api.run()
     await api.call("POST", "/once/acquire", {"key": "w", "scopeId": run, "holder": "h", "holderSession": "s"})
@@ -281,7 +277,7 @@ def post(api: Api, framing: str) -> bytes:
 
 
 @served
-async def test_a_trailer_is_no_header_of_the_next_request(api: Api) -> None:
+async def test_trailers_do_not_become_headers_of_the_next_request(api: Api) -> None:
     """aiohttp would pass it on. Through a proxy that shares connections, a client could get another's key."""
     trailer = f"0\r\nAuthorization: Bearer {api.key}\r\n\r\n".encode()
     unkeyed = f"GET /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\n\r\n".encode()
@@ -297,7 +293,7 @@ async def test_a_trailer_is_no_header_of_the_next_request(api: Api) -> None:
 
 
 @served
-async def test_a_body_that_nobody_reads_keeps_no_later_request_waiting(api: Api) -> None:
+async def test_unread_body_closes_the_connection_after_the_response(api: Api) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     unkeyed = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nContent-Length: {limits.BODY_BYTES}\r\n\r\n"
     writer.write(unkeyed.encode())
@@ -309,7 +305,9 @@ async def test_a_body_that_nobody_reads_keeps_no_later_request_waiting(api: Api)
 
 
 @served
-async def test_an_empty_line_behind_a_body_is_no_request(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_blank_line_after_a_body_does_not_start_the_header_timeout(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(limits, "HEAD_SECONDS", 0.1)
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     for _ in range(2):
@@ -321,7 +319,7 @@ async def test_an_empty_line_behind_a_body_is_no_request(api: Api, monkeypatch: 
 
 
 @served
-async def test_a_body_that_breaks_before_its_turn_is_answered_by_the_body_timeout(
+async def test_malformed_pipelined_chunk_gets_400_by_the_body_timeout(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
@@ -336,7 +334,7 @@ async def test_a_body_that_breaks_before_its_turn_is_answered_by_the_body_timeou
 
 
 @served
-async def test_what_waits_behind_a_request_takes_little_memory(api: Api) -> None:
+async def test_read_ahead_is_bounded_during_a_long_poll(api: Api) -> None:
     run = await api.run()
     reader, writer, connection = await _waiting(api, run, 30000)
     large, count = 100_000, 3 * QUEUED
@@ -374,7 +372,7 @@ async def test_a_head_larger_than_the_read_ahead_is_served(api: Api) -> None:
 
 
 @served
-async def test_answered_requests_are_not_kept_for_a_slow_reader(api: Api) -> None:
+async def test_finished_requests_are_not_kept_for_a_slow_reader(api: Api) -> None:
     """Each may have more than a megabyte of headers."""
     _, writer = await asyncio.open_connection("127.0.0.1", api.port, limit=1024)
     writer.write(b"GET /healthz HTTP/1.1\r\nHost: slow\r\n\r\n" * 5)

@@ -24,7 +24,7 @@ def connection(address: str = "10.0.0.1", *, authenticated: bool = False) -> Any
     return FakeConnection(address, authenticated=authenticated)
 
 
-def test_the_oldest_stranger_makes_room_and_who_is_known_stays() -> None:
+def test_oldest_unauthenticated_connection_is_evicted() -> None:
     limiter = ConnectionLimiter(limit=3)
     old, worker, young = connection(), connection(), connection()
     assert [limiter.add(one) for one in (old, worker, young)] == [None] * 3
@@ -38,7 +38,7 @@ def test_the_oldest_stranger_makes_room_and_who_is_known_stays() -> None:
     assert limiter.evicted == 2
 
 
-def test_when_all_are_known_who_comes_is_told_so() -> None:
+def test_new_connection_is_rejected_when_all_are_authenticated() -> None:
     limiter = ConnectionLimiter(limit=2)
     for _ in range(2):
         assert limiter.add(connection(authenticated=True)) is None
@@ -51,7 +51,7 @@ def test_when_all_are_known_who_comes_is_told_so() -> None:
     assert limiter.count == 2
 
 
-def test_one_address_cannot_have_them_all() -> None:
+def test_connections_are_limited_per_address() -> None:
     limiter = ConnectionLimiter(limit=10, limit_per_address=2)
     first = connection("10.0.0.1")
     assert limiter.add(first) is None
@@ -78,5 +78,5 @@ def test_one_address_cannot_have_them_all() -> None:
         ("", ""),
     ],
 )
-def test_who_counts_as_one_address(peer: object, address: str) -> None:
+def test_addresses_are_grouped_by_ipv4_host_or_ipv6_prefix(peer: object, address: str) -> None:
     assert address_of(peer) == address

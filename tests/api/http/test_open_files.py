@@ -24,13 +24,13 @@ def test_the_soft_limit_is_raised_as_far_as_is_needed() -> None:
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (600 + RESERVED_FILES, hard)
 
 
-def test_it_is_never_lowered() -> None:
+def test_soft_limit_is_never_lowered() -> None:
     before = resource.getrlimit(resource.RLIMIT_NOFILE)
     assert connections_allowed(10) == 10
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == before
 
 
-def test_what_the_hard_limit_leaves_is_all_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hard_limit_caps_the_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 1024))
     monkeypatch.setattr(resource, "setrlimit", lambda *_: None)
     assert connections_allowed(20_000) == 1024 - RESERVED_FILES

@@ -33,7 +33,7 @@ async def test_connections_are_dropped_unread(api: Api, monkeypatch: pytest.Monk
 
 
 @served
-async def test_an_awake_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_running_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pause_detector, "TICK_SECONDS", 0.005)
     dropped: list[int] = []
     watch = pause_detector.PauseDetector(lambda: dropped.append(1))
@@ -44,7 +44,7 @@ async def test_an_awake_loop_drops_nothing(api: Api, monkeypatch: pytest.MonkeyP
 
 
 @served
-async def test_what_arrives_after_a_standstill_is_not_looked_at(api: Api) -> None:
+async def test_check_detects_a_pause_before_the_next_tick(api: Api) -> None:
     watch = api.server._http.pause_detector
     await api.request("GET", "/healthz")
     watch._last -= pause_detector.TICK_SECONDS + pause_detector.STALL_SECONDS + 1

@@ -31,12 +31,12 @@ def test_the_fingerprint_is_of_method_path_and_body() -> None:
     assert len(others | {fingerprint()}) == 7
 
 
-def test_without_a_key_there_is_none() -> None:
+def test_call_without_an_idempotency_key_has_no_fingerprint() -> None:
     assert Call("req_1", "POST", "/", "", None, None, 0.0, 8.0).idempotency() is None
 
 
 @served
-async def test_idempotency_keys_have_a_bound(api: Api) -> None:
+async def test_idempotency_key_length_is_limited(api: Api) -> None:
     run = await api.run()
     for key in ("x", "x" * 255, "é" * 100, "with space"):
         claim = {**CLAIM, "key": key, "scopeId": run}
@@ -48,7 +48,7 @@ async def test_idempotency_keys_have_a_bound(api: Api) -> None:
 
 
 @served
-async def test_an_idempotency_key_of_bytes_that_are_no_text(api: Api) -> None:
+async def test_idempotency_key_must_be_utf_8(api: Api) -> None:
     request = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(
         request.encode() + b"Idempotency-Key: \xff\xfe\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"

@@ -35,7 +35,7 @@ def rendered(render: Callable[[Responder], Any]) -> tuple[str, dict[str, str], b
     return status, dict(line.split(": ", 1) for line in lines), body
 
 
-def test_an_outcome() -> None:
+def test_renders_an_outcome_with_the_standard_headers() -> None:
     outcome = Outcome(201, "", b'{"a":1}', 12, 3)
     status, headers, body = rendered(lambda responder: responder.render("req_1", outcome))
     assert (status, body) == ("HTTP/1.1 201 Created", b'{"a":1}')
@@ -52,7 +52,7 @@ def test_an_outcome() -> None:
     }
 
 
-def test_a_replay_says_so_and_a_204_is_empty() -> None:
+def test_replay_has_a_header_and_204_has_no_body() -> None:
     replay = Outcome(200, "", b"{}", 1, 0, replayed=True)
     assert rendered(lambda responder: responder.render("r", replay))[1]["Idempotency-Replayed"] == "true"
     status, headers, body = rendered(lambda responder: responder.render("r", Outcome(204, "", b"", 1, 0)))
@@ -60,7 +60,7 @@ def test_a_replay_says_so_and_a_204_is_empty() -> None:
     assert not {"Content-Length", "Content-Type"} & set(headers)
 
 
-def test_a_refusal_gets_the_request_id_into_its_envelope() -> None:
+def test_error_envelope_has_the_request_id() -> None:
     refused = ApiError(CLAIM_HELD, "held", retry_after_ms=2_500, holder="h")
     status, headers, body = rendered(lambda responder: responder.render_error("req_1", refused, 5))
     assert status == "HTTP/1.1 409 Conflict"
@@ -83,12 +83,14 @@ def test_a_refusal_gets_the_request_id_into_its_envelope() -> None:
         (ApiError(STALE_CLAIM), None, None),
     ],
 )
-def test_the_wait_is_given_in_whole_seconds_and_exactly(refused: ApiError, seconds: str | None, ms: str | None) -> None:
+def test_retry_after_is_given_in_seconds_and_milliseconds(
+    refused: ApiError, seconds: str | None, ms: str | None
+) -> None:
     _, headers, _ = rendered(lambda responder: responder.render_error("r", refused, 0))
     assert (headers.get("Retry-After"), headers.get("Retry-After-Ms")) == (seconds, ms)
 
 
-def test_headers_that_a_status_asks_for() -> None:
+def test_405_has_allow_and_401_has_www_authenticate() -> None:
     refused = ApiError(METHOD_NOT_ALLOWED, "no", allow=["GET", "POST"])
     assert rendered(lambda responder: responder.render_error("r", refused, 0))[1]["Allow"] == "GET, POST"
     refused = ApiError(UNAUTHENTICATED)
@@ -97,7 +99,7 @@ def test_headers_that_a_status_asks_for() -> None:
     assert "X-Raft-Index" not in headers
 
 
-def test_closing_and_head() -> None:
+def test_renders_connection_close_and_head_responses() -> None:
     page = Page(200, "text/plain", b"hello")
     _, headers, body = rendered(lambda responder: responder.render("r", page, keep_alive=False, with_body=False))
     assert (headers["Connection"], headers["Content-Length"], body) == ("close", "5", b"")

@@ -64,7 +64,7 @@ def test_literals_win_and_fields_catch_the_rest(method: str, path: str, template
 
 
 @pytest.mark.parametrize("path", ["/task", "/tasks/1/cancel/", "/tasks/1/2/3", "//tasks", "/mailboxes/by-name"])
-def test_what_is_not_in_the_table_is_not_found(path: str) -> None:
+def test_unknown_path_does_not_match(path: str) -> None:
     assert find("GET", path) is None
     assert find("POST", path) is None
 
@@ -82,7 +82,7 @@ def test_a_path_is_declared_once() -> None:
 
 
 @pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)
-def test_everything_declared_is_found_at_its_path(declared: object) -> None:
+def test_every_declaration_matches_its_path(declared: object) -> None:
     spots = [
         FakeEndpoint(d.method, PREFIXES[d.access] + d.path, d.name)
         for d in (*OPERATIONS.values(), *QUERIES.values())
@@ -95,7 +95,7 @@ def test_everything_declared_is_found_at_its_path(declared: object) -> None:
         assert found == (spot, [f"<{name}>" for name in fields_of(spot.template)])
 
 
-def test_whose_an_unknown_path_is() -> None:
+def test_access_of_an_unknown_path_follows_its_prefix() -> None:
     assert access_of(["v1", "spaces", "spc_1", "nothing"]) is Access.SPACE
     assert access_of(["v1", "nothing"]) is Access.KEY
     assert access_of(["admin", "v1", "nothing"]) is Access.OPERATOR

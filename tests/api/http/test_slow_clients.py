@@ -31,7 +31,7 @@ def enter(readers: SlowClients, left: int) -> tuple[Any, Writing]:
     return connection, transport
 
 
-def test_the_slowest_goes_when_too_much_is_unread() -> None:
+def test_oldest_reader_is_evicted_when_too_much_is_unread() -> None:
     async def scenario() -> None:
         readers = SlowClients(bytes_max=1_000)
         (_, oldest), (quick, caught_up), (_, young) = (enter(readers, 300) for _ in range(3))
@@ -46,7 +46,7 @@ def test_the_slowest_goes_when_too_much_is_unread() -> None:
     asyncio.run(scenario())
 
 
-def test_who_takes_some_of_it_goes_on_and_who_takes_none_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_is_dropped_only_when_it_stops_reading(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READER_SECONDS", 0.05)
 
     async def scenario() -> None:

@@ -59,7 +59,7 @@ def files(tmp_path: Path) -> Files:
     return Files(tmp_path)
 
 
-def test_one_that_clients_would_refuse_is_not_used(files: Files) -> None:
+def test_rejects_a_certificate_that_clients_would_reject(files: Files) -> None:
     files.put("10.0.0.1", "n1.example.com")
     assert load_certificate(files.config(host="10.0.0.1")) is not None
     assert load_certificate(files.config(host="n1.example.com")) is not None
@@ -86,7 +86,7 @@ def ends_at(port: int, context: ssl.SSLContext) -> str:
         return str(told["notAfter"])
 
 
-def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_next(
+def test_serves_https_clients_and_reloads_the_certificate(
     files: Files, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr("runstate_api.auth.credentials.POLL_INTERVAL_S", 0.05)
@@ -140,7 +140,7 @@ def test_every_kind_of_client_is_served_and_a_new_certificate_greets_who_comes_n
     uvloop.run(scenario())
 
 
-def test_who_never_ends_the_greeting_makes_room(files: Files) -> None:
+def test_oldest_pending_handshakes_are_evicted(files: Files) -> None:
     """Pending handshakes do not count as connections, but each holds a file descriptor."""
     files.put("127.0.0.1")
     https = load_certificate(files.config())

@@ -42,7 +42,7 @@ def test_segments_are_decoded_one_by_one(path: str, expected: list[str]) -> None
 
 
 @pytest.mark.parametrize("path", ["/a%", "/%2", "/%zz", "/%ff", "/%ed%a0%80", "/\udcff"])
-def test_a_segment_that_is_no_text_is_refused(path: str) -> None:
+def test_invalid_segment_encoding_is_rejected(path: str) -> None:
     with pytest.raises(ApiError) as refused:
         segments(path)
     assert refused.value.error is VALIDATION_FAILED
@@ -64,7 +64,7 @@ def test_parameters_are_decoded() -> None:
         ("%=1", "query: % must be followed by two hexadecimal digits; write a literal % as %25"),
     ],
 )
-def test_parameters_that_are_no_text_or_double_are_refused(query: str, message: str) -> None:
+def test_duplicate_or_badly_encoded_parameters_are_rejected(query: str, message: str) -> None:
     with pytest.raises(ApiError) as refused:
         parameters(query)
     assert refused.value.message == message

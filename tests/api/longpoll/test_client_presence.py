@@ -24,7 +24,7 @@ class Link(Connection):
             watcher()
 
 
-def test_gone_when_the_only_one_is_lost() -> None:
+def test_client_is_gone_when_its_only_connection_is_lost() -> None:
     async def scenario() -> None:
         presence, link, calls = ClientPresence(), Link(), []
         presence.join(link)
@@ -37,7 +37,7 @@ def test_gone_when_the_only_one_is_lost() -> None:
     asyncio.run(scenario())
 
 
-def test_one_that_is_lost_already_never_was_there() -> None:
+def test_joining_a_lost_connection_leaves_the_client_gone() -> None:
     async def scenario() -> None:
         presence, link, calls = ClientPresence(), Link(), []
         link.lose()
@@ -48,7 +48,7 @@ def test_one_that_is_lost_already_never_was_there() -> None:
     asyncio.run(scenario())
 
 
-def test_as_long_as_one_is_left_nobody_is_gone() -> None:
+def test_client_is_present_while_one_connection_remains() -> None:
     async def scenario() -> None:
         presence, one, two = ClientPresence(), Link(), Link()
         presence.join(one)
@@ -62,7 +62,7 @@ def test_as_long_as_one_is_left_nobody_is_gone() -> None:
     asyncio.run(scenario())
 
 
-def test_within_the_grace_one_may_come_back() -> None:
+def test_client_can_reconnect_within_the_grace_period() -> None:
     async def scenario() -> None:
         presence, one, two = ClientPresence(0.05), Link(), Link()
         presence.join(one)
@@ -80,7 +80,7 @@ def test_within_the_grace_one_may_come_back() -> None:
     asyncio.run(scenario())
 
 
-def test_closed_it_watches_nobody() -> None:
+def test_close_stops_watching_connections() -> None:
     async def scenario() -> None:
         presence, link = ClientPresence(), Link()
         presence.join(link)

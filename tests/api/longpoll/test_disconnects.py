@@ -19,7 +19,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_who_has_gone_takes_nothing(api: Api) -> None:
+async def test_disconnected_waiter_receives_nothing(api: Api) -> None:
     box = await Box.made(api)
     first, second = await box.park(2)
     first.cancel()
@@ -30,7 +30,7 @@ async def test_who_has_gone_takes_nothing(api: Api) -> None:
 
 
 @served
-async def test_who_goes_while_there_is_no_leader_takes_nothing(api: Api) -> None:
+async def test_client_that_disconnects_during_an_election_receives_nothing(api: Api) -> None:
     box = await Box.made(api)
     api.replica.led = False
     early = asyncio.create_task(box.receive(WAIT_MS))
@@ -46,7 +46,7 @@ async def test_who_goes_while_there_is_no_leader_takes_nothing(api: Api) -> None
 
 
 @served
-async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_wakeup_passes_on_when_the_woken_client_disconnects(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     box = await Box.made(api)
     first, second = await box.park(2)
     real = WaiterGroup._wake
@@ -67,7 +67,7 @@ async def test_the_wake_of_one_that_goes_at_that_moment_passes_on(api: Api, monk
 
 @pytest.mark.parametrize(("wait_ms", "payload"), [(0, b"1"), (WAIT_MS, b"1"), (0, b"1e999")])
 @served
-async def test_what_was_handed_out_to_one_who_has_gone_is_taken_back(api: Api, wait_ms: int, payload: bytes) -> None:
+async def test_delivery_to_a_disconnected_client_is_rolled_back(api: Api, wait_ms: int, payload: bytes) -> None:
     box = await Box.made(api, maxAttempts=1)
     answer = api.replica.hold_outcomes("messages.receive")
     if not wait_ms:
@@ -91,7 +91,7 @@ async def test_what_was_handed_out_to_one_who_has_gone_is_taken_back(api: Api, w
 
 
 @served
-async def test_what_is_handed_out_in_the_turn_in_which_the_client_goes_is_taken_back(api: Api) -> None:
+async def test_delivery_is_rolled_back_on_a_disconnect_in_the_same_iteration(api: Api) -> None:
     """The loop closes the transport immediately, but reports it only in its next iteration."""
     box = await Box.made(api, maxAttempts=1)
     await box.send(1)
@@ -112,7 +112,7 @@ async def test_what_is_handed_out_in_the_turn_in_which_the_client_goes_is_taken_
 
 
 @served
-async def test_a_task_that_was_taken_back_gives_up_what_it_took(api: Api) -> None:
+async def test_rolled_back_task_releases_its_resources(api: Api) -> None:
     pool = (await api.call("POST", "/permits", {"name": "pool", "units": 1}))["id"]
     budget = {"name": "money", "currency": "USD", "scale": 2, "limitMinor": "10"}
     money = (await api.call("POST", "/budgets", budget))["id"]
@@ -134,7 +134,7 @@ async def test_a_task_that_was_taken_back_gives_up_what_it_took(api: Api) -> Non
 
 
 @served
-async def test_with_a_key_to_come_back_with_nothing_is_taken_back(api: Api) -> None:
+async def test_delivery_with_an_idempotency_key_is_not_rolled_back(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     real = api.replica.propose
@@ -155,7 +155,7 @@ async def test_with_a_key_to_come_back_with_nothing_is_taken_back(api: Api) -> N
 
 
 @served
-async def test_a_draining_node_answers_early(api: Api) -> None:
+async def test_draining_node_ends_waits_early(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(3)
     api.server._registry.drain()
@@ -166,7 +166,7 @@ async def test_a_draining_node_answers_early(api: Api) -> None:
 
 
 @served
-async def test_a_repeat_with_its_key_gets_the_same_delivery(api: Api) -> None:
+async def test_retry_replays_the_same_delivery(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     repeat = asyncio.create_task(box.receive(WAIT_MS, idempotency_key="i"))
@@ -184,7 +184,7 @@ async def test_a_repeat_with_its_key_gets_the_same_delivery(api: Api) -> None:
 
 
 @served
-async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -> None:
+async def test_reconnecting_waiter_keeps_its_position(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     (second,) = await box.park()
@@ -199,7 +199,7 @@ async def test_a_client_that_comes_back_with_its_key_keeps_its_place(api: Api) -
 
 
 @served
-async def test_while_nobody_is_there_nothing_is_taken_also_with_a_key(api: Api) -> None:
+async def test_keyed_waiter_receives_nothing_while_disconnected(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park(idempotency_key="i")
     first.cancel()
@@ -212,7 +212,7 @@ async def test_while_nobody_is_there_nothing_is_taken_also_with_a_key(api: Api) 
 
 
 @served
-async def test_a_wait_outlives_the_leader_and_a_new_image(api: Api) -> None:
+async def test_wait_survives_a_leader_change_and_a_snapshot_install(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(2)
     api.replica.led = False
@@ -232,7 +232,7 @@ async def test_a_wait_outlives_the_leader_and_a_new_image(api: Api) -> None:
 
 
 @served
-async def test_woken_without_a_leader_it_is_held_as_long_as_any_write(api: Api) -> None:
+async def test_woken_waiter_without_a_leader_gets_503_and_passes_the_wakeup_on(api: Api) -> None:
     box = await Box.made(api)
     first, second = await box.park(2)
     real = api.replica.propose
@@ -254,7 +254,7 @@ async def test_woken_without_a_leader_it_is_held_as_long_as_any_write(api: Api) 
 
 
 @served
-async def test_an_unknown_outcome_is_told_to_nobody_without_a_key(api: Api) -> None:
+async def test_unknown_outcome_is_503_only_with_an_idempotency_key(api: Api) -> None:
     box = await Box.made(api)
     (first,) = await box.park()
     (keyed,) = await box.park(idempotency_key="i")

@@ -10,21 +10,21 @@ from runstate_api.longpoll.in_flight import InFlight, InFlightOperation, track_p
 from tests.api.longpoll.test_client_presence import Link
 
 
-def test_it_is_found_while_it_runs() -> None:
+def test_operation_is_registered_while_it_runs() -> None:
     in_flight: InFlight = {}
     with InFlightOperation(in_flight, ("s", "k")) as running:
         assert in_flight == {("s", "k"): running}
     assert not in_flight
 
 
-def test_a_failure_leaves_nothing_behind() -> None:
+def test_failed_operation_is_unregistered() -> None:
     in_flight: InFlight = {}
     with suppress(RuntimeError), InFlightOperation(in_flight, ("s", "k")):
         raise RuntimeError
     assert not in_flight
 
 
-def test_repeats_wait_for_its_end() -> None:
+def test_retries_wait_for_the_operation_to_end() -> None:
     async def scenario() -> None:
         in_flight: InFlight = {}
         with InFlightOperation(in_flight, ("s", "k")) as running:
@@ -39,7 +39,7 @@ def test_repeats_wait_for_its_end() -> None:
     asyncio.run(scenario())
 
 
-def test_a_repeat_is_there_for_the_first_one_as_well() -> None:
+def test_connection_of_a_retry_counts_as_presence() -> None:
     async def scenario() -> None:
         early, late = Link(), Link()
         with InFlightOperation({}, ("s", "k")) as running:
@@ -57,7 +57,7 @@ def test_a_repeat_is_there_for_the_first_one_as_well() -> None:
     asyncio.run(scenario())
 
 
-def test_who_waits_on_purpose_is_attended_by_all_who_ask_for_it() -> None:
+def test_presence_tracks_the_first_request_and_all_retries() -> None:
     async def scenario() -> None:
         first, early, late = Link(), Link(), Link()
         with InFlightOperation({}, ("s", "k")) as running:

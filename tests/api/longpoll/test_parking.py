@@ -15,7 +15,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_where_nothing_is_nothing_is_written(api: Api) -> None:
+async def test_empty_queue_returns_204_and_writes_no_entry(api: Api) -> None:
     box = await Box.made(api)
     index = api.replica.machine.index
     empty = await box.receive()
@@ -27,7 +27,7 @@ async def test_where_nothing_is_nothing_is_written(api: Api) -> None:
 
 
 @served
-async def test_what_is_there_is_handed_out_at_once(api: Api) -> None:
+async def test_ready_work_is_delivered_at_once(api: Api) -> None:
     box = await Box.made(api)
     await box.send(1)
     await box.send(2)
@@ -39,7 +39,7 @@ async def test_what_is_there_is_handed_out_at_once(api: Api) -> None:
 
 
 @served
-async def test_one_message_wakes_the_first_who_came(api: Api) -> None:
+async def test_one_message_wakes_only_the_first_waiter(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(5)
     for number, task in enumerate(parked):
@@ -54,7 +54,7 @@ async def test_one_message_wakes_the_first_who_came(api: Api) -> None:
 
 
 @served
-async def test_what_comes_is_judged_by_those_alone_who_may_have_it(api: Api) -> None:
+async def test_message_is_evaluated_only_for_eligible_waiters(api: Api) -> None:
     box = await Box.made(api)
     runs = [await api.run(f"r{number}") for number in range(10)]
     parked = [(await Box(api, run, box.mailbox).park())[0] for run in runs]
@@ -76,7 +76,7 @@ async def test_what_comes_is_judged_by_those_alone_who_may_have_it(api: Api) -> 
 
 
 @served
-async def test_ten_of_one_entry_wake_ten(api: Api) -> None:
+async def test_ten_messages_in_one_entry_wake_ten_waiters(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(12)
     await box.send_all(list(range(10)))
@@ -90,7 +90,7 @@ async def test_ten_of_one_entry_wake_ten(api: Api) -> None:
 
 
 @served
-async def test_admission_and_receiving_wait_for_different_things(api: Api) -> None:
+async def test_plain_message_does_not_wake_a_task_waiter(api: Api) -> None:
     box = await Box.made(api)
     admission = asyncio.create_task(box.admit(WAIT_MS))
     await eventually(lambda: box.parked == 1)
@@ -102,7 +102,7 @@ async def test_admission_and_receiving_wait_for_different_things(api: Api) -> No
 
 
 @served
-async def test_units_that_come_free_wake_who_waits_for_a_task(api: Api) -> None:
+async def test_released_units_wake_task_waiters(api: Api) -> None:
     pool = (await api.call("POST", "/permits", {"name": "pool", "units": 2}))["id"]
     box = await Box.made(api)
     held = await api.call("POST", f"/permits/{pool}/acquire", {"scopeId": box.run, **ME, "units": 2})
@@ -120,7 +120,7 @@ async def test_units_that_come_free_wake_who_waits_for_a_task(api: Api) -> None:
 
 
 @served
-async def test_what_many_runs_wait_for_is_asked_for_once_and_goes_round(api: Api) -> None:
+async def test_runs_share_a_contended_pool_fairly_without_extra_proposals(api: Api) -> None:
     pool = (await api.call("POST", "/permits", {"name": "pool", "units": 1}))["id"]
     box = await Box.made(api)
     runs = [Box(api, await api.run(f"r{number}"), box.mailbox) for number in range(5)]
@@ -147,7 +147,7 @@ async def test_what_many_runs_wait_for_is_asked_for_once_and_goes_round(api: Api
 
 
 @served
-async def test_what_a_crowd_waits_for_may_change_while_it_waits(api: Api) -> None:
+async def test_waiter_follows_requirements_that_appear_while_it_waits(api: Api) -> None:
     pool = (await api.call("POST", "/permits", {"name": "pool", "units": 1}))["id"]
     box = await Box.made(api)
     held = await api.call("POST", f"/permits/{pool}/acquire", {"scopeId": box.run, **ME})
@@ -161,7 +161,7 @@ async def test_what_a_crowd_waits_for_may_change_while_it_waits(api: Api) -> Non
 
 
 @served
-async def test_a_window_that_opens_by_itself_wakes_one_to_make_the_entry(api: Api) -> None:
+async def test_quota_window_wakes_waiters_without_a_new_entry(api: Api) -> None:
     api.replica.machine.read_wall_ms = lambda: api.replica.clocks.wall_ms
     await api.call("PUT", "/allowances/by-name/q", {"unitsLimit": 2, "windowSeconds": 60})
     quota = (await api.call("GET", "/allowances"))["allowances"][0]["id"]
@@ -185,7 +185,7 @@ async def test_a_window_that_opens_by_itself_wakes_one_to_make_the_entry(api: Ap
 
 
 @served
-async def test_a_run_that_ends_answers_all_and_nobody_is_proposed(api: Api) -> None:
+async def test_ended_run_fails_all_waiters_without_proposals(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(5)
     await api.call("POST", f"/scopes/{box.run}/complete")
@@ -198,7 +198,7 @@ async def test_a_run_that_ends_answers_all_and_nobody_is_proposed(api: Api) -> N
 
 
 @served
-async def test_the_deadline_of_the_run_answers_all(api: Api) -> None:
+async def test_run_deadline_fails_all_waiters(api: Api) -> None:
     box = await Box.made(api)
     box.run = str((await api.call("PUT", "/runs/short", {"deadline": "2026-01-01T00:01:00Z"}))["id"])
     parked = await box.park(3)
@@ -207,7 +207,7 @@ async def test_the_deadline_of_the_run_answers_all(api: Api) -> None:
 
 
 @served
-async def test_who_was_woken_in_vain_goes_back_to_the_front(api: Api) -> None:
+async def test_waiter_keeps_its_position_after_an_empty_wakeup(api: Api) -> None:
     box = await Box.made(api)
     first, second = await box.park(2)
     real = api.replica.propose
@@ -235,7 +235,7 @@ async def test_who_was_woken_in_vain_goes_back_to_the_front(api: Api) -> None:
 
 
 @served
-async def test_a_key_without_the_permission_is_refused_before_it_waits(api: Api) -> None:
+async def test_unauthorized_or_invalid_request_fails_before_waiting(api: Api) -> None:
     box = await Box.made(api)
     reader = await api.make_key("read")
     assert (await box.receive(WAIT_MS, key=reader)).code == "FORBIDDEN"
@@ -246,7 +246,7 @@ async def test_a_key_without_the_permission_is_refused_before_it_waits(api: Api)
 
 
 @served
-async def test_a_key_revoked_meanwhile_ends_its_own_wait_alone(api: Api) -> None:
+async def test_revoked_key_ends_only_its_own_wait(api: Api) -> None:
     box = await Box.made(api)
     made = await api.operate("POST", f"/spaces/{api.space}/keys", {})
     (first,) = await box.park(key=made["key"])
@@ -259,7 +259,7 @@ async def test_a_key_revoked_meanwhile_ends_its_own_wait_alone(api: Api) -> None
 
 
 @served
-async def test_an_offer_that_is_not_kept_does_not_fill_the_log(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_repeated_empty_wakeups_back_off(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     box = await Box.made(api)
     (first,) = await box.park()
     real = api.replica.machine.offer
@@ -281,7 +281,7 @@ async def test_an_offer_that_is_not_kept_does_not_fill_the_log(api: Api, monkeyp
 
 
 @served
-async def test_nobody_waits_in_a_batch(api: Api) -> None:
+async def test_wait_is_rejected_in_a_batch(api: Api) -> None:
     box = await Box.made(api)
     path = f"/mailboxes/{box.mailbox}/recv"
     body = {"scopeId": box.run, **ME}
@@ -295,7 +295,7 @@ async def test_nobody_waits_in_a_batch(api: Api) -> None:
 
 
 @served
-async def test_who_waits_is_counted_among_the_long_polls(api: Api) -> None:
+async def test_parked_requests_count_as_long_polls(api: Api) -> None:
     box = await Box.made(api)
     parked = await box.park(3)
     text = (await api.request("GET", "/metrics")).content.decode()

@@ -31,7 +31,7 @@ def written(api: Api) -> list[str]:
 
 
 @served
-async def test_a_wait_is_answered_by_the_entry_that_opens_the_window(api: Api) -> None:
+async def test_waiter_is_granted_when_the_window_opens(api: Api) -> None:
     run, quota = await used_up(api)
     first = waiting(api, run, quota)
     await eventually(lambda: len(api.server._registry) == 1)
@@ -52,7 +52,7 @@ async def test_a_wait_is_answered_by_the_entry_that_opens_the_window(api: Api) -
 
 
 @served
-async def test_a_wait_whose_time_is_up_keeps_its_place_and_writes_nothing(api: Api) -> None:
+async def test_waiter_keeps_its_position_after_its_request_times_out(api: Api) -> None:
     run, quota = await used_up(api)
     reply = await waiting(api, run, quota, wait_ms=30)
     assert (reply.status, reply["state"], reply["position"]) == (200, "WAITING", 1)
@@ -63,7 +63,7 @@ async def test_a_wait_whose_time_is_up_keeps_its_place_and_writes_nothing(api: A
 
 
 @served
-async def test_a_repeat_of_a_wait_is_about_the_same_place(api: Api) -> None:
+async def test_retry_finds_the_same_waiter(api: Api) -> None:
     run, quota = await used_up(api)
     task = waiting(api, run, quota, idempotency_key="i")
     await eventually(lambda: len(api.server._registry) == 1)
@@ -90,7 +90,7 @@ async def test_a_long_poll_of_a_waiter_ends_with_its_run(api: Api) -> None:
 
 
 @served
-async def test_a_refusal_says_when_to_ask_again(api: Api) -> None:
+async def test_exhausted_quota_sets_retry_after(api: Api) -> None:
     run, quota = await used_up(api)
     api.replica.advance(45_000)
     body = {"scopeId": run, "holder": "h"}
@@ -103,7 +103,7 @@ async def test_a_refusal_says_when_to_ask_again(api: Api) -> None:
 
 @pytest.mark.parametrize("key", [None, "i"])
 @served
-async def test_a_wait_that_loses_its_leader_is_not_told_to_come_again_unless_that_is_safe(
+async def test_leader_loss_is_503_only_with_an_idempotency_key(
     api: Api, key: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, quota = await used_up(api)

@@ -206,7 +206,7 @@ class Scene:
 
 @pytest.mark.parametrize("rough", ["exact", "under", "over"])
 @seeds(range(12), fast=3)
-def test_nobody_waits_for_what_is_there(seed: int, rough: str) -> None:
+def test_long_polls_never_miss_a_wakeup(seed: int, rough: str) -> None:
     async def scenario() -> None:
         scene = Scene(seed, rough)
         for _ in range(6):

@@ -31,7 +31,7 @@ def touch(replica: LocalReplica, *topics: str) -> int:
 
 
 @with_hub
-async def test_only_what_it_waits_for_wakes_a_poll(replica: LocalReplica, registry: WatchRegistry) -> None:
+async def test_poll_wakes_only_for_its_topics(replica: LocalReplica, registry: WatchRegistry) -> None:
     with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
         waiting = asyncio.create_task(poll.wait_touched([("t", "a"), ("t", "b")]))
         await asyncio.sleep(0)
@@ -45,7 +45,7 @@ async def test_only_what_it_waits_for_wakes_a_poll(replica: LocalReplica, regist
 
 
 @with_hub
-async def test_time_ends_a_poll_for_good(replica: LocalReplica, registry: WatchRegistry) -> None:
+async def test_timeout_ends_a_poll_permanently(replica: LocalReplica, registry: WatchRegistry) -> None:
     with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
         assert await poll.wait_touched([("t", "a")]) is False
         assert poll.end_reason is EndReason.TIMEOUT
@@ -53,7 +53,7 @@ async def test_time_ends_a_poll_for_good(replica: LocalReplica, registry: WatchR
 
 
 @with_hub
-async def test_what_was_touched_a_moment_ago_counts(replica: LocalReplica, registry: WatchRegistry) -> None:
+async def test_poll_sees_a_change_since_the_given_index(replica: LocalReplica, registry: WatchRegistry) -> None:
     before = touch(replica, "a")
     after = touch(replica, "b")
     with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 0.01) as poll:
@@ -62,7 +62,7 @@ async def test_what_was_touched_a_moment_ago_counts(replica: LocalReplica, regis
 
 
 @with_hub
-async def test_what_is_remembered_no_more_may_have_been_touched(replica: LocalReplica, registry: WatchRegistry) -> None:
+async def test_index_older_than_the_history_counts_as_touched(replica: LocalReplica, registry: WatchRegistry) -> None:
     index = touch(replica, "a")
     for _ in range(RECENT_ENTRIES):
         touch(replica, "b")
@@ -72,9 +72,7 @@ async def test_what_is_remembered_no_more_may_have_been_touched(replica: LocalRe
 
 
 @with_hub
-async def test_an_image_in_the_place_of_the_state_wakes_every_poll(
-    replica: LocalReplica, registry: WatchRegistry
-) -> None:
+async def test_snapshot_install_wakes_every_poll(replica: LocalReplica, registry: WatchRegistry) -> None:
     before = touch(replica, "a")
     later = asyncio.get_running_loop().time() + 60
     with registry.poll(ClientPresence(), later) as one, registry.poll(ClientPresence(), later) as other:
@@ -105,7 +103,7 @@ async def test_draining_ends_all_polls(replica: LocalReplica, registry: WatchReg
 
 
 @with_hub
-async def test_a_draining_replica_lets_nobody_begin(replica: LocalReplica, registry: WatchRegistry) -> None:
+async def test_poll_ends_at_once_on_a_draining_replica(replica: LocalReplica, registry: WatchRegistry) -> None:
     replica.draining = True
     with registry.poll(ClientPresence(), asyncio.get_running_loop().time() + 60) as poll:
         assert await poll.wait_touched([("t", "a")]) is False

@@ -50,7 +50,7 @@ async def test_requests_and_errors_are_counted_by_operation(api: Api) -> None:
 
 
 @served
-async def test_what_takes_less_than_a_millisecond_is_measured_too(api: Api) -> None:
+async def test_durations_have_sub_millisecond_resolution(api: Api) -> None:
     """The loop's clock has millisecond resolution, but a read takes only tenths of a millisecond."""
     run = await api.run()
     for _ in range(20):

@@ -46,7 +46,7 @@ async def told(api: Api, key: str | None = None) -> dict[str, dict[tuple[str, ..
 
 
 @served
-async def test_without_a_key_nothing_is_named(api: Api) -> None:
+async def test_names_are_omitted_without_a_metrics_key(api: Api) -> None:
     for name in ("secret-a", "secret-b"):
         await api.call("POST", "/mailboxes", {"name": name})
         await api.call("POST", "/permits", {"name": name, "units": 3})
@@ -63,7 +63,7 @@ async def test_without_a_key_nothing_is_named(api: Api) -> None:
 
 
 @served
-async def test_with_its_key_it_names_things_whatever_they_are_called(api: Api) -> None:
+async def test_names_are_escaped_and_require_the_metrics_key(api: Api) -> None:
     await api.call("POST", "/permits", {"name": NASTY, "units": 3})
     await api.call("POST", "/budgets", {"name": "tokens", "currency": "EUR", "scale": 2, "limitMinor": "1234"})
     async with naming(api):
@@ -78,7 +78,7 @@ async def test_with_its_key_it_names_things_whatever_they_are_called(api: Api) -
 
 
 @served
-async def test_the_most_notable_are_named_and_the_others_are_one(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_busiest_resources_are_named_and_the_rest_summed(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(utilization, "NAMED_MAX", 2)
     monkeypatch.setattr(state_machine, "SPACES_MAX", 1)
     run = await api.run()
@@ -100,7 +100,7 @@ async def test_the_most_notable_are_named_and_the_others_are_one(api: Api, monke
 
 
 @served
-async def test_a_look_is_bounded_and_says_what_it_left_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scan_is_bounded_and_counts_omitted_objects(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(utilization, "OBJECTS_MAX", 4)
     for number in range(6):
         await api.call("POST", "/mailboxes", {"name": f"q{number}"})
@@ -109,7 +109,7 @@ async def test_a_look_is_bounded_and_says_what_it_left_out(api: Api, monkeypatch
 
 
 @served
-async def test_only_the_node_that_leads_tells_levels_and_counts_events(api: Api) -> None:
+async def test_only_the_leader_reports_utilization_and_counts_events(api: Api) -> None:
     await api.run("first")
     api.replica.metrics.is_leader = 0
     await api.run("second")
@@ -122,7 +122,7 @@ async def test_only_the_node_that_leads_tells_levels_and_counts_events(api: Api)
 
 
 @served
-async def test_what_organizations_use_of_their_plans(api: Api) -> None:
+async def test_reports_plan_usage_per_organization(api: Api) -> None:
     made = await api.operate("POST", "/organizations", {"name": "acme", "plan": {"operationsPerMonth": 4}})
     api.space = (await api.operate("POST", "/spaces", {"name": "s", "organizationId": made["id"]}))["id"]
     api.key = await api.make_key()

@@ -76,7 +76,7 @@ def described_codes(operation: dict[str, Any]) -> set[str]:
 
 
 @served
-async def test_what_hands_out_may_have_nothing_to_answer(api: Api) -> None:
+async def test_only_parking_operations_declare_204(api: Api) -> None:
     found = operations(await document(api))
     parked = {name for name, declared in OPERATIONS.items() if declared.park is not None}
     assert parked == {name for name, described in found.items() if "204" in described["responses"]}
@@ -87,7 +87,7 @@ async def test_what_hands_out_may_have_nothing_to_answer(api: Api) -> None:
 
 
 @served
-async def test_two_errors_of_one_status_stand_side_by_side(api: Api) -> None:
+async def test_errors_with_the_same_status_are_all_described(api: Api) -> None:
     acquire = operations(await document(api))["claims.acquire"]
     conflict = acquire["responses"]["409"]
     for code in ("CLAIM_HELD", "SCOPE_CANCELLED", "DEADLINE_EXCEEDED", "IDEMPOTENCY_CONFLICT"):
@@ -95,7 +95,7 @@ async def test_two_errors_of_one_status_stand_side_by_side(api: Api) -> None:
 
 
 @served
-async def test_requests_have_the_bounds_that_are_checked(api: Api) -> None:
+async def test_request_schemas_state_the_validated_limits(api: Api) -> None:
     found = await document(api)
     acquire = operations(found)["claims.acquire"]
     name = acquire["requestBody"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
@@ -125,7 +125,7 @@ async def test_requests_have_the_bounds_that_are_checked(api: Api) -> None:
 
 
 @served
-async def test_what_the_node_fills_in_is_in_no_schema(api: Api) -> None:
+async def test_server_generated_fields_are_in_no_schema(api: Api) -> None:
     found = await document(api)
     for name, schema in found["components"]["schemas"].items():
         assert "hash" not in schema.get("properties", {}), name
@@ -134,7 +134,7 @@ async def test_what_the_node_fills_in_is_in_no_schema(api: Api) -> None:
 
 
 @served
-async def test_keys_are_asked_for_where_they_are_needed(api: Api) -> None:
+async def test_endpoints_declare_their_security_scheme(api: Api) -> None:
     found = operations(await document(api))
     assert found["healthz"]["security"] == []
     assert found["claims.acquire"]["security"] == [{"key": []}]
@@ -143,7 +143,7 @@ async def test_keys_are_asked_for_where_they_are_needed(api: Api) -> None:
 
 
 @served
-async def test_answers_fit_their_schemas(api: Api) -> None:
+async def test_responses_match_their_schemas(api: Api) -> None:
     """Check a sample of real responses against the document. Every returned field must be described."""
     found = await document(api)
     run = await api.run()

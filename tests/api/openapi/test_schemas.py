@@ -24,7 +24,7 @@ class Outer(Response, frozen=True):
     name: str | None
 
 
-def test_a_body_is_the_named_part_of_a_request() -> None:
+def test_body_schema_has_only_the_given_fields() -> None:
     schemas = Schemas()
     described = schemas.request(Sample, ["scopeId", "leaseSeconds"], "claims.acquire-now")
     assert described.schema == {"$ref": "#/components/schemas/ClaimsAcquireNowRequest"}
@@ -46,7 +46,7 @@ def test_a_default_is_described_without_the_keyword_that_makes_generators_requir
     assert wait["description"].endswith("Capped at 30,000. Defaults to 0.")
 
 
-def test_answers_bring_what_they_are_made_of() -> None:
+def test_response_schema_registers_nested_components() -> None:
     schemas = Schemas()
     assert schemas.reference(Outer) == {"$ref": "#/components/schemas/Outer"}
     assert set(schemas.components()) == {"Outer", "Inner"}

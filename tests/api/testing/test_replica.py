@@ -49,7 +49,7 @@ def in_a_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
 
 
 @in_a_loop
-async def test_what_falls_due_while_time_passes_happens_at_its_moment() -> None:
+async def test_advance_fires_each_timer_at_its_due_time() -> None:
     shop = Shop(ManualClocks())
     began = shop.replica.clocks.wall_ms
     for seconds in (120, 60, 300):
@@ -60,7 +60,7 @@ async def test_what_falls_due_while_time_passes_happens_at_its_moment() -> None:
 
 
 @in_a_loop
-async def test_timers_with_a_cron_line_are_told_their_next_time() -> None:
+async def test_cron_timers_are_rescheduled() -> None:
     shop = Shop(ManualClocks())  # at midnight
     hour_ms = 3_600_000
     first_ms = shop.replica.clocks.wall_ms + hour_ms
@@ -73,7 +73,7 @@ async def test_timers_with_a_cron_line_are_told_their_next_time() -> None:
 
 
 @in_a_loop
-async def test_it_works_off_by_itself_what_is_due() -> None:
+async def test_leases_expire_in_real_time() -> None:
     shop = Shop(Clocks())
     shop.replica.start()
     shop.do("claims.acquire", {"key": "k", "scopeId": shop.run, "holder": "h", "holderSession": "s", "leaseSeconds": 1})

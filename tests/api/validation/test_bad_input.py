@@ -35,7 +35,7 @@ async def all_permissions(api: Api) -> None:
 
 @pytest.mark.parametrize("declared", DECLARED, ids=lambda declared: declared.name)
 @served
-async def test_what_does_not_fit_is_refused_by_name_and_changes_nothing(api: Api, declared: Operation | Query) -> None:
+async def test_invalid_request_names_the_field_and_changes_nothing(api: Api, declared: Operation | Query) -> None:
     await all_permissions(api)
     specimen = Specimen(declared, api.space)
     before, index = api.replica.machine.store.dump(), api.replica.machine.index
@@ -58,7 +58,7 @@ def expect_refusal(bad: Bad, reply: Reply) -> None:
 
 @pytest.mark.parametrize("declared", DECLARED, ids=lambda declared: declared.name)
 @served
-async def test_what_fits_is_never_a_defect(api: Api, declared: Operation | Query) -> None:
+async def test_valid_request_gets_a_declared_response(api: Api, declared: Operation | Query) -> None:
     """A valid request gets a declared response, whether it creates an object or names a missing one."""
     await all_permissions(api)
     specimen = Specimen(declared, api.space)
@@ -82,7 +82,7 @@ async def test_what_fits_is_never_a_defect(api: Api, declared: Operation | Query
     ids=lambda declared: declared.name,
 )
 @served
-async def test_a_payload_at_its_bounds_is_taken(api: Api, declared: Operation) -> None:
+async def test_payload_at_the_limits_is_accepted(api: Api, declared: Operation) -> None:
     await all_permissions(api)
     specimen = Specimen(declared, api.space)
     deep: Any = 1

@@ -64,13 +64,13 @@ def test_an_empty_body_is_an_empty_object() -> None:
     assert through(" {} ") == ({"key": "k", "payload": None}, 0)
 
 
-def test_arguments_are_body_and_path_in_one() -> None:
+def test_arguments_merge_body_and_path() -> None:
     arguments, _ = DOOR.read(['a/"b\\é'], "", b'{ "count" : 7 }')
     assert arguments == '{"key":"a/\\"b\\\\é","count":7,"payload":null}'.encode()
     assert msgspec.json.decode(arguments, type=Sample).key == 'a/"b\\é'
 
 
-def test_without_fields_in_the_path_all_is_in_the_body() -> None:
+def test_all_fields_come_from_the_body_without_path_fields() -> None:
     arguments, _ = operation_door().read([], "", b'{"key":"k"}')
     assert msgspec.json.decode(arguments) == {"key": "k", "payload": None}
 
@@ -80,12 +80,12 @@ def test_an_absent_required_payload_is_null_and_null_stays_null() -> None:
     assert "observation" not in through("{}")[0]
 
 
-def test_payloads_are_kept_to_the_letter_but_compact() -> None:
+def test_payloads_are_compacted_without_changing_numbers() -> None:
     arguments, _ = DOOR.read(["k"], "", rb'{"payload": { "a" : 1.10, "b": 12345678901234567890123 , "c":"\u00e9"} }')
     assert '"payload":{"a":1.10,"b":12345678901234567890123,"c":"é"}'.encode() in arguments
 
 
-def test_waits_are_clamped_and_told() -> None:
+def test_waits_are_clamped_and_returned() -> None:
     assert through('{"waitMs":250}') == ({"key": "k", "waitMs": 250, "payload": None}, 250)
     for huge in ("30001", "9223372036854775807", "9" * 40):
         assert through(f'{{"waitMs":{huge}}}')[1] == 30_000
@@ -107,19 +107,19 @@ def test_waits_are_clamped_and_told() -> None:
         ("[", "body: must be a JSON object"),
     ],
 )
-def test_refusals_of_bodies(body: str | bytes, message: str) -> None:
+def test_invalid_body_is_rejected(body: str | bytes, message: str) -> None:
     assert refused(body) == message
 
 
 @pytest.mark.parametrize("key", ["", ".", "..", "\0", "a\0b", "x" * 513])
-def test_refusals_of_paths(key: str) -> None:
+def test_invalid_path_field_is_rejected(key: str) -> None:
     assert refused("{}", key) == (
         'key: must be a string of 1 to 512 characters without U+0000 and other than "." and ".."'
     )
 
 
 @pytest.mark.parametrize("key", ["...", ".a", "x" * 512, "🐌" * 512, "a/b:c%+ é"])
-def test_keys_of_any_other_characters_go_through(key: str) -> None:
+def test_keys_may_have_any_other_characters(key: str) -> None:
     assert through("{}", key)[0]["key"] == key
 
 
@@ -128,7 +128,7 @@ def test_an_operation_takes_no_query_parameters() -> None:
     assert through("{}", query="&")
 
 
-def test_a_lower_bound_of_the_plan_is_named() -> None:
+def test_error_names_the_payload_limit_of_the_plan() -> None:
     with pytest.raises(ApiError, match="payload: exceeds 10 bytes"):
         DOOR.read(["k"], "", b'{"payload":"123456789"}', 10)
     DOOR.read(["k"], "", b'{"payload":"12345678"}', 10)
@@ -164,14 +164,14 @@ def test_a_query_is_read_by_the_types_of_its_fields() -> None:
         ("at=2026-01-01T00:00:00", "at: must be an RFC 3339 time with an offset or Z, such as 2026-01-31T12:00:00Z"),
     ],
 )
-def test_refusals_of_queries(query: str, message: str) -> None:
+def test_invalid_query_is_rejected(query: str, message: str) -> None:
     with pytest.raises(ApiError) as caught:
         QUERY.read(["n"], query)
     assert caught.value.message == message
 
 
 @pytest.mark.parametrize("name", [name for name, declared in OPERATIONS.items() if declared.path])
-def test_what_goes_through_a_door_the_machine_can_read(name: str) -> None:
+def test_state_machine_decodes_the_arguments_of_an_empty_body(name: str) -> None:
     """An operation without required fields in its body: its own defaults must decode in the machine."""
     declared = OPERATIONS[name]
     fields = {field.encode_name: field for field in msgspec.structs.fields(declared.request)}
@@ -183,6 +183,6 @@ def test_what_goes_through_a_door_the_machine_can_read(name: str) -> None:
     assert msgspec.json.decode(arguments, type=declared.request) is not None
 
 
-def test_a_payload_is_text_all_the_way() -> None:
+def test_payload_stays_raw_json() -> None:
     arguments, _ = DOOR.read(["k"], "", b'{"payload":[1.0]}')
     assert msgspec.json.decode(arguments, type=Sample).payload == Raw(b"[1.0]")

@@ -45,7 +45,7 @@ class Sample(Request, frozen=True):
     most: LeaseSeconds | Literal["none"] = 1
 
 
-def test_bounds_are_those_of_the_types() -> None:
+def test_constraints_are_described_from_the_types() -> None:
     time = "an RFC 3339 time with an offset or Z, such as 2026-01-31T12:00:00Z"
     assert bounds(Sample) == {
         "key": 'a string of 1 to 512 characters without U+0000 and other than "." and ".."',
@@ -89,13 +89,13 @@ def test_bounds_are_those_of_the_types() -> None:
         (b'{"key":"k","scopeId":"s","' + b"x" * 300 + b'":1}', "x" * 100 + ": unknown field"),
     ],
 )
-def test_a_sentence_names_the_field_and_its_bound(body: bytes, message: str) -> None:
+def test_message_names_the_field_and_its_constraint(body: bytes, message: str) -> None:
     with pytest.raises(msgspec.ValidationError) as error:
         msgspec.json.decode(body, type=Sample)
     assert format_validation_error(str(error.value), bounds(Sample)) == message
 
 
 @pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)
-def test_every_bound_of_every_request_has_words(declared: object) -> None:
+def test_every_declared_constraint_has_a_description(declared: object) -> None:
     for name, words in bounds(declared.request).items():  # type: ignore[attr-defined]
         assert "of the right form" not in words, (name, "a pattern without words")

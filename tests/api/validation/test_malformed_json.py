@@ -33,5 +33,5 @@ def reason(body: bytes) -> str:
         (b"[" * 100_000, "body: is nested more than 64 deep"),
     ],
 )
-def test_the_fault_is_named(body: bytes, message: str) -> None:
+def test_message_names_the_syntax_error(body: bytes, message: str) -> None:
     assert reason(body) == message

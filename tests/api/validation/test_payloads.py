@@ -44,13 +44,13 @@ def test_text_is_compact_and_unescaped(text: str, compact: str) -> None:
 
 
 @given(JSON_VALUES)
-def test_the_value_stays_and_the_text_is_what_a_client_would_measure(value: object) -> None:
+def test_compaction_matches_compact_json_dumps(value: object) -> None:
     compact = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
     for spelled in (compact, json.dumps(value), json.dumps(value, indent=3)):
         assert compact_payload("payload", spelled.encode("utf-8", "surrogatepass")) == compact.encode()
 
 
-def test_the_bound_is_on_the_compact_text() -> None:
+def test_size_limit_applies_to_the_compact_text() -> None:
     for text in (quoted("x" * 65_534), f"[{' ' * 70_000}{quoted('x' * 65_532)}]", quoted(r"\u00e9" * 32_767)):
         assert len(compact_payload("payload", text.encode())) == 65_536
     for text in (quoted("x" * 65_535), quoted(r"\u00e9" * 32_768), quoted("é" * 32_768)):
@@ -58,14 +58,14 @@ def test_the_bound_is_on_the_compact_text() -> None:
             compact_payload("payload", text.encode())
 
 
-def test_a_lower_bound_is_named() -> None:
+def test_error_names_a_lowered_limit() -> None:
     assert compact_payload("input", b'"12345678"', 10) == b'"12345678"'
     with pytest.raises(ApiError, match="input: exceeds 10 bytes"):
         compact_payload("input", b'"123456789"', 10)
 
 
 @pytest.mark.parametrize(("begin", "end"), [("[", "]"), ('{"a":', "}")])
-def test_the_bound_on_nesting(begin: str, end: str) -> None:
+def test_nesting_depth_is_limited(begin: str, end: str) -> None:
     def nested(levels: int) -> bytes:
         return (begin * levels + "1" + end * levels).encode()
 
@@ -75,7 +75,7 @@ def test_the_bound_on_nesting(begin: str, end: str) -> None:
             compact_payload("result", nested(levels))
 
 
-def test_brackets_in_strings_and_side_by_side_are_no_nesting() -> None:
+def test_brackets_in_strings_and_siblings_do_not_count_as_nesting() -> None:
     assert not deeper_than(b'"' + b"[" * 1000 + b'"', 64)
     assert not deeper_than(b"[" + b"[]," * 1000 + b"[]]", 64)
     assert not deeper_than(rb'["\"' + b"[" * 100 + b'"]', 64)

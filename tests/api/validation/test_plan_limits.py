@@ -6,7 +6,7 @@ from tests.api.support.server import Api, served
 
 
 @served
-async def test_a_plan_may_lower_the_bound_on_payloads(api: Api) -> None:
+async def test_plan_can_lower_the_payload_limit(api: Api) -> None:
     organization = (await api.operate("POST", "/organizations", {"name": "o", "plan": {"payloadBytes": 10}}))["id"]
     body = {"name": "s", "organizationId": organization}
     api.space = (await api.operate("POST", "/spaces", body))["id"]
@@ -23,7 +23,7 @@ async def test_a_plan_may_lower_the_bound_on_payloads(api: Api) -> None:
 
 
 @served
-async def test_without_one_the_bound_is_that_of_every_payload(api: Api) -> None:
+async def test_default_payload_limit_applies_without_a_plan(api: Api) -> None:
     run = await api.run()
     claim = {"key": "k", "scopeId": run, "holder": "h", "holderSession": "s"}
     token = (await api.call("POST", "/claims", claim))["token"]

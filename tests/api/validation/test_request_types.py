@@ -41,12 +41,12 @@ def body(text: str) -> Any:
     return msgspec.json.decode(text, type=partial_struct(Sample, NAMES, "Body"))
 
 
-def test_null_is_absent_for_what_is_optional() -> None:
+def test_null_is_absent_for_optional_fields() -> None:
     decoded = body('{"token":"t","leaseSeconds":null,"count":null,"maybe":null,"at":null,"result":null,"pools":null}')
     assert msgspec.json.encode(decoded) == b'{"token":"t"}'
 
 
-def test_null_is_absent_inside_as_well() -> None:
+def test_null_is_absent_in_nested_objects() -> None:
     decoded = body('{"token":"t","result":{"payload":1,"note":null},"pools":[{"name":"a","units":null}]}')
     assert msgspec.json.encode(decoded) == b'{"token":"t","result":{"payload":1},"pools":[{"name":"a"}]}'
 
@@ -56,7 +56,7 @@ def test_null_is_a_value_of_a_payload() -> None:
     assert msgspec.json.encode(decoded) == b'{"token":"t","result":{"payload":null},"observation":null}'
 
 
-def test_what_an_object_is_there_for_must_be_in_it() -> None:
+def test_nested_required_payload_must_be_present() -> None:
     with pytest.raises(msgspec.ValidationError, match=r"required field `payload` - at `\$\.result`"):
         body('{"token":"t","result":{"note":"n"}}')
 
@@ -76,7 +76,7 @@ def test_what_an_object_is_there_for_must_be_in_it() -> None:
         '{"token":"t","at":"2026-01-01T00:00:00"}',
     ],
 )
-def test_bounds_stay(text: str) -> None:
+def test_partial_struct_keeps_constraints(text: str) -> None:
     with pytest.raises(msgspec.ValidationError):
         body(text)
 

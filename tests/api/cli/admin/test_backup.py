@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 UNCACHED = f"{sys.executable} -B"  # a file size limit would also truncate the shared bytecode cache
 
 
-def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_is_verified_offline(shared_cluster: Cluster, tmp_path: Path) -> None:
     space = shared_cluster.space("to be kept")
     shown = run(tmp_path, "backup", "b", "--json", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
@@ -33,7 +33,7 @@ def test_a_backup_can_be_checked_anywhere(shared_cluster: Cluster, tmp_path: Pat
     assert json.loads(run(tmp_path, "verify", "b", "--json").out) == said
 
 
-def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_can_be_piped_to_verify(shared_cluster: Cluster, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "runstate_api.cli"]
     with subprocess.Popen(
         [*command, "backup", "-", *operator_flags(shared_cluster)],
@@ -49,7 +49,7 @@ def test_it_goes_through_a_pipe(shared_cluster: Cluster, tmp_path: Path) -> None
     assert checked.stdout.startswith(b"- is a valid backup")
 
 
-def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_failed_write_keeps_the_previous_backup(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "backup", "no/such/b", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (70, "runstate: failed to write no/such/b: No such file or directory\n")
     (tmp_path / "b").write_text("yesterday's")
@@ -66,7 +66,7 @@ def test_what_cannot_be_written_leaves_what_was_there(shared_cluster: Cluster, t
         ("space export spc_1 s", ": File too large. Set TMPDIR to a directory with enough free space"),
     ],
 )
-def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
+def test_full_disk_is_reported_in_one_line(shared_cluster: Cluster, tmp_path: Path, command: str, said: str) -> None:
     program, *others = command.partition(" >")
     flags = " ".join(operator_flags(shared_cluster))
     limited = f"ulimit -f 1; exec {UNCACHED} -m runstate_api.cli {program} {flags}{''.join(others)}"
@@ -75,7 +75,7 @@ def test_no_room_is_one_line(shared_cluster: Cluster, tmp_path: Path, command: s
     assert ran.stderr.splitlines()[0].endswith(said), ran
 
 
-def test_who_gives_none_is_named(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_failed_download_reports_the_cause_and_leaves_no_file(shared_cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "key").write_text("rsop_of-somebody-else")
     shown = run(tmp_path, "backup", "b", "--endpoints", shared_cluster.urls[0], "--operator-key-file", "key")
     assert shown.status == 70
@@ -86,12 +86,12 @@ def test_who_gives_none_is_named(shared_cluster: Cluster, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("file", ["missing", ".", "/dev/null"])
-def test_what_is_no_backup_is_one_line(file: str, tmp_path: Path) -> None:
+def test_verify_rejects_a_non_backup_in_one_line(file: str, tmp_path: Path) -> None:
     shown = run(tmp_path, "verify", file)
     assert (shown.status, len(shown.err.splitlines())) == (1, 1)
 
 
-def test_a_space_is_moved_by_a_file(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_space_is_exported_from_a_cluster_or_backup_and_imported(shared_cluster: Cluster, tmp_path: Path) -> None:
     space = shared_cluster.space("moved")
     run_id = space.do(shared_cluster.nodes[0], "PUT", "/runs/kept")["id"]
     assert run(tmp_path, "backup", "b", *operator_flags(shared_cluster)).status == 0
@@ -109,7 +109,7 @@ def test_a_space_is_moved_by_a_file(shared_cluster: Cluster, tmp_path: Path) -> 
     assert (shown.status, shown.err[:44]) == (64, "runstate: space 'spc_1' not found; available")
 
 
-def test_only_a_file_is_replaced_and_a_link_stays(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_follows_symlinks_and_replaces_only_regular_files(shared_cluster: Cluster, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "latest").symlink_to("b")
     for name, status in (("pipe", 64), ("latest", 0), ("b/c", 70)):

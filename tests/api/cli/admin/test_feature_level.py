@@ -13,7 +13,7 @@ from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 pytestmark = pytest.mark.slow
 
 
-def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_shows_the_current_and_supported_levels(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "cluster", "feature-level", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     first, *nodes = shown.out.splitlines()
@@ -27,7 +27,7 @@ def test_it_tells_what_is_used_and_what_the_nodes_know(shared_cluster: Cluster, 
     }
 
 
-def test_a_level_that_no_release_here_knows_is_refused(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_rejects_a_level_that_the_nodes_do_not_support(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "cluster", "feature-level", str(FEATURE_LEVEL), *operator_flags(shared_cluster))
     assert (shown.status, shown.out) == (0, f"the cluster uses feature level {FEATURE_LEVEL}\n")
     shown = run(tmp_path, "cluster", "feature-level", str(FEATURE_LEVEL + 1), *operator_flags(shared_cluster))
@@ -36,7 +36,7 @@ def test_a_level_that_no_release_here_knows_is_refused(shared_cluster: Cluster, 
     assert f"not all nodes support feature level {FEATURE_LEVEL + 1}: {nodes}" in shown.err
 
 
-def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_cluster_status_is_an_alias_of_status(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "cluster", "status", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert "ADDRESS" in shown.out
@@ -53,7 +53,7 @@ def test_status_is_there_as_well(shared_cluster: Cluster, tmp_path: Path) -> Non
         ([(2, "0.2"), (2, "0.2"), (2, "0.2")], "all nodes support feature level 2, but the cluster uses 1; run `"),
     ],
 )
-def test_an_upgrade_is_told_until_it_is_over(builds: list[tuple[int | None, str | None]], said: str) -> None:
+def test_reports_an_unfinished_upgrade(builds: list[tuple[int | None, str | None]], said: str) -> None:
     members = [
         {"id": f"n{place}", "featureLevel": level, "release": release}
         for place, (level, release) in enumerate(builds, start=1)

@@ -39,7 +39,7 @@ def test_a_key_works_until_it_is_revoked(shared_cluster: Cluster, tmp_path: Path
     assert (again.status, again.err.split(":")[1]) == (70, " NOT_FOUND")
 
 
-def test_permissions_and_an_end_can_be_chosen(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
+def test_create_accepts_permissions_and_expiry(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
     flags = ("--permissions", "read,admin", "--expires-at", "2100-01-01T00:00:00Z", "--json", "--space", space_id)
     made = json.loads(run(tmp_path, "key", "create", *flags, *operator_flags(shared_cluster)).out)
     assert made["permissions"] == ["admin", "read"]
@@ -47,7 +47,7 @@ def test_permissions_and_an_end_can_be_chosen(shared_cluster: Cluster, tmp_path:
     assert made["key"]
 
 
-def test_a_permission_that_is_none_is_refused(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
+def test_create_rejects_an_unknown_permission(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
     refused = run(
         tmp_path, "key", "create", "--permissions", "work,fly", "--space", space_id, *operator_flags(shared_cluster)
     )
@@ -56,7 +56,7 @@ def test_a_permission_that_is_none_is_refused(shared_cluster: Cluster, tmp_path:
     assert "permissions" in refused.err
 
 
-def test_the_space_must_be_known(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_missing_or_unknown_space_is_an_error(shared_cluster: Cluster, tmp_path: Path) -> None:
     unsaid = run(tmp_path, "key", "list", *operator_flags(shared_cluster))
     assert unsaid.status == 64
     assert unsaid.err.startswith("runstate: no space selected: pass --space or set RUNSTATE_SPACE_ID")
@@ -64,7 +64,7 @@ def test_the_space_must_be_known(shared_cluster: Cluster, tmp_path: Path) -> Non
     assert unknown.status == 70
 
 
-def test_a_key_is_rotated_and_both_work_for_a_while(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
+def test_both_keys_work_during_the_rotation_overlap(shared_cluster: Cluster, tmp_path: Path, space_id: str) -> None:
     flags = ("--space", space_id, *operator_flags(shared_cluster))
     old = json.loads(run(tmp_path, "key", "create", "--json", *flags).out)
     made = run(tmp_path, "key", "rotate", old["id"], "--overlap", "600", *flags)

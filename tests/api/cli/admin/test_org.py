@@ -11,7 +11,7 @@ from chaos.harness.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_a_team_gets_a_plan_and_sees_what_it_uses(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_plan_is_set_and_usage_is_shown(shared_cluster: Cluster, tmp_path: Path) -> None:
     operator = operator_flags(shared_cluster)
     made = run(tmp_path, "org", "create", "acme", "--operations", "1000", "--agents", "10", *operator)
     assert (made.status, made.err) == (0, "")
@@ -56,7 +56,7 @@ def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Clus
         (("suspend", "../spaces"), 70, "VALIDATION_FAILED"),
     ],
 )
-def test_what_does_not_fit_is_said(
+def test_invalid_arguments_are_reported(
     shared_cluster: Cluster, tmp_path: Path, arguments: tuple[str, ...], status: int, said: str
 ) -> None:
     refused = run(tmp_path, "org", *arguments, *operator_flags(shared_cluster))

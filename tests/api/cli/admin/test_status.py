@@ -37,7 +37,7 @@ def views_given(url: str) -> float:
     )
 
 
-def test_all_is_well(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_healthy_cluster_lists_every_node(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "status", *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
     assert shown.out.split("\n")[0].split() == [
@@ -61,7 +61,7 @@ def test_all_is_well(shared_cluster: Cluster, tmp_path: Path) -> None:
     assert all(row[8] == "yes" for row in table.values())
 
 
-def test_other_members_are_found_through_one(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_discovers_all_members_from_the_leader(shared_cluster: Cluster, tmp_path: Path) -> None:
     leader = shared_cluster.leader()
     key = str(shared_cluster.directory / "operator.key")
     shown = run(tmp_path, "status", "--endpoints", leader.url, "--operator-key-file", key)
@@ -80,7 +80,7 @@ def test_one_follower_is_enough_to_find_the_leader(shared_cluster: Cluster, tmp_
     assert "to see whether new work is rejected, add the leader's address" in shown.out
 
 
-def test_the_leader_is_asked_wherever_it_stands_in_the_list(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_queries_the_leader_regardless_of_endpoint_order(shared_cluster: Cluster, tmp_path: Path) -> None:
     leader, followers = shared_cluster.leader(), shared_cluster.followers()
     key = str(shared_cluster.directory / "operator.key")
     for urls in ([followers[0].url, leader.url], [leader.url, followers[0].url]):
@@ -92,7 +92,7 @@ def test_the_leader_is_asked_wherever_it_stands_in_the_list(shared_cluster: Clus
         assert all(row[5].isdigit() for row in rows(shown.out).values())
 
 
-def test_addresses_where_nobody_answers_are_not_called_a_cluster_without_a_leader(tmp_path: Path) -> None:
+def test_unreachable_endpoints_are_not_reported_as_no_leader(tmp_path: Path) -> None:
     with PortBlock() as block:
         shown = run(tmp_path, "status", "--endpoints", f"http://127.0.0.1:{block.ports[0]}")
     assert shown.status == 2
@@ -100,7 +100,7 @@ def test_addresses_where_nobody_answers_are_not_called_a_cluster_without_a_leade
     assert shown.out.endswith("check that the nodes are running and that the endpoints are correct\n")
 
 
-def test_without_the_operator_key_it_says_what_is_missing(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_hints_at_the_operator_key_when_it_is_missing(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "status", environ={"RUNSTATE_ENDPOINTS": ",".join(shared_cluster.urls)})
     assert shown.status == 0
     assert shown.out.endswith("to see replication lag, pass --operator-key-file or set RUNSTATE_OPERATOR_KEY\n")
@@ -133,7 +133,7 @@ def test_the_last_backup_is_the_newest_of_any_node(
 
 
 @pytest.mark.parametrize(("match", "lag"), [(0, "-"), (90, "10")])
-def test_a_node_that_the_leader_never_heard_has_no_lag(
+def test_lag_is_unknown_for_a_node_that_never_replicated(
     match: int, lag: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     members = [
@@ -146,7 +146,7 @@ def test_a_node_that_the_leader_never_heard_has_no_lag(
     assert rows(capsys.readouterr().out)["http://n2"][:6] == ["n2", "-", "-", "-", "-", lag]
 
 
-def test_a_wrong_clock_is_told(tmp_path: Path) -> None:
+def test_reports_clock_skew(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         wrong = cluster.nodes[0]
         cluster.configure(wrong, clock_skew_ms=-3_600_000)
@@ -160,7 +160,7 @@ def test_a_wrong_clock_is_told(tmp_path: Path) -> None:
         eventually(told, within_seconds=15, what="the clock of one node is called wrong")
 
 
-def test_one_down_then_two(crashable_cluster: Cluster, tmp_path: Path) -> None:
+def test_reports_degraded_then_no_leader_as_nodes_fail(crashable_cluster: Cluster, tmp_path: Path) -> None:
     victim, other = crashable_cluster.followers()
     victim.program.kill()
     shown = run(tmp_path, "status", *operator_flags(crashable_cluster))

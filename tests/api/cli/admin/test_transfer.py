@@ -7,7 +7,7 @@ from chaos.harness.cli import operator_flags, run
 from chaos.harness.cluster import Cluster
 
 
-def test_the_named_node_leads_or_the_furthest(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_transfers_to_the_named_or_another_node(shared_cluster: Cluster, tmp_path: Path) -> None:
     target = shared_cluster.followers()[0]
     shown = run(tmp_path, "transfer", target.id, *operator_flags(shared_cluster))
     assert (shown.status, shown.err) == (0, "")
@@ -23,7 +23,7 @@ def test_the_named_node_leads_or_the_furthest(shared_cluster: Cluster, tmp_path:
     }
 
 
-def test_an_unknown_node_is_named(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_rejects_an_unknown_node(shared_cluster: Cluster, tmp_path: Path) -> None:
     shown = run(tmp_path, "transfer", "n9", *operator_flags(shared_cluster))
     assert shown.status != 0
     assert "'n9' is not a member; the members are n1, n2, n3" in shown.err

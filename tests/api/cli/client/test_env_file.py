@@ -16,13 +16,13 @@ VALUES = {
 }
 
 
-def test_what_is_written_is_read(tmp_path: Path) -> None:
+def test_values_round_trip(tmp_path: Path) -> None:
     path = tmp_path / "env"
     write_environment_file(path, VALUES)
     assert read_environment_file(path) == VALUES
 
 
-def test_only_the_owner_can_read_it_also_when_it_was_open_before(tmp_path: Path) -> None:
+def test_rewritten_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     path = tmp_path / "env"
     path.write_text("")
     path.chmod(0o644)
@@ -39,7 +39,7 @@ def test_a_shell_can_source_it(tmp_path: Path) -> None:
     assert {f"{name}={value}" for name, value in VALUES.items()} <= set(shown.split("\n"))
 
 
-def test_lines_that_people_write_are_read_too(tmp_path: Path) -> None:
+def test_reads_comments_quotes_and_export_prefixes(tmp_path: Path) -> None:
     path = tmp_path / "env"
     path.write_text("# mine\n\nexport RUNSTATE_BASE_URL='http://a'\n RUNSTATE_SPACE_ID = \"s\"\nnothing\n#X=1\n")
     assert read_environment_file(path) == {"RUNSTATE_BASE_URL": "http://a", "RUNSTATE_SPACE_ID": "s"}
@@ -58,5 +58,5 @@ def test_a_path_with_an_apostrophe_is_read_back(tmp_path: Path) -> None:
     assert read_environment_file(tmp_path / "env") == values
 
 
-def test_no_file_is_no_variables(tmp_path: Path) -> None:
+def test_missing_file_has_no_variables(tmp_path: Path) -> None:
     assert read_environment_file(tmp_path / "env") == {}

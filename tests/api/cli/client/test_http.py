@@ -80,17 +80,17 @@ def test_a_request_carries_body_and_keys(served: Served) -> None:
     assert headers["Content-Type"] == "application/json"
 
 
-def test_an_empty_answer_is_an_empty_object(served: Served) -> None:
+def test_empty_response_is_an_empty_object(served: Served) -> None:
     served.content = b""
     assert request(served.url, "GET", "/x").body == {}
 
 
-def test_nobody_listens(nobody: str) -> None:
+def test_refused_connection_is_unreachable(nobody: str) -> None:
     with pytest.raises(UnreachableError, match=r"^connection refused$"):
         request(nobody, "GET", "/")
 
 
-def test_nobody_answers() -> None:
+def test_timeout_is_unreachable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(UnreachableError, match=r"^no answer within 0\.2 s$"):
@@ -98,18 +98,18 @@ def test_nobody_answers() -> None:
 
 
 @pytest.mark.parametrize("content", [b"<html>", b"[]", b'"text"', b"\xff"])
-def test_what_is_no_json_object_is_no_node(served: Served, content: bytes) -> None:
+def test_response_that_is_not_a_json_object_is_unreachable(served: Served, content: bytes) -> None:
     served.content = content
     with pytest.raises(UnreachableError, match="is this a node of runstate"):
         request(served.url, "GET", "/")
 
 
-def test_a_proxy_of_the_environment_is_not_asked(served: Served, nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignores_proxy_variables_by_default(served: Served, nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", nobody)
     assert request(served.url, "GET", "/").status == 200
 
 
-def test_the_next_node_is_asked_with_the_same_idempotency_key(served: Served, nobody: str) -> None:
+def test_failover_keeps_the_idempotency_key(served: Served, nobody: str) -> None:
     failing = Served()
     try:
         failing.status, failing.content = 503, error("UNAVAILABLE", "no leader")
@@ -122,14 +122,14 @@ def test_the_next_node_is_asked_with_the_same_idempotency_key(served: Served, no
         failing.close()
 
 
-def test_a_refusal_is_final(served: Served) -> None:
+def test_error_response_is_not_retried(served: Served) -> None:
     served.status, served.content = 409, error("CONFLICT", "exists")
     with pytest.raises(CommandError, match=r"^CONFLICT: exists$"):
         operator_call(Connection((served.url, served.url), "k"), "POST", "/x")
     assert len(served.asked) == 1
 
 
-def test_when_nobody_answers_every_reason_is_said(served: Served, nobody: str) -> None:
+def test_lists_each_cause_when_all_nodes_are_unavailable(served: Served, nobody: str) -> None:
     served.status, served.content = 503, error("UNAVAILABLE", "no leader")
     with pytest.raises(CommandError) as caught:
         operator_call(Connection((nobody, served.url), "k"), "GET", "/x")
@@ -140,7 +140,7 @@ def test_when_nobody_answers_every_reason_is_said(served: Served, nobody: str) -
     ]
 
 
-def test_a_list_is_all_its_pages(served: Served) -> None:
+def test_list_reads_every_page(served: Served) -> None:
     pages = [b'{"spaces": [{"id": "a"}], "nextCursor": "a b"}', b'{"spaces": [{"id": "b"}], "nextCursor": null}']
     served.content, served.following = pages[0], pages[1:]
     rows = operator_list(Connection((served.url,), "k"), "/admin/v1/spaces", "spaces")
@@ -157,7 +157,7 @@ def test_without_an_operator_key_nothing_is_sent(served: Served) -> None:
     assert served.asked == []
 
 
-def test_a_host_that_no_name_server_could_be_asked_for_gives_no_answer() -> None:
+def test_invalid_host_name_is_unreachable() -> None:
     with pytest.raises(UnreachableError):
         request("http://" + "a" * 70 + ".example", "GET", "/healthz")
 

@@ -36,7 +36,7 @@ def refusal(found: Namespace, environ: dict[str, str]) -> str:
     return str(caught.value)
 
 
-def test_the_directory_is_enough(directory: Path) -> None:
+def test_reads_settings_from_the_local_directory(directory: Path) -> None:
     assert find_connection(arguments(), {}) == Connection(
         ("http://127.0.0.1:1", "http://127.0.0.1:2"), "local-key", "local-space"
     )
@@ -60,7 +60,7 @@ def test_flags_win_over_all(directory: Path, tmp_path: Path) -> None:
     assert find_connection(arguments(*flags), environ) == Connection(("http://flag:1",), "flag-key", "flag-space")
 
 
-def test_the_base_url_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_base_url_is_used_without_endpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert find_connection(arguments(), {"RUNSTATE_BASE_URL": "http://a:1"}) == Connection(("http://a:1",))
 
@@ -76,12 +76,12 @@ def test_pasted_exports_of_the_same_cluster_may_use_its_key(directory: Path) -> 
     assert (found.operator_key, found.space_id) == ("local-key", "pasted")
 
 
-def test_nothing_known_says_every_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_endpoints_error_lists_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert refusal(arguments(), {}).startswith("no endpoints configured: pass --endpoints, set RUNSTATE_ENDPOINTS, or")
 
 
-def test_a_named_directory_without_a_cluster_is_said(tmp_path: Path) -> None:
+def test_named_directory_without_an_env_file_is_an_error(tmp_path: Path) -> None:
     said = refusal(arguments("--data", str(tmp_path)), {"RUNSTATE_ENDPOINTS": "https://a"})
     assert said == f"{tmp_path}/env does not exist; run `runstate up --data {tmp_path}` to create it"
 
@@ -101,17 +101,17 @@ def test_a_key_file_must_hold_a_key(directory: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "listed", ["http://127.0.0.1:99999", "http://[::1", "http://a b", "http://" + "a" * 300, "http://127.0.0.1:1/\nx"]
 )
-def test_an_endpoint_that_nobody_could_be_asked_at_is_refused(directory: Path, listed: str) -> None:
+def test_malformed_endpoint_is_rejected(directory: Path, listed: str) -> None:
     assert f"invalid endpoint {listed!r}: expected a URL" in refusal(arguments("--endpoints", listed), {})
 
 
 @pytest.mark.parametrize("flag", ["--endpoints", "--operator-key-file", "--data", "--space"])
-def test_a_flag_that_is_empty_never_means_another_cluster_or_space(directory: Path, flag: str) -> None:
+def test_empty_flag_is_rejected(directory: Path, flag: str) -> None:
     """This is the result of `--space "$SPACE"` when the variable is unset."""
     assert refusal(arguments(flag, ""), {"RUNSTATE_SPACE_ID": "other"}) == f"{flag} must not be empty"
 
 
-def test_a_key_that_no_header_could_carry_is_refused_unseen(directory: Path) -> None:
+def test_key_with_invalid_characters_is_rejected_without_showing_it(directory: Path) -> None:
     for key in ("secr\x0bet", "secr\0et", "schlüssel"):
         (directory / "key").write_text(key)
         said = refusal(arguments("--operator-key-file", str(directory / "key")), {})
@@ -124,6 +124,6 @@ def test_variables_from_a_sourced_file_with_crlf_endings_work(directory: Path) -
     assert found == Connection(("http://127.0.0.1:1",), "rsop_1", "spc_1", "rsk_1")
 
 
-def test_while_a_key_is_changed_its_file_has_two(tmp_path: Path) -> None:
+def test_key_file_with_two_keys_yields_the_first(tmp_path: Path) -> None:
     (tmp_path / "key").write_text("rsop_the-old-one\nrsop_the-new-one\n")
     assert read_key_file(tmp_path / "key") == "rsop_the-old-one"

@@ -13,13 +13,13 @@ from tests.api.support.cli_space import Space
 NOBODY = "http://127.0.0.1:9"
 
 
-def test_the_key_alone_says_which_space(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_key_determines_the_space(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNSTATE_SPACE_ID", "another")
     run = space.scope()
     assert json.loads(space.run("runs", "--json").out)[0]["id"] == run
 
 
-def test_a_key_from_a_file(space: Space, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_api_key_can_come_from_a_file(space: Space, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RUNSTATE_API_KEY")
     refused = space.run("runs")
     assert refused.status == 64
@@ -28,7 +28,7 @@ def test_a_key_from_a_file(space: Space, tmp_path: Path, monkeypatch: pytest.Mon
     assert space.run("runs", "--api-key-file", "key").status == 0
 
 
-def test_a_key_that_opens_nothing(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_key_is_reported_in_one_line(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RUNSTATE_API_KEY", "rsk_wrong")
     refused = space.run("runs")
     assert refused.status == 70
@@ -36,13 +36,13 @@ def test_a_key_that_opens_nothing(space: Space, monkeypatch: pytest.MonkeyPatch)
     assert len(refused.err.splitlines()) == 1
 
 
-def test_who_answered_is_asked_first_the_next_time(space: Space) -> None:
+def test_responding_endpoint_is_tried_first(space: Space) -> None:
     reader = SpaceReader(Connection((NOBODY, space.server.url), api_key=space.server.api_key))
     assert reader.endpoints == (space.server.url, NOBODY)
     assert (reader.id, reader.name) == (space.server.space_id, "tests")
 
 
-def test_rows_come_from_as_many_pages_as_are_needed(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_span_pages_up_to_the_limit(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("runstate_api.cli.client.space_reader.PAGE_ROWS", 2)
     for number in range(5):
         space.scope(f"r{number}")
@@ -51,10 +51,10 @@ def test_rows_come_from_as_many_pages_as_are_needed(space: Space, monkeypatch: p
     assert [run["name"] for run in reader.rows("/scopes", "scopes", 3)] == ["r0", "r1", "r2"]
 
 
-def test_nobody_answers() -> None:
+def test_unreachable_node_is_an_error() -> None:
     with pytest.raises(CommandError, match="the node is unavailable"):
         SpaceReader(Connection((NOBODY,), api_key="k"))
 
 
-def test_what_was_typed_is_one_part_of_a_path() -> None:
+def test_user_input_is_quoted_as_one_path_segment() -> None:
     assert segment("a/../b ?ü\udcff") == "a%2F..%2Fb%20%3F%C3%BC%FF"

@@ -24,18 +24,18 @@ NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
         (1e6, "11d"),
     ],
 )
-def test_the_largest_unit_of_which_there_are_two(seconds: float, shown: str) -> None:
+def test_formats_in_the_largest_unit_that_fits_twice(seconds: float, shown: str) -> None:
     assert format_duration(seconds) == shown
 
 
-def test_before_and_after_now() -> None:
+def test_formats_past_and_future_times() -> None:
     assert age("2030-01-01T11:57:00.000Z", NOW) == "3m"
     assert relative("2030-01-01T12:00:25.500Z", NOW) == "in 25s"
     assert relative("2030-01-01T11:59:00.000Z", NOW) == "60s ago"
     assert relative(None, NOW) is None
 
 
-def test_times_in_a_sentence() -> None:
+def test_timestamps_in_a_sentence_become_relative() -> None:
     sentence = "'w' has it, until 2030-01-01T12:00:25.500Z unless it renews; it is ready at 2030-01-01T15:00:00Z"
     assert with_relative_times(sentence, NOW) == "'w' has it, for 25s more unless it renews; it is ready in 3h"
 

@@ -12,11 +12,11 @@ def test_columns_are_as_wide_as_their_widest_cell() -> None:
     ]
 
 
-def test_no_rows_leave_the_headings() -> None:
+def test_empty_table_has_headings() -> None:
     assert table(("A", "B"), []) == "A  B"
 
 
-def test_the_widest_of_the_columns_that_may_be_cut_gives_way() -> None:
+def test_widest_truncatable_column_is_shortened() -> None:
     rows = [("tsk_00000000000000000001", "a key that goes on and on", "w1")]
     shown = table(("ID", "KEY", "HOLDER"), rows, width=45, cut=("KEY", "HOLDER"))
     assert shown.split("\n")[1] == "tsk_00000000000000000001  a key t… on  w1"
@@ -37,6 +37,6 @@ def test_wide_characters_take_two_columns_and_marks_none() -> None:
     assert truncate("鍵鍵鍵", 4) == "鍵…"
 
 
-def test_no_text_of_a_stranger_moves_the_cursor() -> None:
+def test_control_characters_are_replaced() -> None:
     shown = table(("KEY",), [("a\x1b[2J\r\nb\N{RIGHT-TO-LEFT OVERRIDE}c",)])
     assert shown == "KEY\na�[2J��b�c"

@@ -25,7 +25,7 @@ def refusal(directory: Path, nodes: int = 3, port: int = 7070) -> str:
     return str(caught.value)
 
 
-def test_ports_are_in_a_row(tmp_path: Path) -> None:
+def test_ports_are_consecutive(tmp_path: Path) -> None:
     with closing(LocalCluster(tmp_path / "d", 3, 7070)) as local:
         assert [(m.id, m.port, m.peer_port) for m in local.members] == [
             ("n1", 7070, 7073),
@@ -35,7 +35,7 @@ def test_ports_are_in_a_row(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_the_nodes_files_are_good_configurations(tmp_path: Path, nodes: int) -> None:
+def test_generated_node_configurations_are_valid(tmp_path: Path, nodes: int) -> None:
     with closing(LocalCluster(tmp_path / 'a "quoted" directory', nodes, 7070)) as local:
         local.write_node_files()
         for member in local.members:
@@ -49,13 +49,13 @@ def test_the_nodes_files_are_good_configurations(tmp_path: Path, nodes: int) -> 
             assert config.operator_key_file.read_text().strip() == local.operator_key
 
 
-def test_secrets_are_the_owners_alone(tmp_path: Path) -> None:
+def test_secrets_are_readable_only_by_the_owner(tmp_path: Path) -> None:
     with closing(LocalCluster(tmp_path / "d", 3, 7070)) as local:
         assert stat.S_IMODE((local.directory / "operator.key").stat().st_mode) == 0o600
         assert stat.S_IMODE(local.directory.stat().st_mode) == 0o700
 
 
-def test_a_directory_keeps_its_key_and_what_is_known_of_the_cluster(tmp_path: Path) -> None:
+def test_reopening_keeps_the_key_and_cluster_state(tmp_path: Path) -> None:
     with closing(LocalCluster(tmp_path / "d", 3, 7070)) as local:
         key = local.operator_key
         local.state.cluster_id, local.state.space_id = "cluster", "space"
@@ -65,7 +65,7 @@ def test_a_directory_keeps_its_key_and_what_is_known_of_the_cluster(tmp_path: Pa
         assert (local.state.cluster_id, local.state.space_id) == ("cluster", "space")
 
 
-def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
+def test_rejects_a_different_node_count(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
     said = refusal(tmp_path / "d", nodes=1)
     assert said.startswith(
@@ -75,7 +75,7 @@ def test_another_number_of_nodes_is_refused(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
 
 
-def test_two_at_once_are_refused(tmp_path: Path) -> None:
+def test_rejects_a_directory_in_use(tmp_path: Path) -> None:
     with closing(LocalCluster(tmp_path / "d", 3, 7070)):
         said = refusal(tmp_path / "d", port=9090)
     assert said.startswith(f"`runstate up` is already running in {tmp_path}/d (process ")
@@ -88,14 +88,14 @@ def test_a_cluster_has_an_odd_number_of_nodes(tmp_path: Path, nodes: int) -> Non
 
 
 @pytest.mark.parametrize("port", [0, -5, 65531, 70000])
-def test_all_ports_must_exist(tmp_path: Path, port: int) -> None:
+def test_rejects_ports_out_of_range(tmp_path: Path, port: int) -> None:
     assert (
         refusal(tmp_path / "d", port=port)
         == f"--port {port}: must be from 1 to 65530, because the cluster uses 6 consecutive ports"
     )
 
 
-def test_a_directory_of_other_things_is_left_alone(tmp_path: Path) -> None:
+def test_rejects_an_unrelated_directory_without_changing_it(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("")
     assert refusal(tmp_path) == (
         f"{tmp_path} is not a cluster directory and is not empty (thesis.tex); pass an empty or new directory with "
@@ -105,7 +105,7 @@ def test_a_directory_of_other_things_is_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("below", [False, True])
-def test_what_is_no_directory_is_refused(tmp_path: Path, below: bool) -> None:
+def test_rejects_a_path_that_is_not_a_directory(tmp_path: Path, below: bool) -> None:
     (tmp_path / "file").write_text("")
     directory = tmp_path / "file" / "d" if below else tmp_path / "file"
     said = refusal(directory)
@@ -113,7 +113,7 @@ def test_what_is_no_directory_is_refused(tmp_path: Path, below: bool) -> None:
     assert said.endswith("; pass a writable directory with --data")
 
 
-def test_a_damaged_state_is_named(tmp_path: Path) -> None:
+def test_reports_a_corrupt_state_file(tmp_path: Path) -> None:
     LocalCluster(tmp_path / "d", 3, 7070).close()
     (tmp_path / "d" / "cluster.json").write_text("{")
     assert refusal(tmp_path / "d").startswith(f"failed to read {tmp_path}/d/cluster.json: ")

@@ -55,7 +55,7 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "MAX_BACKOFF_SECONDS", 0.08)
 
 
-def test_one_that_dies_is_started_again_with_growing_pauses_and_says_why(tmp_path: Path) -> None:
+def test_restarts_with_backoff_and_reports_the_cause(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
         dying = program(tmp_path, "import sys; print('first', flush=True); sys.exit('the disk is full')")
@@ -70,7 +70,7 @@ def test_one_that_dies_is_started_again_with_growing_pauses_and_says_why(tmp_pat
     asyncio.run(run())
 
 
-def test_a_kill_is_told_by_its_name_and_not_with_words_about_something_else(tmp_path: Path) -> None:
+def test_killed_process_is_reported_by_signal_and_restarted(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
         supervised = Supervisor([program(tmp_path, FOREVER)], reports)
@@ -87,7 +87,7 @@ def test_a_kill_is_told_by_its_name_and_not_with_words_about_something_else(tmp_
     asyncio.run(run())
 
 
-def test_last_words_are_those_of_the_process_that_died(tmp_path: Path) -> None:
+def test_ignores_log_lines_of_an_earlier_process(tmp_path: Path) -> None:
     async def run() -> None:
         (tmp_path / "n1.log").write_text("words of an earlier one\n")
         reports = Reports()
@@ -100,7 +100,7 @@ def test_last_words_are_those_of_the_process_that_died(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_command_that_cannot_be_run_is_said(tmp_path: Path) -> None:
+def test_reports_a_command_that_fails_to_start(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
         supervised = Supervisor([Program("n1", (str(tmp_path / "none"),), tmp_path / "log")], reports)
@@ -111,7 +111,7 @@ def test_a_command_that_cannot_be_run_is_said(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_stop_asks_all_and_leaves_none(tmp_path: Path) -> None:
+def test_stop_terminates_every_process(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
         supervised = Supervisor([program(tmp_path, FOREVER, name) for name in ("n1", "n2", "n3")], reports)
@@ -126,7 +126,7 @@ def test_stop_asks_all_and_leaves_none(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
+def test_stop_kills_a_process_that_ignores_sigterm(tmp_path: Path) -> None:
     async def run() -> None:
         reports = Reports()
         supervised = Supervisor([program(tmp_path, STUBBORN)], reports)
@@ -139,7 +139,7 @@ def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
     asyncio.run(run())
 
 
-def test_a_stop_during_a_pause_ends_the_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stop_interrupts_the_backoff(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "INITIAL_BACKOFF_SECONDS", 3600.0)
 
     async def run() -> None:
@@ -152,7 +152,7 @@ def test_a_stop_during_a_pause_ends_the_pause(tmp_path: Path, monkeypatch: pytes
     asyncio.run(run())
 
 
-def test_a_large_log_is_set_aside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_log_is_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervisor, "LOG_BYTES", 10)
     (tmp_path / "n1.log").write_text("more than ten bytes\n")
 
@@ -171,11 +171,11 @@ def test_a_large_log_is_set_aside(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     ("status", "said"),
     [(0, "exit status 0"), (70, "exit status 70"), (-9, "SIGKILL (signal 9)"), (-99, "an unknown signal (signal 99)")],
 )
-def test_exit_statuses_in_words(status: int, said: str) -> None:
+def test_describes_exit_statuses(status: int, said: str) -> None:
     assert describe_exit(status) == said
 
 
-def test_last_words(tmp_path: Path) -> None:
+def test_last_log_line_finds_the_last_message(tmp_path: Path) -> None:
     path = tmp_path / "log"
     assert last_log_line(path) == ""
     path.write_bytes(b"one\ntwo \xff\n  \n\n")

@@ -17,7 +17,7 @@ from chaos.harness.waiting import eventually
 pytestmark = pytest.mark.slow
 
 
-def test_ports_in_use_are_named_with_others_that_are_free(tmp_path: Path) -> None:
+def test_busy_port_error_suggests_another_range(tmp_path: Path) -> None:
     with PortBlock() as block, socket.create_server(("127.0.0.1", block.ports[1])):
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
     assert ran.status == 64
@@ -26,7 +26,7 @@ def test_ports_in_use_are_named_with_others_that_are_free(tmp_path: Path) -> Non
     assert not (tmp_path / ".runstate" / "n1").exists()
 
 
-def test_several_ports_in_use_are_told_as_several(tmp_path: Path) -> None:
+def test_lists_several_busy_ports(tmp_path: Path) -> None:
     with PortBlock() as block:
         low, high = block.ports[1:3]
         with socket.create_server(("127.0.0.1", low)), socket.create_server(("127.0.0.1", high)):
@@ -35,20 +35,20 @@ def test_several_ports_in_use_are_told_as_several(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("flags", [("--nodes", "2"), ("--port", "65535")])
-def test_a_number_out_of_bounds_is_an_error_of_usage(tmp_path: Path, flags: tuple[str, str]) -> None:
+def test_number_out_of_range_is_a_usage_error(tmp_path: Path, flags: tuple[str, str]) -> None:
     ran = run(tmp_path, "up", *flags)
     assert ran.status == 64
     assert ran.err.startswith(f"runstate: {' '.join(flags)}: ")
 
 
-def test_a_directory_that_cannot_be_used_is_told(tmp_path: Path) -> None:
+def test_reports_an_unusable_directory(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     ran = run(tmp_path, "up", "--data", "file")
     assert ran.status == 70
     assert ran.err.startswith("runstate: failed to open file: ")
 
 
-def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> None:
+def test_existing_cluster_rejects_a_second_up_a_resize_and_a_restore(tmp_path: Path) -> None:
     with PortBlock() as block:
         port = str(block.ports[0])
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", port]
@@ -85,7 +85,7 @@ def test_a_second_one_and_one_of_another_size_are_refused(tmp_path: Path) -> Non
         )
 
 
-def test_a_node_that_cannot_start_is_told_with_its_reason(tmp_path: Path) -> None:
+def test_reports_why_a_node_cannot_start(tmp_path: Path) -> None:
     with PortBlock() as block:
         command = [sys.executable, "-m", "runstate_api.cli", "up", "--nodes", "1", "--port", str(block.ports[0])]
         (tmp_path / ".runstate" / "n1").mkdir(parents=True)
@@ -101,7 +101,7 @@ def test_a_node_that_cannot_start_is_told_with_its_reason(tmp_path: Path) -> Non
             up.close()
 
 
-def test_lost_journals_of_most_nodes_are_told_and_nothing_is_started(tmp_path: Path) -> None:
+def test_does_not_start_when_a_quorum_of_wals_is_missing(tmp_path: Path) -> None:
     folder = tmp_path / ".runstate"
     for name in ("n1", "n2", "n3"):
         (folder / name / "data").mkdir(parents=True)
@@ -131,9 +131,7 @@ def test_lost_journals_of_most_nodes_are_told_and_nothing_is_started(tmp_path: P
         ({"n1": "c", "n2": "b"}, "were recovered separately: n1 as cluster c, n2 as cluster b. These clusters cannot"),
     ],
 )
-def test_two_clusters_in_one_directory_are_told_and_nothing_is_started(
-    tmp_path: Path, found: dict[str, str], said: str
-) -> None:
+def test_does_not_start_with_two_clusters_in_one_directory(tmp_path: Path, found: dict[str, str], said: str) -> None:
     folder = tmp_path / ".runstate"
     for name, cluster_id in found.items():
         (folder / name / "data").mkdir(parents=True)
@@ -149,7 +147,7 @@ def test_two_clusters_in_one_directory_are_told_and_nothing_is_started(
 
 
 @pytest.mark.parametrize("text", ["loop", "d" * 5_000, "\udcff"])
-def test_a_directory_that_cannot_be_one_is_told(tmp_path: Path, text: str) -> None:
+def test_rejects_an_invalid_data_path(tmp_path: Path, text: str) -> None:
     (tmp_path / "loop").symlink_to("loop")
     ran = run(tmp_path, "up", "--data", text)
     assert ran.status == 64

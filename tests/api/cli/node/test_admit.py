@@ -12,7 +12,7 @@ from chaos.harness.waiting import eventually
 pytestmark = pytest.mark.slow
 
 
-def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_path: Path) -> None:
+def test_node_with_a_new_disk_is_a_learner_until_admitted(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
         space = cluster.space()
@@ -56,7 +56,7 @@ def test_a_node_that_lost_its_disk_follows_and_counts_again_when_admitted(tmp_pa
         assert space.do(replaced, "PUT", "/runs/after", {})
 
 
-def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
+def test_node_is_promoted_only_once_it_replicates(tmp_path: Path) -> None:
     """A learner that is not replicating yet cannot be promoted either. It is promoted once it replicates."""
     with Cluster(tmp_path / "cluster") as cluster:
         cluster.start()
@@ -85,7 +85,7 @@ def test_a_node_that_is_not_there_cannot_be_admitted(tmp_path: Path) -> None:
         )
 
 
-def test_who_is_no_member_is_told(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_rejects_an_unknown_node(shared_cluster: Cluster, tmp_path: Path) -> None:
     refused = run(tmp_path, "node", "admit", "n9", *operator_flags(shared_cluster))
     assert refused.status == 70
     assert "NOT_FOUND" in refused.err

@@ -10,7 +10,7 @@ from chaos.harness.cluster import Cluster
 pytestmark = pytest.mark.slow
 
 
-def test_nodes_become_a_cluster_and_a_repeat_changes_nothing(tmp_path: Path) -> None:
+def test_bootstrap_forms_a_cluster_and_is_idempotent(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
             node.start()
@@ -24,7 +24,7 @@ def test_nodes_become_a_cluster_and_a_repeat_changes_nothing(tmp_path: Path) -> 
         assert (second.status, second.out) == (0, first.out)
 
 
-def test_options_that_are_not_right_are_told(tmp_path: Path) -> None:
+def test_reports_an_invalid_configuration(tmp_path: Path) -> None:
     refused = run(tmp_path, "bootstrap", "--id", "n1")
     assert refused.status == 64
     assert refused.err.startswith("runstate: invalid node configuration:\n  listen is not set: ")

@@ -13,7 +13,7 @@ from runstate_cluster.tls.contexts import CertificateError, peer_contexts, verif
 pytestmark = pytest.mark.slow
 
 
-def test_one_call_makes_all_that_three_nodes_need(tmp_path: Path) -> None:
+def test_creates_a_ca_and_a_certificate_per_node(tmp_path: Path) -> None:
     made = run(tmp_path, "certs", "n1", "n2", "n3")
     assert (made.status, made.err) == (0, "")
     assert made.out.splitlines()[:3] == [
@@ -41,7 +41,7 @@ def test_a_second_call_signs_another_node_and_overwrites_nothing(tmp_path: Path)
     assert (more.status, len(more.out.splitlines())) == (0, 2)
 
 
-def test_what_is_no_node_id_is_told(tmp_path: Path) -> None:
+def test_rejects_invalid_node_ids_and_days(tmp_path: Path) -> None:
     for wrong in ("n1.example.com", "../n1", "ca", ""):
         refused = run(tmp_path, "certs", wrong)
         assert refused.status == 64
@@ -52,7 +52,7 @@ def test_what_is_no_node_id_is_told(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_without_the_package_it_says_what_to_install(tmp_path: Path) -> None:
+def test_missing_cryptography_error_says_how_to_install_it(tmp_path: Path) -> None:
     """A stub package of that name shadows the real one."""
     (tmp_path / "cryptography.py").write_text("raise ModuleNotFoundError('gone', name='cryptography')\n")
     refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
@@ -63,7 +63,7 @@ def test_without_the_package_it_says_what_to_install(tmp_path: Path) -> None:
     assert refused.err.endswith(install)
 
 
-def test_certificates_that_clients_see(tmp_path: Path) -> None:
+def test_https_certificates_serve_clients_but_not_peers(tmp_path: Path) -> None:
     made = run(tmp_path, "certs", "--https", "n1=10.0.0.1,n1.example.com", "n2=::1")
     assert (made.status, made.err) == (0, "")
     assert made.out.splitlines()[1:3] == [
@@ -90,7 +90,7 @@ def test_certificates_that_clients_see(tmp_path: Path) -> None:
         (["--https", "https-ca=10.0.0.1"], "invalid node ID"),
     ],
 )
-def test_what_fits_no_certificate_is_told(tmp_path: Path, arguments: list[str], said: str) -> None:
+def test_rejects_invalid_host_arguments(tmp_path: Path, arguments: list[str], said: str) -> None:
     refused = run(tmp_path, "certs", *arguments)
     assert refused.status in (64, 70)
     assert said in refused.err

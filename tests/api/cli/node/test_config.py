@@ -38,16 +38,14 @@ def test_every_option_is_shown_with_its_origin_and_no_secret(
     assert not (tmp_path / "d").exists()
 
 
-def test_programs_get_json(file: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_output_has_values_and_sources(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "check", "--config", file, "--json"]) == 0
     told = json.loads(capsys.readouterr().out)
     assert told["peers"] == {"value": {"n1": "127.0.0.1:7080"}, "from": f"file {file}"}
     assert told["election_timeout_ms"] == {"value": [500, 1000], "from": "default"}
 
 
-def test_what_is_in_the_files_is_judged_as_a_start_would(
-    file: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_validates_key_and_certificate_files(file: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "key").write_text("short")
     for name in ("ca", "pem", "pem.key"):
         (tmp_path / name).write_text("no certificate")
@@ -58,7 +56,7 @@ def test_what_is_in_the_files_is_judged_as_a_start_would(
     assert f"\n  failed to load the CA certificate {tmp_path / 'ca'}: " in told
 
 
-def test_all_options_that_are_wrong_are_told(file: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_reports_every_invalid_option(file: str, capsys: pytest.CaptureFixture[str]) -> None:
     wrong = ["--heartbeat-ms", "0", "--disk-stop-mib", "0", "--id", "n 2"]
     assert main(["config", "check", "--config", file, *wrong]) == EXIT_USAGE
     told = capsys.readouterr().err

@@ -33,7 +33,7 @@ def log_all() -> None:
         logger.exception("a defect", extra={"request_id": "req_1"})
 
 
-def test_for_people(capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_format_has_time_level_and_logger(capsys: pytest.CaptureFixture[str]) -> None:
     log_to_stderr("info")
     log_all()
     first, second, *traceback = capsys.readouterr().err.splitlines()
@@ -43,7 +43,7 @@ def test_for_people(capsys: pytest.CaptureFixture[str]) -> None:
     assert traceback[-1] == "KeyError: 'ü'"
 
 
-def test_for_programs_a_record_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_format_has_one_line_per_record(capsys: pytest.CaptureFixture[str]) -> None:
     log_to_stderr("info", "json")
     log_all()
     first, second = map(json.loads, capsys.readouterr().err.splitlines())
@@ -53,7 +53,7 @@ def test_for_programs_a_record_is_one_line(capsys: pytest.CaptureFixture[str]) -
     assert second["error"].splitlines()[-1] == "KeyError: 'ü'"
 
 
-def test_a_request_is_found_by_the_id_that_its_client_got(tmp_path: Path) -> None:
+def test_request_is_logged_with_its_request_id(tmp_path: Path) -> None:
     options = {"log_level": "debug", "log_format": "json"}
     with Cluster(tmp_path / "cluster", count=1, options=options) as cluster:
         (node,) = cluster.start().nodes

@@ -33,7 +33,7 @@ def test_the_child_dies_when_its_supervisor_is_killed(number: signal.Signals) ->
         assert supervisor.stdout.read() == ""
 
 
-def test_a_parent_that_is_gone_already_is_noticed() -> None:
+def test_detects_a_parent_that_has_already_exited() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", CHILD.replace("signal.pause()", ""), "0"], capture_output=True, text=True, check=True
     )

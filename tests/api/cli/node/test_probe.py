@@ -30,7 +30,7 @@ def probe(node: Node, *flags: str) -> CommandResult:
     return run(node.config_path.parent, "node", "probe", "--config", str(node.config_path), *flags)
 
 
-def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node, tmp_path: Path) -> None:
+def test_probes_liveness_and_readiness_and_sighup_reloads_logging(node: Node, tmp_path: Path) -> None:
     assert probe(node) == CommandResult(
         1, "", f"runstate: n1 at {node.url.removeprefix('http://')}: Connection refused\n"
     )
@@ -60,7 +60,7 @@ def test_it_tells_life_from_readiness_and_a_node_takes_up_how_it_logs(node: Node
 
 
 @pytest.mark.parametrize("seconds", ["-1", "86401"])
-def test_a_wait_has_bounds(node: Node, seconds: str) -> None:
+def test_rejects_a_wait_out_of_range(node: Node, seconds: str) -> None:
     assert probe(node, "--wait", seconds).status == 64
 
 
@@ -75,7 +75,7 @@ def test_a_wait_has_bounds(node: Node, seconds: str) -> None:
         ),
     ],
 )
-def test_only_the_node_itself_says_yes(
+def test_fails_when_another_server_responds(
     node: Node, capsys: pytest.CaptureFixture[str], answer: bytes, said: str
 ) -> None:
     host, _, port = node.url.removeprefix("http://").partition(":")

@@ -51,7 +51,9 @@ def lost(tmp_path: Path) -> Iterator[tuple[Cluster, Space, Node, int]]:
         yield cluster, space, left, generation
 
 
-def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
+def test_sole_survivor_becomes_a_cluster_that_empty_nodes_join(
+    lost: tuple[Cluster, Space, Node, int], tmp_path: Path
+) -> None:
     cluster, space, left, generation = lost
     told = recover(left)
     assert told.status == 64
@@ -105,7 +107,7 @@ def test_the_last_copy_goes_on_and_the_others_join_it(lost: tuple[Cluster, Space
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_an_older_copy_is_told_before_it_is_made_a_cluster(lost: tuple[Cluster, Space, Node, int]) -> None:
+def test_warns_before_recovering_from_outdated_data(lost: tuple[Cluster, Space, Node, int]) -> None:
     _, _, left, _ = lost
     assert "OUTDATED" not in recover(left).out
     directory = open_data_directory(left.data, left.id)
@@ -117,7 +119,7 @@ def test_an_older_copy_is_told_before_it_is_made_a_cluster(lost: tuple[Cluster, 
     assert "(n3 said: from before its start number 4)" in told.out
 
 
-def test_killed_at_every_step_it_goes_on_where_it_was(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
+def test_resumes_after_a_kill_at_every_step(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
     cluster, space, left, _ = lost
     untouched = tmp_path / "untouched"
     shutil.copytree(left.data, untouched)
@@ -144,7 +146,7 @@ def test_killed_at_every_step_it_goes_on_where_it_was(lost: tuple[Cluster, Space
     assert "has a quorum alone, so there is nothing to recover. Start the node" in again.err
 
 
-def test_refused_where_there_is_nothing_to_recover(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
+def test_rejects_a_directory_with_nothing_to_recover(lost: tuple[Cluster, Space, Node, int], tmp_path: Path) -> None:
     """Recovery leaves an empty directory, another node's, one without a WAL and one in use unchanged."""
     cluster, _, left, _ = lost
     before = files(left.data)

@@ -40,7 +40,7 @@ def configured(folder: Path, peers: Mapping[str, str]) -> Path:
     ],
     ids=["another one moved", "it moves itself", "another member", "no address"],
 )
-def test_the_others_are_looked_for_where_they_are_now(
+def test_reloads_only_the_addresses_of_other_peers(
     tmp_path: Path,
     capfd: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,

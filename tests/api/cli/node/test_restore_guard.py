@@ -25,7 +25,7 @@ def test_nothing_is_restored_while_another_node_may_have_data(tmp_path: Path) ->
     ("arguments", "said"),
     [(("file", "--wait", "5"), "--wait needs --if-empty"), (("-", "--if-empty"), "cannot read standard input")],
 )
-def test_flags_that_conflict_are_refused(tmp_path: Path, arguments: tuple[str, ...], said: str) -> None:
+def test_rejects_conflicting_flags(tmp_path: Path, arguments: tuple[str, ...], said: str) -> None:
     ran = run(tmp_path, "restore", *arguments)
     assert ran.status == 64
     assert said in ran.err

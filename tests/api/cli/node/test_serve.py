@@ -23,7 +23,7 @@ def single(tmp_path: Path) -> Cluster:
     return Cluster(tmp_path / "cluster", count=1)
 
 
-def test_it_waits_for_its_bootstrap_and_stops_when_told(single: Cluster) -> None:
+def test_node_waits_for_bootstrap_and_stops_on_sigterm(single: Cluster) -> None:
     with single:
         (node,) = single.nodes
         node.start()
@@ -32,7 +32,7 @@ def test_it_waits_for_its_bootstrap_and_stops_when_told(single: Cluster) -> None
         assert node.program.terminate() == 0
 
 
-def test_it_serves_and_stops_gracefully(single: Cluster) -> None:
+def test_sigterm_stops_a_serving_node_gracefully(single: Cluster) -> None:
     with single:
         (node,) = single.start().nodes
         assert node.program.terminate() == 0
@@ -41,7 +41,7 @@ def test_it_serves_and_stops_gracefully(single: Cluster) -> None:
         assert words.rstrip().endswith("INFO runstate.node: node n1 stopped")
 
 
-def test_a_line_of_the_log_has_time_level_and_logger(single: Cluster) -> None:
+def test_log_lines_have_time_level_and_logger(single: Cluster) -> None:
     with single:
         (node,) = single.start().nodes
         lines = node.program.output().splitlines()
@@ -89,14 +89,14 @@ def test_ctrl_c_stops_a_node_without_a_supervisor(single: Cluster, tmp_path: Pat
             program.close()
 
 
-def test_it_does_not_start_without_its_supervisor(single: Cluster, tmp_path: Path) -> None:
+def test_exits_if_its_supervisor_is_gone(single: Cluster, tmp_path: Path) -> None:
     with single:
         (node,) = single.nodes
         ran = run(tmp_path, "node", "--config", str(node.config_path), "--supervisor", str(os.getpid() + 100_000))
         assert (ran.status, ran.out, ran.err) == (70, "", "")
 
 
-def test_options_that_are_not_right_are_all_told(tmp_path: Path) -> None:
+def test_reports_every_invalid_option(tmp_path: Path) -> None:
     (tmp_path / "node.toml").write_text('id = "n 1"\nlisten = "here"\ndata = "d"\n[peers]\nn1 = "127.0.0.1:1"\n')
     ran = run(tmp_path, "node", "--config", "node.toml", "--heartbeat-ms", "0")
     assert ran.status == 64
@@ -105,7 +105,7 @@ def test_options_that_are_not_right_are_all_told(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"short", b"\xa4" * 20, b"\0" * 20, b"x" * 2_000])
-def test_an_operator_key_that_cannot_be_one_is_told(single: Cluster, tmp_path: Path, content: bytes) -> None:
+def test_reports_an_invalid_operator_key_file(single: Cluster, tmp_path: Path, content: bytes) -> None:
     (tmp_path / "key").write_bytes(content)
     with single:
         ran = run(tmp_path, "node", "--config", str(single.nodes[0].config_path), "--operator-key-file", "key")
@@ -115,7 +115,7 @@ def test_an_operator_key_that_cannot_be_one_is_told(single: Cluster, tmp_path: P
     assert len(ran.err.splitlines()) == 1, ran.err
 
 
-def test_a_taken_port_is_told(single: Cluster, tmp_path: Path) -> None:
+def test_reports_a_port_in_use(single: Cluster, tmp_path: Path) -> None:
     with single, PortBlock() as other, socket.create_server(("127.0.0.1", other.ports[0])):
         taken = f"127.0.0.1:{other.ports[0]}"
         ran = run(tmp_path, "node", "--config", str(single.nodes[0].config_path), "--listen", taken)
@@ -123,7 +123,7 @@ def test_a_taken_port_is_told(single: Cluster, tmp_path: Path) -> None:
         assert f"CRITICAL runstate.node: failed to listen for clients on {taken}" in ran.err
 
 
-def test_a_directory_in_use_is_told(single: Cluster, tmp_path: Path) -> None:
+def test_reports_a_data_directory_in_use(single: Cluster, tmp_path: Path) -> None:
     with single, PortBlock() as other:
         (node,) = single.start().nodes
         listen = f"127.0.0.1:{other.ports[0]}"

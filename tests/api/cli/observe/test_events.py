@@ -5,7 +5,7 @@ import json
 from tests.api.support.cli_space import Space
 
 
-def test_the_latest_with_the_newest_last(space: Space) -> None:
+def test_lists_the_latest_events_oldest_first(space: Space) -> None:
     for number in range(4):
         space.scope(f"r{number}")
     lines = space.run("events", "--limit", "2").out.splitlines()
@@ -14,7 +14,7 @@ def test_the_latest_with_the_newest_last(space: Space) -> None:
     assert [event["payload"]["name"] for event in told] == ["r0", "r1", "r2", "r3"]
 
 
-def test_of_a_run_a_type_and_a_thing(space: Space) -> None:
+def test_filters_by_run_type_and_subject(space: Space) -> None:
     run, other, queue = space.scope("a"), space.scope("b"), space.queue()
     tasks = [space.submit(scope_id, queue) for scope_id in (run, other)]
 
@@ -26,7 +26,7 @@ def test_of_a_run_a_type_and_a_thing(space: Space) -> None:
     assert found("--about", f"task:{tasks[0]}") == [tasks[0]]
 
 
-def test_who_took_over_from_whom(space: Space) -> None:
+def test_takeover_shows_both_holders(space: Space) -> None:
     run = space.scope()
     space.claim(run, "file", "ann")
     space.server.advance(60)
@@ -37,7 +37,7 @@ def test_who_took_over_from_whom(space: Space) -> None:
     assert "previousHolder=ann" in line
 
 
-def test_a_type_that_is_misspelt_is_pointed_out(space: Space) -> None:
+def test_misspelt_type_gets_a_suggestion(space: Space) -> None:
     shown = space.run("events", "--types", "claim.aquired")
     assert shown.status == 0
     assert shown.err.splitlines()[0] == ("runstate: unknown event type 'claim.aquired'; did you mean claim.acquired?")
@@ -52,5 +52,5 @@ def test_money_is_shown_in_major_units(space: Space) -> None:
     assert "Minor" not in shown
 
 
-def test_nothing_is_said(space: Space) -> None:
+def test_reports_when_no_event_matches(space: Space) -> None:
     assert space.run("events", "--types", "task.failed").err == "no matching events found in the retention period\n"

@@ -9,7 +9,7 @@ from runstate_api.cli.observe.explain import ordinal
 from tests.api.support.cli_space import Space
 
 
-def test_a_task_that_lacks_a_slot_and_who_holds_it(space: Space) -> None:
+def test_blocked_task_shows_the_pool_and_its_holders(space: Space) -> None:
     run, queue = space.scope(), space.queue()
     space.do("PUT", "/permits/by-name/gpu", {"units": 2})
     needs = {"pools": [{"name": "gpu", "units": 2}]}
@@ -24,7 +24,7 @@ def test_a_task_that_lacks_a_slot_and_who_holds_it(space: Space) -> None:
     assert json.loads(space.run("explain", second, "--json").out)["reasons"][0]["name"] == "gpu"
 
 
-def test_a_task_that_failed_and_is_tried_again(space: Space) -> None:
+def test_task_awaiting_retry_shows_its_delay_and_last_error(space: Space) -> None:
     run, queue = space.scope(), space.queue(retryDelaySeconds=3600)
     task = space.submit(run, queue)
     work = space.admit(run, queue)
@@ -72,7 +72,7 @@ def test_an_earlier_error_is_not_blamed_for_an_expired_lease(space: Space) -> No
     assert "(shortened; --json prints all of it)" in shown
 
 
-def test_who_waits_for_a_key(space: Space) -> None:
+def test_waiter_shows_its_position_and_the_holders(space: Space) -> None:
     run = space.scope()
     space.do("PUT", "/permits/by-name/gpu", {"units": 1})
     pool = space.do("GET", "/permits")["permits"][0]["id"]
@@ -85,7 +85,7 @@ def test_who_waits_for_a_key(space: Space) -> None:
     assert space.run("explain", waiter).out == "'bob' is no longer waiting for 1 unit of the pool 'gpu': CANCELLED\n"
 
 
-def test_a_run_and_a_queue_by_name(space: Space) -> None:
+def test_explains_a_run_and_a_queue_by_name_or_id(space: Space) -> None:
     run, queue = space.scope("tuesday"), space.queue("review")
     for key in ("one", "two"):
         space.submit(run, queue, key)
@@ -101,7 +101,7 @@ def test_a_run_and_a_queue_by_name(space: Space) -> None:
     assert space.run("explain", queue).out.startswith("The queue 'review' has 1 ready")
 
 
-def test_what_is_not_known(space: Space) -> None:
+def test_unknown_name_or_id_is_an_error(space: Space) -> None:
     refused = space.run("explain", "nope")
     assert (refused.status, refused.out) == (70, "")
     assert refused.err.startswith("runstate: 'nope' not found: pass the ID of a task (tsk_…)")

@@ -7,7 +7,7 @@ from runstate_api.cli.observe.holders import lease_left
 from tests.api.support.cli_space import Space
 
 
-def test_who_holds_what(space: Space) -> None:
+def test_lists_and_filters_holders(space: Space) -> None:
     run, other, queue = space.scope("a"), space.scope("b"), space.queue()
     space.submit(run, queue, "job")
     space.admit(run, queue, "ann")
@@ -21,7 +21,7 @@ def test_who_holds_what(space: Space) -> None:
     assert [row["name"] for row in of_type] == ["job"]
 
 
-def test_nobody_is_said(space: Space) -> None:
+def test_reports_when_there_are_no_holders(space: Space) -> None:
     assert space.run("holders").err == "no holders found\n"
 
 

@@ -13,7 +13,7 @@ def test_a_name_means_the_active_run_before_one_that_has_ended(space: Space) -> 
     assert "'tuesday' is active" in space.run("explain", "tuesday").out
 
 
-def test_a_name_that_could_mean_several_is_refused_with_their_ids(space: Space) -> None:
+def test_ambiguous_name_error_lists_the_ids(space: Space) -> None:
     root = space.scope("root")
     ids = [space.do("POST", "/scopes", {"parentId": root, "name": "part"})["id"] for _ in range(2)]
     refused = space.run("tasks", "--run", "part")
@@ -21,7 +21,7 @@ def test_a_name_that_could_mean_several_is_refused_with_their_ids(space: Space) 
     assert refused.err == f"runstate: 2 active runs are named 'part'; pass one of their IDs: {', '.join(ids)}\n"
 
 
-def test_unknown_names_say_what_there_is(space: Space) -> None:
+def test_unknown_name_error_suggests_alternatives(space: Space) -> None:
     assert space.run("tasks", "--run", "x").err == (
         "runstate: run 'x' not found; list the active runs with `runstate runs`\n"
     )
@@ -31,7 +31,7 @@ def test_unknown_names_say_what_there_is(space: Space) -> None:
 
 
 @pytest.mark.parametrize("limit", ["0", "-1", "many"])
-def test_a_limit_is_a_number(space: Space, limit: str) -> None:
+def test_limit_must_be_a_positive_integer(space: Space, limit: str) -> None:
     with pytest.raises(SystemExit) as ended:
         space.run("tasks", f"--limit={limit}")
     assert ended.value.code == 64

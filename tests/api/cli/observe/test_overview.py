@@ -25,14 +25,14 @@ def seen(**changes: Any) -> Overview:
     return Overview(**{field: changes.get(field, getattr(QUIET, field)) for field in Overview.__struct_fields__})
 
 
-def test_nothing_to_do_is_said() -> None:
+def test_idle_space_shows_no_alerts_or_queues() -> None:
     texts = [text for _, text in render(QUIET)]
     assert texts[0] == "s: no active alerts"
     assert "no queues" in texts
     assert texts[-2:] == ["cluster healthy; tolerates 1 more node failure", "n1 leader, n2 follower 3 behind"]
 
 
-def test_what_needs_a_person_comes_first_with_relative_times() -> None:
+def test_alerts_come_first_with_relative_times() -> None:
     need = {
         "severity": "bad",
         "since": "2030-01-01T11:57:00.000Z",
@@ -42,7 +42,7 @@ def test_what_needs_a_person_comes_first_with_relative_times() -> None:
     assert shown[:2] == [("strong", "s: 2 active alerts"), ("bad", "  3m  'w' has it, for 9s more�[2J")]
 
 
-def test_a_long_sentence_goes_on_below_and_a_table_is_cut() -> None:
+def test_alerts_wrap_and_tables_are_truncated() -> None:
     need = {"severity": "bad", "since": "2030-01-01T11:57:00.000Z", "message": "word " * 12}
     full = seen(attention={"attention": [need], "counts": {"LOST": 1}}, queues=[queue("q" * 100, 1)])
     shown = render(full, 60)
@@ -50,13 +50,13 @@ def test_a_long_sentence_goes_on_below_and_a_table_is_cut() -> None:
     assert max(len(text) for _, text in shown[4:6]) < 80
 
 
-def test_what_nobody_knows_since_when_has_no_age() -> None:
+def test_alert_without_a_start_time_has_no_age() -> None:
     need = {"severity": "warn", "message": "92 % of the budget 'llm' is spent or reserved."}
     shown = render(seen(attention={"attention": [need], "counts": {"BUDGET": 1}}))
     assert shown[1] == ("warn", "      92 % of the budget 'llm' is spent or reserved.")
 
 
-def test_the_longest_section_gives_way_to_the_terminal() -> None:
+def test_longest_section_is_shortened_to_fit_the_terminal() -> None:
     full = seen(queues=[queue(f"q{number}", number) for number in range(30)])
     shown = render(full, 200, 12)
     assert len(shown) == 12

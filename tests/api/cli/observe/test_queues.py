@@ -5,7 +5,7 @@ import json
 from tests.api.support.cli_space import Space
 
 
-def test_what_piles_up_and_why(space: Space) -> None:
+def test_shows_the_backlog_and_its_cause(space: Space) -> None:
     run, queue = space.scope(), space.queue("review")
     space.do("PUT", "/permits/by-name/gpu", {"units": 2})
     for number in range(3):
@@ -19,7 +19,7 @@ def test_what_piles_up_and_why(space: Space) -> None:
     assert (told["name"], told["ready"], told["leased"]) == ("review", 2, 1)
 
 
-def test_no_queue_is_said(space: Space) -> None:
+def test_reports_when_there_are_no_queues(space: Space) -> None:
     assert space.run("queues").err == (
         "no queues found in space tests; a queue is created when a worker or producer first uses it\n"
     )

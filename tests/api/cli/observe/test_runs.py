@@ -5,7 +5,7 @@ import json
 from tests.api.support.cli_space import Space
 
 
-def test_active_runs_by_default_and_others_when_asked(space: Space) -> None:
+def test_lists_active_runs_unless_a_state_is_given(space: Space) -> None:
     first, second = space.scope("first"), space.scope("second")
     space.do("POST", f"/scopes/{first}/cancel", {})
     shown = space.run("runs")
@@ -18,7 +18,7 @@ def test_active_runs_by_default_and_others_when_asked(space: Space) -> None:
     assert [run["id"] for run in everything] == [first, second]
 
 
-def test_those_below_a_run(space: Space) -> None:
+def test_lists_the_children_of_a_run(space: Space) -> None:
     root = space.scope("root")
     child = space.do("POST", "/scopes", {"parentId": root, "name": "child"})["id"]
     for named in ("root", root):
@@ -30,14 +30,14 @@ def test_those_below_a_run(space: Space) -> None:
     )
 
 
-def test_no_run_is_said_in_words_and_json_stays_json(space: Space) -> None:
+def test_empty_result_is_a_message_or_an_empty_json_list(space: Space) -> None:
     shown = space.run("runs")
     assert (shown.status, shown.out) == (0, "")
     assert shown.err.startswith("no active runs found in space tests")
     assert json.loads(space.run("runs", "--json").out) == []
 
 
-def test_the_limit_counts_over_pages_and_is_told(space: Space) -> None:
+def test_reports_when_the_limit_truncates_the_list(space: Space) -> None:
     for number in range(3):
         space.scope(f"r{number}")
     shown = space.run("runs", "--limit", "2")

@@ -5,7 +5,7 @@ import json
 from tests.api.support.cli_space import Space
 
 
-def test_those_that_run_first_then_those_that_wait(space: Space) -> None:
+def test_lists_running_tasks_before_pending_ones(space: Space) -> None:
     run, queue = space.scope(), space.queue()
     tasks = [space.submit(run, queue, f"t{number}") for number in range(3)]
     working = space.admit(run, queue, "ann")
@@ -23,7 +23,7 @@ def test_those_that_run_first_then_those_that_wait(space: Space) -> None:
     assert "handler_error: no" in space.run("tasks", "--state", "failed").out
 
 
-def test_of_a_queue_and_a_run(space: Space) -> None:
+def test_filters_by_queue_and_run(space: Space) -> None:
     first, second, queue, other = space.scope("a"), space.scope("b"), space.queue("q"), space.queue("other")
     wanted = space.submit(first, queue)
     space.submit(second, queue)
@@ -33,6 +33,6 @@ def test_of_a_queue_and_a_run(space: Space) -> None:
     assert len(json.loads(space.run("tasks", "--queue", "q", "--json").out)) == 2
 
 
-def test_none_is_said(space: Space) -> None:
+def test_reports_when_there_are_no_tasks(space: Space) -> None:
     assert space.run("tasks").err == "no unfinished tasks found; use --state all to include every state\n"
     assert space.run("tasks", "--state", "all").err == "no tasks found\n"

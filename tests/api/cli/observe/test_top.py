@@ -65,7 +65,7 @@ def terminal(space: Space) -> Iterator[Terminal]:
         os.close(opened.theirs)
 
 
-def test_it_is_live_and_q_ends_it(space: Space, terminal: Terminal) -> None:
+def test_updates_live_and_quits_on_q(space: Space, terminal: Terminal) -> None:
     terminal.shows(OPEN)
     terminal.shows("no queues")
     space.submit(space.scope(), space.queue("review"))

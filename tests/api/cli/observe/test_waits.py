@@ -5,7 +5,7 @@ import json
 from tests.api.support.cli_space import Space
 
 
-def test_who_waits_for_what_and_who_has_it(space: Space) -> None:
+def test_lists_waiters_with_resources_and_holders(space: Space) -> None:
     run = space.scope()
     pool = space.do("PUT", "/permits/by-name/gpu", {"units": 2})["id"]
     holder = {"scopeId": run, "holder": "ann", "holderSession": "s", "units": 2}
@@ -43,6 +43,6 @@ def test_queued_tasks_count_as_waiting(space: Space) -> None:
     assert [row["mailboxId"] for row in json.loads(space.run("waits", "--type", "queue", "--json").out)] == [queue]
 
 
-def test_nobody_is_said(space: Space) -> None:
+def test_reports_when_there_are_no_waiters(space: Space) -> None:
     assert space.run("waits").err == "no waiters or queued tasks found\n"
     assert space.run("waits", "--type", "claim").err == "no claim waiters found\n"

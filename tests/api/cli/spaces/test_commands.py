@@ -17,7 +17,7 @@ def test_a_space_is_created_and_listed(shared_cluster: Cluster, tmp_path: Path) 
     assert [line.split()[:2] for line in listed.out.splitlines() if line.startswith(space_id)] == [[space_id, "Größe"]]
 
 
-def test_answers_can_be_had_as_json(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_create_and_list_print_json(shared_cluster: Cluster, tmp_path: Path) -> None:
     made = json.loads(run(tmp_path, "space", "create", "j", "--json", *operator_flags(shared_cluster)).out)
     assert made["name"] == "j"
     listed = json.loads(run(tmp_path, "space", "list", "--json", *operator_flags(shared_cluster)).out)
@@ -33,14 +33,14 @@ def test_a_space_is_imported_into_an_organization(shared_cluster: Cluster, tmp_p
     assert [space["organizationId"] for space in listed if space["id"] == moved] == [organization]
 
 
-def test_what_the_cluster_refuses_is_said(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_reports_an_error_response(shared_cluster: Cluster, tmp_path: Path) -> None:
     refused = run(tmp_path, "space", "create", "", *operator_flags(shared_cluster))
     assert refused.status == 70
     assert refused.out == ""
     assert refused.err.startswith("runstate: VALIDATION_FAILED: name")
 
 
-def test_a_wrong_operator_key_is_refused(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_wrong_operator_key_is_rejected_without_showing_it(shared_cluster: Cluster, tmp_path: Path) -> None:
     refused = run(
         tmp_path,
         "space",

@@ -112,7 +112,7 @@ class Interrupted(BaseException):
 
 
 @served
-async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
+async def test_space_round_trips_despite_repeated_interruptions(
     api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill(api)
@@ -155,7 +155,7 @@ async def test_what_is_moved_is_the_same_however_often_it_is_interrupted(
 
 
 @served
-async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api: Api, tmp_path: Path) -> None:
+async def test_run_past_its_deadline_is_skipped_with_its_contents(api: Api, tmp_path: Path) -> None:
     run = await api.run("root", deadline="2030-01-01T00:00:00.000Z")
     child = (await api.call("POST", "/scopes", {"parentId": run}))["id"]
     await api.call("POST", "/timers", {"scopeId": child, "at": FAR})
@@ -170,7 +170,7 @@ async def test_what_has_come_too_late_is_passed_over_with_all_that_is_in_it(api:
 
 
 @served
-async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Path) -> None:
+async def test_invalid_export_is_rejected_with_its_line_number(api: Api, tmp_path: Path) -> None:
     connection, head = Connection((api.url,), OPERATOR_KEY), json.dumps(exported(api, api.space)[0] | {"lines": 2})
     cases = {
         "": "is empty",
@@ -192,7 +192,7 @@ async def test_what_is_no_export_is_refused_with_its_line(api: Api, tmp_path: Pa
 
 
 @served
-async def test_notes_that_a_full_disk_cut_off_are_gone_on_with(api: Api, tmp_path: Path) -> None:
+async def test_import_resumes_from_a_truncated_progress_file(api: Api, tmp_path: Path) -> None:
     run = await api.run()
     for _ in range(3):  # identical except for their IDs
         await api.call("POST", "/timers", {"scopeId": run, "at": FAR})
