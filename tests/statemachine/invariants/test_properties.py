@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
@@ -235,12 +236,14 @@ seeds = st.integers(0, 2**32 - 1)
 unshrunk = settings(phases=[Phase.explicit, Phase.reuse, Phase.generate])
 
 
+@pytest.mark.slow
 @unshrunk
 @given(seeds)
 def test_invariants_hold_under_random_operations(seed: int) -> None:
     happen(seed, steps=40)
 
 
+@pytest.mark.slow
 @unshrunk
 @given(seeds)
 def test_invariants_hold_with_injected_internal_errors(seed: int) -> None:

@@ -60,6 +60,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, most)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_steps")
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(0, 2**32 - 1))

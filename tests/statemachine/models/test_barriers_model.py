@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -239,4 +240,4 @@ class BarriersModel(RuleBasedStateMachine):
                 assert by_epoch[epoch] == meeting.target
 
 
-TestBarriers = BarriersModel.TestCase
+TestBarriers = pytest.mark.slow(BarriersModel.TestCase)

@@ -12,6 +12,7 @@ from fractions import Fraction
 from math import ceil, floor
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -345,4 +346,4 @@ class BudgetsModel(RuleBasedStateMachine):
                 assert one["stale"] == (stale and held.begun_ms + 3_600_000 <= self.now())
 
 
-TestBudgets = BudgetsModel.TestCase
+TestBudgets = pytest.mark.slow(BudgetsModel.TestCase)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -411,4 +412,4 @@ class ClaimsModel(RuleBasedStateMachine):
             assert row["leaseExpiresAt"] == self.until_text(owner.until_ms)
 
 
-TestClaims = ClaimsModel.TestCase
+TestClaims = pytest.mark.slow(ClaimsModel.TestCase)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from itertools import count, permutations
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
@@ -161,4 +162,4 @@ class DeadlockModel(RuleBasedStateMachine):
                 self._send(holder, self._observe(holder))
 
 
-TestDeadlocks = DeadlockModel.TestCase
+TestDeadlocks = pytest.mark.slow(DeadlockModel.TestCase)

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -434,4 +435,4 @@ class GroupsModel(RuleBasedStateMachine):
         )
 
 
-TestGroups = GroupsModel.TestCase
+TestGroups = pytest.mark.slow(GroupsModel.TestCase)

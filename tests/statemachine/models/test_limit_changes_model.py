@@ -6,6 +6,7 @@ the pool must still work, also once it has been deleted.
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
@@ -97,4 +98,4 @@ class LimitChangesModel(RuleBasedStateMachine):
             assert self.driver.ask("tasks.get", task_id=task).status == 200
 
 
-TestLimitChanges = LimitChangesModel.TestCase
+TestLimitChanges = pytest.mark.slow(LimitChangesModel.TestCase)

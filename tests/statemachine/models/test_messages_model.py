@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -486,4 +487,4 @@ def test_long_random_walk_matches_the_model(seed: int) -> None:
     walk(seed, steps=150)
 
 
-TestMessages = MessagesModel.TestCase
+TestMessages = pytest.mark.slow(MessagesModel.TestCase)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -321,4 +322,4 @@ class OnceModel(RuleBasedStateMachine):
                 assert (answer["state"], answer["result" if state == "DONE" else "lastError"]) == (state, content)
 
 
-TestOnce = OnceModel.TestCase
+TestOnce = pytest.mark.slow(OnceModel.TestCase)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -489,4 +490,4 @@ class PoolsModel(RuleBasedStateMachine):
         assert seen["expiresAt"] == self.until_text(place.due_ms())
 
 
-TestPools = PoolsModel.TestCase
+TestPools = pytest.mark.slow(PoolsModel.TestCase)

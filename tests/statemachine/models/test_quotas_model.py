@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Any
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -313,4 +314,4 @@ class QuotasModel(RuleBasedStateMachine):
                     yield range(start_ms, end_ms + 1), quota.limit + filled
 
 
-TestQuotas = QuotasModel.TestCase
+TestQuotas = pytest.mark.slow(QuotasModel.TestCase)

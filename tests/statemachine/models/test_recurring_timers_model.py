@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -254,4 +255,4 @@ class RecurringTimersModel(RuleBasedStateMachine):
             assert found[timer] == len(times), timer
 
 
-TestRecurringTimers = RecurringTimersModel.TestCase
+TestRecurringTimers = pytest.mark.slow(RecurringTimersModel.TestCase)

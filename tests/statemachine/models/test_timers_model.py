@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -264,4 +265,4 @@ class TimersModel(RuleBasedStateMachine):
                 assert event.scope_id not in ended
 
 
-TestTimers = TimersModel.TestCase
+TestTimers = pytest.mark.slow(TimersModel.TestCase)
