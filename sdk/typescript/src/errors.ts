@@ -1,6 +1,8 @@
-/** The error classes. Every error that the SDK throws, except an abort signal's reason, extends `RunstateError`. */
-
-import type { Job } from './verbs/queues/jobs.js';
+/**
+ * The error classes. Every error that the SDK throws, except an abort signal's reason, extends `RunstateError`.
+ *
+ * `TaskFailedError` refers to its job, so it is defined beside `Job`.
+ */
 
 // OPERATIONS_EXHAUSTED is omitted because it clears only at the start of the next month.
 const RETRYABLE_CODES = new Set([
@@ -193,49 +195,6 @@ export class OnceFailedError extends RunstateError {
   constructor(message: string, attempts: number, fields?: ErrorFields) {
     super(message, fields);
     this.attempts = attempts;
-  }
-}
-
-/** The optional fields of a `TaskFailedError`. */
-export interface TaskFailedFields<I = unknown, R = unknown> extends ErrorFields {
-  jobId?: string;
-  reason?: string;
-  job?: Job<R>;
-  input?: I;
-  label?: string;
-  attempts?: number;
-  traceback?: string;
-}
-
-/** A job failed, or a `gather` cannot get enough results. */
-export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
-  protected static override readonly defaults = { name: 'TaskFailedError', code: 'TASK_FAILED' };
-  declare name: 'TaskFailedError';
-
-  /** The ID of the failed job, if the error is about one. */
-  readonly jobId: string | undefined;
-  /** Why it failed. */
-  readonly reason: string;
-  /** The job, whose `retry` method runs it again. */
-  readonly job: Job<R> | undefined;
-  /** The job's input, if the cluster has kept it. */
-  readonly input: I | undefined;
-  /** A short, readable form of the input. */
-  readonly label: string | undefined;
-  /** The number of attempts that the job used. */
-  readonly attempts: number;
-  /** The worker's stack trace of the last error. */
-  readonly traceback: string | undefined;
-
-  constructor(message: string, fields: TaskFailedFields<I, R> = {}) {
-    super(message, fields);
-    this.jobId = fields.jobId;
-    this.reason = fields.reason ?? message;
-    this.job = fields.job;
-    this.input = fields.input;
-    this.label = fields.label;
-    this.attempts = fields.attempts ?? 0;
-    this.traceback = fields.traceback;
   }
 }
 

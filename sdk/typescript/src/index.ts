@@ -45,7 +45,7 @@ export type { BudgetOptions } from './verbs/budget.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, OptionalBudget, SlotsDeclaration } from './verbs/declarations.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
-export { Job, type ResultOptions } from './verbs/queues/jobs.js';
+export { Job, type ResultOptions, TaskFailedError, type TaskFailedFields } from './verbs/queues/jobs.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queues.js';
 export type { UnitsOption } from './verbs/queues/requirements.js';

@@ -31,8 +31,9 @@ test('the exported classes have the base classes and default codes of the fixtur
 });
 
 test('names and stack traces survive minification', async () => {
-  const entryPoints = [fileURLToPath(new URL('../dist/errors.js', import.meta.url))];
-  const { outputFiles } = await build({ entryPoints, bundle: true, minify: true, format: 'esm', write: false });
+  const entryPoints = [fileURLToPath(new URL('../dist/index.js', import.meta.url))];
+  const options = { bundle: true, minify: true, format: 'esm', platform: 'node', packages: 'external', write: false };
+  const { outputFiles } = await build({ entryPoints, ...options });
   const minified = await import(`data:text/javascript,${encodeURIComponent(outputFiles[0].text)}`);
   assert.notEqual(minified.ConflictError.name, 'ConflictError');
   for (const [name] of [['RunstateError'], ...cases('errors', 'classes')]) {

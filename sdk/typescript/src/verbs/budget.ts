@@ -12,8 +12,9 @@ import type { HoldRequest, ResourceHold } from '../operations/holds.js';
 import type { Space } from '../session/space.js';
 import { alreadyDeclared, declare, declaredBudget, type OptionalBudget, withDeclared } from './declarations.js';
 import { holdDeclared, holdStep, type Named } from './holds.js';
+import type { Hold } from './plan.js';
 import type { Run } from './run.js';
-import { billed, checkFunction, type Hold, perCall, type PerCall, wrap } from './wrapper.js';
+import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
 export interface BudgetOptions<This = unknown, Args extends unknown[] = unknown[], R = unknown>
   extends OptionalBudget, Abortable {

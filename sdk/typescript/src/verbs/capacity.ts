@@ -24,8 +24,9 @@ import {
   withDeclared,
 } from './declarations.js';
 import { holdDeclared, holdStep } from './holds.js';
+import type { Hold } from './plan.js';
 import type { Run } from './run.js';
-import { billed, checkFunction, type Hold, perCall, type PerCall, wrap } from './wrapper.js';
+import { billed, checkFunction, perCall, type PerCall, wrap } from './wrapper.js';
 
 const TIMEOUT_MS = 60_000;
 

@@ -8,8 +8,7 @@ import { type Kind, type SettingsOf, uncache } from '../operations/lookup.js';
 import { clamp } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { declare } from './declarations.js';
-import type { Step } from './stack.js';
-import type { Hold } from './wrapper.js';
+import type { Hold, Step } from './plan.js';
 
 export interface Named<K extends Kind> {
   name: string;

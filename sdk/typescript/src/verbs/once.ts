@@ -25,9 +25,9 @@ import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
 import { checkAttempts, leaseSeconds } from './declarations.js';
+import type { Begun, Hold, Step } from './plan.js';
 import type { Run } from './run.js';
-import type { Step } from './stack.js';
-import { type Begun, checkFunction, type Hold, splitSignal, wrap } from './wrapper.js';
+import { checkFunction, splitSignal, wrap } from './wrapper.js';
 
 const RETRY_MS = 1000;
 // A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last

@@ -8,39 +8,17 @@
 
 import { mayHaveApplied } from '../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
-import type { Overtime } from '../operations/acquire.js';
 import { createOrUndo } from '../operations/background-retry.js';
 import type { Call } from '../operations/call.js';
 import { MergedEnding, STEPS_MAX } from '../operations/endings.js';
-import { type Instant, instant, startIoTimer } from '../runtime/clock.js';
+import { instant, startIoTimer } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
-import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
+import type { Begun, Hold, Plan, Site, Step, Verb } from './plan.js';
 import type { Run } from './run.js';
-import type { Begun, Hold, Plan, Verb } from './wrapper.js';
 
 const SKIPS_MAX = 32;
-
-/** Where a call begins. `space` is pinned, and at feature level 2. */
-export interface Site {
-  space: Space;
-  scopeId: string;
-  signal: AbortSignal | undefined;
-}
-
-/** One wrapper's part of a merged request. */
-export interface Step {
-  request: Wire<'BeginStep'>;
-  /** Ends the request if this is its first step, as it would end the wrapper's own. */
-  overtime?: Overtime | undefined;
-  /** Takes over what was granted. If this throws, it also gives that back. */
-  adopt(granted: Wire<'BegunStep'>, sentAt: Instant): Hold | Promise<Hold>;
-  /** Gives back a grant that was not adopted. */
-  undo?(granted: Wire<'BegunStep'>): Promise<void>;
-  /** Continues with the state of a `once` key that was not acquired. */
-  resume?(found: Wire<'OnceAcquired'>): Promise<Begun>;
-}
 
 /** A wrapper's place in its stack. All its calls share it. */
 export class Layer {

@@ -8,28 +8,15 @@ import type { Lease } from '../leases/lease.js';
 import { type Bill, reportingTo } from '../operations/bills.js';
 import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
 import { holding } from '../operations/deadlocks/tracking.js';
-import { ALONE, type Ending } from '../operations/endings.js';
+import { ALONE } from '../operations/endings.js';
 import { withController } from '../runtime/signals.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
+import type { Begin, Hold, Verb } from './plan.js';
 import type { Run } from './run.js';
-import { Layer, type Site, Stack, type Step } from './stack.js';
+import { Layer, Stack } from './stack.js';
 
 /** A value, or a function that computes it from the arguments of a call. */
 export type PerCall<T, This, Args extends unknown[]> = T | ((this: This, ...args: Args) => T);
-
-/** What a verb holds during one call. Exactly one of `end` and `fail` follows. */
-export interface Hold {
-  lease?: Lease;
-  bills?: readonly Bill[];
-  attempt?: number;
-  key?: string;
-  /** Whether `end` stores the result for other callers. */
-  shares?: boolean;
-  /** Handles the function's result, and returns the value that the caller receives. */
-  end?: ((value: unknown, ending: Ending) => Promise<unknown>) | undefined;
-  /** Handles an error, which the caller receives unless this throws. The function may never have started. */
-  fail?(error: unknown, ending: Ending): Promise<void>;
-}
 
 /** Returns the hold of a verb that pays one bill when the call ends. */
 export function billed(bill: Bill): Hold {
@@ -42,19 +29,6 @@ export function billed(bill: Bill): Hold {
     },
     fail: (error, ending) => bill.payError(error, ending),
   };
-}
-
-/** What a call has acquired, or a result that makes the call unnecessary. */
-export type Begun = Hold | { stored: unknown };
-
-/** Acquires what a call needs. `signal` ends its waits. */
-export type Begin = (signal: AbortSignal | undefined) => Promise<Begun>;
-
-/** The two ways in which a verb can begin one call. */
-export interface Plan {
-  begin: Begin;
-  /** Returns its part of a merged request, or `undefined` if its resource must be declared first. */
-  step(site: Site): Step | undefined | Promise<Step | undefined>;
 }
 
 /** Throws `ConfigError` unless `fn` is a function that has finished its work when its promise resolves. */
@@ -83,19 +57,6 @@ export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; r
   if (!isPlainObject(last)) return { signal, rest: args };
   const others = { ...last, signal: undefined };
   return { signal, rest: Object.values(others).some((value) => value !== undefined) ? [...before, others] : before };
-}
-
-export interface Verb {
-  /** Ends the waits of every call. */
-  signal: AbortSignal | undefined;
-  /** Changes the arguments before anything else sees them. */
-  adapt?(args: unknown[]): unknown[];
-  /** Whether `prepare` ignores the arguments and runs no user code, so that an outer wrapper can call it early. */
-  constant?: boolean;
-  /** Whether `end` and `fail` can change the outcome. Outer wrappers must wait for them, so a new stack starts here. */
-  decidesOutcome?: boolean;
-  /** Validates the arguments of a call, synchronously. */
-  prepare(call: Call, receiver: unknown, args: unknown[]): Plan;
 }
 
 type Entry = (call: Call, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;

@@ -22,7 +22,8 @@ import type { Address } from './jobs.js';
 import type { QueueDefinition } from './queues.js';
 import type { BudgetRequirement } from './requirements.js';
 import { delayField } from './retries.js';
-import { type Hold, runCall } from '../wrapper.js';
+import type { Hold } from '../plan.js';
+import { runCall } from '../wrapper.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
 

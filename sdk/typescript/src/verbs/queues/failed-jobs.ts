@@ -1,9 +1,8 @@
 /** Lists and retries the failed jobs of a queue, in a run and its descendants. */
 
-import { TaskFailedError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { Space } from '../../session/space.js';
-import { type Address, jobError } from './jobs.js';
+import { type Address, jobError, TaskFailedError } from './jobs.js';
 
 const PAGE_SIZE = 32; // also the number of concurrent reads
 

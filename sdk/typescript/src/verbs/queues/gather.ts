@@ -2,7 +2,7 @@
 
 import { type Abortable, checkCallback, checkCount, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError, TaskFailedError, TimeoutError } from '../../errors.js';
+import { ConfigError, TimeoutError } from '../../errors.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/queues/deliveries.js';
@@ -12,7 +12,7 @@ import { abortable, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
 import { GatherGroup } from './gather-group.js';
-import { type Address, Job, jobError, jobResult, type JobRequest } from './jobs.js';
+import { type Address, Job, jobError, jobResult, type JobRequest, TaskFailedError } from './jobs.js';
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {

@@ -6,7 +6,7 @@
 
 import { type Abortable, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { StoppedError, TaskFailedError, TimeoutError } from '../../errors.js';
+import { type ErrorFields, RunstateError, StoppedError, TimeoutError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/queues/deliveries.js';
@@ -117,6 +117,49 @@ export class Job<R = unknown> {
       if (task.retriedAs === undefined) return task;
       this.id = task.retriedAs;
     }
+  }
+}
+
+/** The optional fields of a `TaskFailedError`. */
+export interface TaskFailedFields<I = unknown, R = unknown> extends ErrorFields {
+  jobId?: string;
+  reason?: string;
+  job?: Job<R>;
+  input?: I;
+  label?: string;
+  attempts?: number;
+  traceback?: string;
+}
+
+/** A job failed, or a `gather` cannot get enough results. */
+export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
+  protected static override readonly defaults = { name: 'TaskFailedError', code: 'TASK_FAILED' };
+  declare name: 'TaskFailedError';
+
+  /** The ID of the failed job, if the error is about one. */
+  readonly jobId: string | undefined;
+  /** Why it failed. */
+  readonly reason: string;
+  /** The job, whose `retry` method runs it again. */
+  readonly job: Job<R> | undefined;
+  /** The job's input, if the cluster has kept it. */
+  readonly input: I | undefined;
+  /** A short, readable form of the input. */
+  readonly label: string | undefined;
+  /** The number of attempts that the job used. */
+  readonly attempts: number;
+  /** The worker's stack trace of the last error. */
+  readonly traceback: string | undefined;
+
+  constructor(message: string, fields: TaskFailedFields<I, R> = {}) {
+    super(message, fields);
+    this.jobId = fields.jobId;
+    this.reason = fields.reason ?? message;
+    this.job = fields.job;
+    this.input = fields.input;
+    this.label = fields.label;
+    this.attempts = fields.attempts ?? 0;
+    this.traceback = fields.traceback;
   }
 }
 

@@ -7,7 +7,7 @@
 
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError, type TaskFailedError } from '../../errors.js';
+import { ConfigError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
@@ -17,7 +17,7 @@ import type { Session } from '../../session/session.js';
 import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
 import { listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
-import { type Address, Job, jobFields, type JobRequest, type ResultOptions } from './jobs.js';
+import { type Address, Job, jobFields, type JobRequest, type ResultOptions, type TaskFailedError } from './jobs.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, delayMs, type RetryOptions, RetryPolicy } from './retries.js';
 import type { Run } from '../run.js';
