@@ -18,8 +18,8 @@ from typing import Any
 import psutil
 
 from chaos.checks.coverage import check_segments
+from chaos.harness.local_cluster import BenchCluster, local_cluster
 from chaos.soak_traffic import repeat_calls, send_traffic
-from ops.bench.cluster import BenchCluster, local_cluster
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 

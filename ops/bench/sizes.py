@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import psutil
 import uvloop
 
+from chaos.harness.local_cluster import BenchCluster, local_cluster
 from ops.bench import workloads
-from ops.bench.cluster import BenchCluster, local_cluster
 from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.load import Client, Operation
 from ops.bench.http_client import SpaceConnection

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from chaos.harness.http import call
-from ops.bench.cluster import BenchCluster, Node
+from chaos.harness.local_cluster import BenchCluster, Node
 from ops.bench.framework.load import Client, Operation, UnexpectedResponse
 from ops.bench.http_client import SpaceConnection
 

@@ -14,9 +14,9 @@ import psutil
 import uvloop
 
 from chaos.harness.http import call
+from chaos.harness.local_cluster import BenchCluster, deployed_election_timeout_ms, local_cluster
 from ops.bench.agents.agent import Shared, Timing
 from ops.bench.agents.swarm import Call, Swarm, connected_swarm
-from ops.bench.cluster import BenchCluster, deployed_election_timeout_ms, local_cluster
 from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.rounds import Bench

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from ops.bench.cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import BenchCluster, local_cluster
 from ops.bench.jobs.processes import caller_and_worker
 from ops.bench.jobs.workload import Workload
 from ops.bench.peers.postgres import postgres_server

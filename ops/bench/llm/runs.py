@@ -12,8 +12,8 @@ from decimal import Decimal
 import msgspec
 
 import runstate
+from chaos.harness.local_cluster import local_cluster
 from chaos.testbed.llm_provider import Behavior, Provider
-from ops.bench.cluster import local_cluster
 from ops.bench.framework.paths import ROOT
 from ops.bench.llm.results import Ledger, Metered, Traffic
 from ops.bench.llm.workload import METER, Assignment, ProcessReport, Workload

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from chaos.harness.builds import ROOT, baseline_commit, tree_environ, unpack_baseline
-from ops.bench.cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import BenchCluster, local_cluster
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.paths import scratch_directory
 from ops.bench.framework.rounds import OURS, Bench

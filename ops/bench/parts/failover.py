@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 
 import uvloop
 
+from chaos.harness.local_cluster import deployed_election_timeout_ms, local_cluster
 from ops.bench import workloads
-from ops.bench.cluster import deployed_election_timeout_ms, local_cluster
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.load import Operation
 from ops.bench.framework.rounds import OURS, Bench

@@ -1,7 +1,7 @@
 """Compare the HTTP API's task queue with queues in PostgreSQL and Redis."""
 
+from chaos.harness.local_cluster import local_cluster
 from ops.bench import workloads
-from ops.bench.cluster import local_cluster
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.load import Load
 from ops.bench.framework.rounds import OURS, Bench
