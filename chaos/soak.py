@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 
 from chaos.checks.coverage import check_segments
-from chaos.harness.local_cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.soak_traffic import repeat_calls, send_traffic
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
@@ -35,7 +35,7 @@ REQUIRED_OPERATIONS = (
 )
 
 
-def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
+def _create_space(cluster: LocalCluster, name: str) -> dict[str, Any]:
     """Create a space with a key, and return the options of its client."""
     operator = Connection(tuple(node.url for node in cluster.nodes), cluster.operator_key)
     space_id = operator_call(operator, "POST", "/admin/v1/spaces", {"name": name})["id"]
@@ -43,7 +43,7 @@ def _create_space(cluster: BenchCluster, name: str) -> dict[str, Any]:
     return {"api_key": key, "space_id": space_id, "endpoints": operator.endpoints}
 
 
-def _responses(cluster: BenchCluster) -> Iterator[tuple[dict[str, str], int]]:
+def _responses(cluster: LocalCluster) -> Iterator[tuple[dict[str, str], int]]:
     """Yield the labels and counts of the nodes' responses, which include the errors that the SDK retried."""
     for node in cluster.nodes:
         for sample in node.samples("runstate_requests_total"):
@@ -59,7 +59,7 @@ def check_operations(successes: Mapping[str, int]) -> Iterator[str]:
         yield f"{reads} results were read one by one, instead of arriving with watch events"
 
 
-def _check_known_results(cluster: BenchCluster, options: dict[str, Any], questions: list[int]) -> Iterator[str]:
+def _check_known_results(cluster: LocalCluster, options: dict[str, Any], questions: list[int]) -> Iterator[str]:
     """Repeat the first calls on the idle cluster. Only the new client's setup may reach the log."""
     before = cluster.metric("runstate_raft_operations_proposed_total")
     yield from repeat_calls(options, questions)
@@ -67,7 +67,7 @@ def _check_known_results(cluster: BenchCluster, options: dict[str, Any], questio
         yield f"{len(questions)} calls with known results added {logged:.0f} operations to the log"
 
 
-def soak(cluster: BenchCluster, seconds: float) -> list[str]:
+def soak(cluster: LocalCluster, seconds: float) -> list[str]:
     """Send the traffic, print progress and totals, and return the problems found."""
     problems: list[str] = []
     pids = cluster.pids()

@@ -1,4 +1,4 @@
-"""Start the cluster to benchmark with `runstate up`, with durable storage on a real disk."""
+"""Start a cluster with `runstate up`, with durable storage on a real disk, for the soak test and the benchmarks."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ from prometheus_client.samples import Sample
 from chaos.harness.builds import ROOT, cli_module, tree_environ
 from chaos.harness.http import read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock
-from ops.bench.framework.paths import scratch_directory
+from chaos.harness.scratch import scratch_directory
 from runstate_api.cli.client.env_file import API_KEY, SPACE_ID, read_environment_file
 from runstate_cluster.config.node_config import NodeConfig
 
@@ -50,7 +50,7 @@ class Node:
         return [sample for family in families for sample in family.samples if sample.name == name]
 
 
-class BenchCluster:
+class LocalCluster:
     """A running `runstate up`, with its nodes, an API key, the operator key and a space.
 
     Attributes:
@@ -121,7 +121,7 @@ def deployed_election_timeout_ms() -> tuple[int, int]:
 
 
 @contextmanager
-def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None) -> Iterator[BenchCluster]:
+def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None) -> Iterator[LocalCluster]:
     """Start a cluster in a new directory, and remove both on exit.
 
     Args:
@@ -142,7 +142,7 @@ def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | No
                 env=tree_environ(tree) | overrides,
             )
         try:
-            yield BenchCluster(process, data, [Node(HOST, port + number) for number in range(nodes)])
+            yield LocalCluster(process, data, [Node(HOST, port + number) for number in range(nodes)])
         finally:
             process.terminate()
             try:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import psutil
 import uvloop
 
-from chaos.harness.local_cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import LocalCluster, local_cluster
 from ops.bench import workloads
 from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.load import Client, Operation
@@ -76,7 +76,7 @@ class _Usage:
     cpu: float
 
     @classmethod
-    def read(cls, cluster: BenchCluster, pid: int) -> "_Usage":
+    def read(cls, cluster: LocalCluster, pid: int) -> "_Usage":
         process = psutil.Process(pid)
         (directory,) = (path for path in cluster.data.glob("n*/data") if (path / "lock").read_text() == str(pid))
         disk = sum(512 * file.stat().st_blocks for file in directory.glob("image/*/*"))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from chaos.harness.http import call
-from chaos.harness.local_cluster import BenchCluster, Node
+from chaos.harness.local_cluster import LocalCluster, Node
 from ops.bench.framework.load import Client, Operation, UnexpectedResponse
 from ops.bench.http_client import SpaceConnection
 
@@ -19,12 +19,12 @@ LEASE_SECONDS = 60
 class Target:
     """A cluster, with the run and the queue that the workloads use."""
 
-    cluster: BenchCluster
+    cluster: LocalCluster
     scope_id: str
     mailbox_id: str
 
     @classmethod
-    def create(cls, cluster: BenchCluster) -> "Target":
+    def create(cls, cluster: LocalCluster) -> "Target":
         def put(path: str) -> str:
             return str(call(cluster.nodes[0].url, "PUT", cluster.space_path + path, {}, key=cluster.api_key).body["id"])
 

@@ -14,7 +14,7 @@ import psutil
 import uvloop
 
 from chaos.harness.http import call
-from chaos.harness.local_cluster import BenchCluster, deployed_election_timeout_ms, local_cluster
+from chaos.harness.local_cluster import LocalCluster, deployed_election_timeout_ms, local_cluster
 from ops.bench.agents.agent import Shared, Timing
 from ops.bench.agents.swarm import Call, Swarm, connected_swarm
 from ops.bench.framework.cpu import cpu_seconds
@@ -55,7 +55,7 @@ def measure(bench: Bench) -> list[Figure]:
     shortest, longest = deployed_election_timeout_ms()
     # Real agents have many addresses, but these share one.
     options = {"election_timeout_ms": f"{shortest},{longest}", "connections_of_address": "0"}
-    experiments: list[Callable[[BenchCluster, Plan], Coroutine[Any, Any, list[Figure]]]] = [_raise_rate, _kill_leader]
+    experiments: list[Callable[[LocalCluster, Plan], Coroutine[Any, Any, list[Figure]]]] = [_raise_rate, _kill_leader]
     bench.sample_control(_CONTROL_SAMPLES)
     for experiment in experiments:
         with local_cluster(3, options=options) as cluster:
@@ -104,7 +104,7 @@ class Step:
         ]
 
 
-async def _raise_rate(cluster: BenchCluster, plan: Plan) -> list[Figure]:
+async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
     rates, empty_memory = iter(plan.calls_per_minute), _memory(cluster.leader_pid())
     async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
         steps = [idle := await _run_step(cluster, swarm, plan, 0)]
@@ -137,7 +137,7 @@ async def _raise_rate(cluster: BenchCluster, plan: Plan) -> list[Figure]:
     return figures + [figure for step in steps for figure in step.figures()]
 
 
-async def _run_step(cluster: BenchCluster, swarm: Swarm, plan: Plan, calls_per_minute: float) -> Step:
+async def _run_step(cluster: LocalCluster, swarm: Swarm, plan: Plan, calls_per_minute: float) -> Step:
     tally, rate = swarm.tally, plan.rate(calls_per_minute)
     errors, lost_leases = tally.errors.total(), tally.lost_leases
     term, node, leader = await asyncio.to_thread(lambda: (_term(cluster), cluster.leader(), cluster.leader_pid()))
@@ -168,7 +168,7 @@ async def _run_step(cluster: BenchCluster, swarm: Swarm, plan: Plan, calls_per_m
     return step
 
 
-async def _kill_leader(cluster: BenchCluster, plan: Plan) -> list[Figure]:
+async def _kill_leader(cluster: LocalCluster, plan: Plan) -> list[Figure]:
     rate = plan.rate(plan.calls_per_minute[0])
     async with connected_swarm(_shared(cluster), plan.agents, plan.timing) as swarm:
         await swarm.call(rate, plan.step_seconds / 4)
@@ -215,16 +215,16 @@ def _figure(label: str, unit: str, value: float, **fields: Any) -> Figure:
     return Figure(label, unit, [float(f"{value:.5g}")], **fields)
 
 
-def _shared(cluster: BenchCluster) -> Shared:
+def _shared(cluster: LocalCluster) -> Shared:
     return Shared.create([node.url for node in cluster.nodes], cluster.space_path, cluster.api_key)
 
 
-def _term(cluster: BenchCluster) -> int:
+def _term(cluster: LocalCluster) -> int:
     """Return the highest Raft term. Unlike a readiness probe, this waits for an overloaded node."""
     return max(int(cluster.metric("runstate_raft_term", [node])) for node in cluster.nodes)
 
 
-def _records(cluster: BenchCluster) -> int:
+def _records(cluster: LocalCluster) -> int:
     """Return the number of records that count against the space's limit."""
     (space,) = call(cluster.leader().url, "GET", "/admin/v1/spaces", key=cluster.operator_key).body["spaces"]
     return int(space["records"])

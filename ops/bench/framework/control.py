@@ -8,7 +8,7 @@ import statistics
 import time
 from collections.abc import Sequence
 
-from ops.bench.framework.paths import scratch_directory
+from chaos.harness.scratch import scratch_directory
 
 # An idle virtual machine on a shared host can alternate between two speeds that differ by a factor of 1.7.
 MAX_DRIFT = 2.0

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from ops.bench.framework.paths import ROOT, scratch_directory
+from chaos.harness.scratch import scratch_directory
+from ops.bench.framework.paths import ROOT
 
 _SYNCS = 200
 _MEASURED_SOURCES = ("statemachine", "cluster", "api", "sdk", "ops/bench")

@@ -1,18 +1,6 @@
-"""Where the benchmarks keep their data and publish their figures."""
+"""Where the benchmarks publish their figures."""
 
-import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 PUBLISHED = ROOT / "ops/docs/figures"
-
-
-@contextmanager
-def scratch_directory(name: str) -> Iterator[Path]:
-    """Create a temporary directory below `build/`. The system's own may be in memory, where fsync is free."""
-    build = ROOT / "build"
-    build.mkdir(exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=f"{name}-", dir=build) as directory:
-        yield Path(directory)

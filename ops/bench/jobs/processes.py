@@ -14,7 +14,8 @@ from typing import Any
 
 import psutil
 
-from ops.bench.framework.paths import ROOT, scratch_directory
+from chaos.harness.scratch import scratch_directory
+from ops.bench.framework.paths import ROOT
 
 _REPLY_SECONDS = 300.0
 _CHECK_SECONDS = 0.5

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from chaos.harness.local_cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import LocalCluster, local_cluster
 from ops.bench.jobs.processes import caller_and_worker
 from ops.bench.jobs.workload import Workload
 from ops.bench.peers.postgres import postgres_server
@@ -70,7 +70,7 @@ def _measure_peer(workload: Workload, commands: Sequence[str], sizes: Sizes) -> 
 
 
 @contextmanager
-def _runstate() -> Iterator[tuple[BenchCluster, Workload]]:
+def _runstate() -> Iterator[tuple[LocalCluster, Workload]]:
     with (
         local_cluster(3) as cluster,
         caller_and_worker("with_runstate", environment=cluster.environment) as (caller, worker),
@@ -78,7 +78,7 @@ def _runstate() -> Iterator[tuple[BenchCluster, Workload]]:
         yield cluster, Workload(cluster.pids(), caller, worker, _OUR_SETTLE_SECONDS)
 
 
-def _read_counters(cluster: BenchCluster, workload: Workload) -> dict[str, float]:
+def _read_counters(cluster: LocalCluster, workload: Workload) -> dict[str, float]:
     leader = [cluster.leader()]
     return {
         "requests": sum(program.ask("count_requests").result for program in (workload.caller, workload.worker)),

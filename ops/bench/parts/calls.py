@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 from chaos.harness.builds import ROOT, baseline_commit, tree_environ, unpack_baseline
-from chaos.harness.local_cluster import BenchCluster, local_cluster
+from chaos.harness.local_cluster import LocalCluster, local_cluster
+from chaos.harness.scratch import scratch_directory
 from ops.bench.framework.figures import Figure
-from ops.bench.framework.paths import scratch_directory
 from ops.bench.framework.rounds import OURS, Bench
 
 # Labels by the case's name in `caller.py`.
@@ -55,7 +55,7 @@ def measure(bench: Bench) -> list[Figure]:
 class _Caller:
     """A cluster and a running `caller.py` of the same build."""
 
-    cluster: BenchCluster
+    cluster: LocalCluster
     process: "subprocess.Popen[str]"
 
     def turn(self, case: str, calls: int) -> dict[str, float]:

@@ -12,9 +12,9 @@ import psutil
 
 from chaos.harness.builds import ROOT, baseline_commit, cli_module, unpack_baseline
 from chaos.harness.cluster import Cluster
+from chaos.harness.scratch import scratch_directory
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.load import UnexpectedResponse
-from ops.bench.framework.paths import scratch_directory
 from ops.bench.framework.rounds import OURS, Bench
 from ops.bench.parts.finished_data import API_KEY, Written, write_finished_tasks
 from ops.bench.workloads import PAYLOAD

@@ -12,8 +12,8 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 
 from chaos.harness.ports import PortBlock
+from chaos.harness.scratch import scratch_directory
 from ops.bench.framework.load import Client, Operation, UnexpectedResponse
-from ops.bench.framework.paths import scratch_directory
 from ops.bench.peers.grpc_client import GrpcConnection, decode, encode
 from ops.bench.peers.programs import program, program_version
 

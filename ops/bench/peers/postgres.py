@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.harness.ports import PortBlock
-from ops.bench.framework.paths import scratch_directory
+from chaos.harness.scratch import scratch_directory
 from ops.bench.peers.programs import program, program_version
 
 _READY_SECONDS = 30.0

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from chaos.harness.ports import PortBlock
-from ops.bench.framework.paths import scratch_directory
+from chaos.harness.scratch import scratch_directory
 from ops.bench.peers.programs import program, program_version
 
 _READY_SECONDS = 10.0
