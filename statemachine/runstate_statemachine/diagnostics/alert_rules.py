@@ -206,13 +206,13 @@ def scan_resources(view: View, recent: RecentEvents) -> Iterator[Finding]:
         yield Finding("BARRIER", last.at_ms, barrier.id, partial(_barrier_alert, view, barrier, last.at_ms))
 
 
-def check_head_waiter(view: View, kind: str, line: str) -> Iterator[Finding]:
+def check_head_waiter(view: View, kind: str, queue_id: str) -> Iterator[Finding]:
     """Yield a finding if the first waiter of a queue is starved."""
-    first = view.rows(WAITERS).first(UNSIGNALLED, (kind, line))
+    first = view.rows(WAITERS).first(UNSIGNALLED, (kind, queue_id))
     if first is None:
         return
     if not wait_queue.is_waiting(view, first):
-        first = wait_queue.head(view, kind, line, unsignalled=True)
+        first = wait_queue.head(view, kind, queue_id, unsignalled=True)
     if first is None or view.read_now_ms - first.since_ms < WAITER_STARVED_MS:
         return
     if waiters.blocked_at(view, first).id == first.id:  # otherwise, the resource that blocks this hold has the alert
@@ -237,12 +237,12 @@ def _starved_waiter_alert(view: View, first: Waiter) -> Trouble:
     holders = ", ".join(repr(held.holder) for held in resource.held_by)
     details: dict[str, Any]
     if first.kind == budgets.WAIT_QUEUE_KIND:
-        (place,) = waiters.group_by_kind(view, [first]).budgets
-        needs = f"{place.amount} {place.currency} of budget"
-        has = f"{place.available} available, {place.reserved} reserved"
-        details = {"currency": place.currency, "reserved": place.reserved}
+        (waiter,) = waiters.group_by_kind(view, [first]).budgets
+        wanted = f"{waiter.amount} {waiter.currency} of budget"
+        has = f"{waiter.available} available, {waiter.reserved} reserved"
+        details = {"currency": waiter.currency, "reserved": waiter.reserved}
     else:
-        needs = f"{pluralize(first.units, 'unit')} of {'pool' if first.kind == pools.WAIT_QUEUE_KIND else 'quota'}"
+        wanted = f"{pluralize(first.units, 'unit')} of {'pool' if first.kind == pools.WAIT_QUEUE_KIND else 'quota'}"
         has = f"{resource.free} of {resource.of} free{f', a debt of {resource.debt}' if resource.debt else ''}"
         details = {"units": first.units, "free": resource.free, "held_by": resource.held_by}
     return Trouble(
@@ -250,7 +250,7 @@ def _starved_waiter_alert(view: View, first: Waiter) -> Trouble:
         severity="warn",
         id=first.id,
         name=resource.name,
-        message=f"{first.holder!r} has waited {format_duration(view.read_now_ms - first.since_ms)} for {needs} "
+        message=f"{first.holder!r} has waited {format_duration(view.read_now_ms - first.since_ms)} for {wanted} "
         f"{resource.name!r}, which has {has} and {pluralize(waiting, 'waiter')}."
         f"{f' Current holders: {holders}.' if holders else ''}",
         since=optional_time(first.since_ms),

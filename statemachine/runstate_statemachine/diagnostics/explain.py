@@ -311,11 +311,13 @@ def _name(view: View, waiter: Waiter | WaiterOutcome) -> str:
     """Return the claim's key or the resource's name, or its ID if it was deleted after the wait ended."""
     if waiter.kind == claims.WAIT_QUEUE_KIND:
         return claims.key_of(waiter.line)
-    line = waiter.line
+    queue_id = waiter.line
     resource = (
-        view.rows(pools.POOLS).get(line) or view.rows(quotas.QUOTAS).get(line) or view.rows(budgets.BUDGETS).get(line)
+        view.rows(pools.POOLS).get(queue_id)
+        or view.rows(quotas.QUOTAS).get(queue_id)
+        or view.rows(budgets.BUDGETS).get(queue_id)
     )
-    return line if resource is None else resource.name
+    return queue_id if resource is None else resource.name
 
 
 # ---------------------------------------------------------------------- reasons for waiters
@@ -335,7 +337,7 @@ def _waiter_reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
     before = [one for one in _waiters_ahead(view, waiter) if one.state != SIGNALED and waiter_filter.is_waiting(one)]
     units_ahead = sum(one.units for one in before)
     if before:
-        yield _line_reason(view, before, units_ahead)
+        yield _waiters_ahead_reason(view, before, units_ahead)
     match waiter.kind:
         case pools.WAIT_QUEUE_KIND:
             yield from _pool_reasons(view, waiter, units_ahead)
@@ -349,7 +351,7 @@ def _waiter_reasons(view: View, waiter: Waiter) -> Iterator[Reason]:
             raise AssertionError(f"unknown wait queue kind: {waiter.kind}")
 
 
-def _line_reason(view: View, before: list[Waiter], units_ahead: int) -> Reason:
+def _waiters_ahead_reason(view: View, before: list[Waiter], units_ahead: int) -> Reason:
     first, blocked = before[0], blocked_at(view, before[0])
     text, name = f"{pluralize(len(before), 'waiter is', 'waiters are')} ahead of it", _name(view, blocked)
     if first.kind in (pools.WAIT_QUEUE_KIND, quotas.WAIT_QUEUE_KIND):
@@ -402,10 +404,10 @@ def _quota_reasons(view: View, waiter: Waiter, before: list[Waiter]) -> Iterator
         yield Reason("UNITS", text, until, free=free, missing=missing)
 
 
-def _served_at_ms(quota: Quota, line: list[Waiter], from_ms: int) -> int:
+def _served_at_ms(quota: Quota, ahead: list[Waiter], from_ms: int) -> int:
     """Return the wall time at which the last of these waiters is served, if they are served in order."""
     rate, meter, at_ms = quota.rate, quota.meter, from_ms
-    for one in line:
+    for one in ahead:
         if one.units > rate.limit:
             continue  # it exceeds the quota and is about to be cancelled
         at_ms = algorithms.fits_at(rate, meter, one.units, at_ms)

@@ -146,10 +146,10 @@ def walk(
     if after is not None:
         run, number, order = view.rows(RUNS)[after[0]], after[1], after[2]
     while run is not None:
-        for place in range(number, len(SECTIONS)):
-            section = SECTIONS[place]
+        for position in range(number, len(SECTIONS)):
+            section = SECTIONS[position]
             for record in view.rows(section.table).ordered(section.index, section.group(run.id), after=order):
-                yield (run.id, place, section.index.order(record)), section, record
+                yield (run.id, position, section.index.order(record)), section, record
             order = None
         if number < len(SECTIONS):
             yield (run.id, len(SECTIONS), 0), None, None

@@ -56,20 +56,20 @@ class KeyScanner:
                 yield quota.key.parent_id, cooldown_finding(view, quota, paused)
 
     def _starved(self) -> Iterator[tuple[str, Finding]]:
-        view, lines = self._view, dict[str, str]()
+        view, kinds = self._view, dict[str, str]()
         for examined, waiter in enumerate(view.rows(WAITERS).ordered(wait_queue.IN_SPACE, view.space)):
             if view.read_now_ms - waiter.since_ms < WAITER_STARVED_MS:
                 break
             if examined == WAITERS_MAX:
                 self.partial = True
                 break
-            lines[waiter.line] = waiter.kind
-        for line, kind in lines.items():
-            resource = view.rows(pools.POOLS).get(line) or view.rows(quotas.QUOTAS).get(line)
+            kinds[waiter.line] = waiter.kind
+        for queue_id, kind in kinds.items():
+            resource = view.rows(pools.POOLS).get(queue_id) or view.rows(quotas.QUOTAS).get(queue_id)
             if resource is None or resource.key is UNSET:
                 continue
             if not isinstance(resource, Quota) or resource.cooldown_until_ms <= view.read_now_ms:
-                for finding in check_head_waiter(view, kind, line):
+                for finding in check_head_waiter(view, kind, queue_id):
                     yield resource.key.parent_id, finding
 
 

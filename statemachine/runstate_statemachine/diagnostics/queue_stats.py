@@ -272,14 +272,14 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
 
 
 def _ready_group_view(view: View, queue: Queue, group: ReadyGroup) -> Wanted:
-    needs, limit_id = (
+    required, limit_id = (
         (NO_REQUIREMENTS, "") if group.bucket_key == PLAIN else dispatch.bucket_requirements(queue, group.bucket_key)
     )
     limit = view.rows(work_limits.LIMITS).get(limit_id)
     return Wanted(
         count=group.count,
         could=not group.shortages and not queue.paused,
-        requirements=UNSET if needs == NO_REQUIREMENTS else requirements.requirements_view(view, needs),
+        requirements=UNSET if required == NO_REQUIREMENTS else requirements.requirements_view(view, required),
         work_limit=UNSET if limit is None else limit.name,
         shortages=[_shortage_view(shortage) for shortage in group.shortages],
     )

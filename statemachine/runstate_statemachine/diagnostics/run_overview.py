@@ -104,11 +104,11 @@ def run(view: View, request: GetRunOverview) -> RunView:
     last = position(view, request.cursor, lambda run: runs.in_subtree(view, run.id, root.id))
     waiter_filter, workers, waiters, cursor = WaiterFilter(view), HolderCollector(view), list[Waiter](), None
     records = walk(view, root, partial(_next_in_subtree, view, root), last)
-    for examined, (place, section, record) in enumerate(records):
+    for examined, (current, section, record) in enumerate(records):
         if examined == request.limit:
             cursor = encode_cursor(last)
             break
-        last = place
+        last = current
         if section is not None and section.held is not None:
             workers.add(section, record)
         elif section is not None and waiter_filter.is_listed(record):
@@ -137,11 +137,11 @@ def holders(view: View, request: ListHolders) -> HoldersView:
     last: Position | None = position(view, request.cursor, lambda run: run.space == view.space)
     workers, cursor = HolderCollector(view), None
     first = view.rows(RUNS).first(IN_STATE, (view.space, ACTIVE))
-    for examined, (place, section, record) in enumerate(walk(view, first, partial(_next_in_space, view), last)):
+    for examined, (current, section, record) in enumerate(walk(view, first, partial(_next_in_space, view), last)):
         if examined == request.limit:
             cursor = encode_cursor(last)
             break
-        last = place
+        last = current
         if section is not None and section.held is not None:
             workers.add(section, record)
     return HoldersView(time_text(view.read_now_ms), workers.to_views(), cursor)

@@ -161,11 +161,11 @@ def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
     """Convert waiters to API views, grouped by resource type. Each resource is summarized once."""
     found, resources = WaitersByKind(), dict[tuple[str, str], ResourceSummary]()
     for waiter in waiters:
-        line = waiter.line
-        resource = resources.get((waiter.kind, line))
+        queue_id = waiter.line
+        resource = resources.get((waiter.kind, queue_id))
         if resource is None:
-            resource = resources[waiter.kind, line] = summarize_resource(view, waiter.kind, line)
-        place: dict[str, Any] = {
+            resource = resources[waiter.kind, queue_id] = summarize_resource(view, waiter.kind, queue_id)
+        fields: dict[str, Any] = {
             "waiter_id": waiter.id,
             "hold_id": waiter.hold_id,
             "scope_id": waiter.scope_id,
@@ -177,21 +177,21 @@ def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
         }
         units: dict[str, Any] = {"units": waiter.units, "free": resource.free, "of": resource.of}
         if resource.key is not UNSET:
-            line, units["key"] = resource.key.parent_id, resource.key.name
+            queue_id, units["key"] = resource.key.parent_id, resource.key.name
         match waiter.kind:
             case pools.WAIT_QUEUE_KIND:
                 found.pools.append(
-                    PoolPlace(**place, **units, permit=resource.name, permit_id=line, state=waiter.state)  # type: ignore[arg-type]
+                    PoolPlace(**fields, **units, permit=resource.name, permit_id=queue_id, state=waiter.state)  # type: ignore[arg-type]
                 )
             case quotas.WAIT_QUEUE_KIND:
                 units |= {"until": resource.until, "debt": resource.debt or UNSET}
-                found.quotas.append(AllowancePlace(**place, **units, allowance=resource.name, allowance_id=line))
+                found.quotas.append(AllowancePlace(**fields, **units, allowance=resource.name, allowance_id=queue_id))
             case budgets.WAIT_QUEUE_KIND:
-                amount = amounts.text(needed_money(view, waiter), view.rows(budgets.BUDGETS)[line].scale)
-                place |= resource.money
-                found.budgets.append(BudgetPlace(**place, budget=resource.name, budget_id=line, amount=amount))
+                amount = amounts.text(needed_money(view, waiter), view.rows(budgets.BUDGETS)[queue_id].scale)
+                fields |= resource.money
+                found.budgets.append(BudgetPlace(**fields, budget=resource.name, budget_id=queue_id, amount=amount))
             case _:
-                found.claims.append(ClaimPlace(**place, key=resource.name))
+                found.claims.append(ClaimPlace(**fields, key=resource.name))
     return found
 
 
@@ -211,22 +211,22 @@ def _predecessor(view: View, waiter: Waiter) -> str | UnsetType:
     return UNSET if before is None else before.holder
 
 
-def summarize_resource(view: View, kind: str, line: str) -> ResourceSummary:
+def summarize_resource(view: View, kind: str, queue_id: str) -> ResourceSummary:
     """Summarize the pool, quota, budget or claim that a wait queue is for."""
     match kind:
         case pools.WAIT_QUEUE_KIND:
-            pool = view.rows(pools.POOLS)[line]
+            pool = view.rows(pools.POOLS)[queue_id]
             grants = islice(pools.live_grants(view, pool), HOLDERS_LISTED_MAX)
             held_by = [_held(view, grant.lease, grant.units) for grant in grants]
             free = pools.available(view, pool, EXPIRED_GRANTS_MAX)
             return ResourceSummary(pool.name, held_by, free, pool.units, key=pool.key)
         case quotas.WAIT_QUEUE_KIND:
-            quota = view.rows(quotas.QUOTAS)[line]
+            quota = view.rows(quotas.QUOTAS)[queue_id]
             until = time_text(quota.cooldown_until_ms) if quota.cooldown_until_ms > view.wall_now_ms else UNSET
             left = quota.rate.limit - algorithms.used(quota.rate, quota.meter, view.wall_now_ms)
             return ResourceSummary(quota.name, [], max(left, 0), quota.rate.limit, until, max(-left, 0), quota.key)
         case budgets.WAIT_QUEUE_KIND:
-            budget = view.rows(budgets.BUDGETS)[line]
+            budget = view.rows(budgets.BUDGETS)[queue_id]
             money = {
                 "currency": budget.currency,
                 "available": amounts.text(reservations.available(view, budget), budget.scale),
@@ -234,7 +234,7 @@ def summarize_resource(view: View, kind: str, line: str) -> ResourceSummary:
             }
             return ResourceSummary(budget.name, [], money=money)
         case claims.WAIT_QUEUE_KIND:
-            scope_id, _, key = line.partition("/")
+            scope_id, _, key = queue_id.partition("/")
             claim = view.rows(claims.CLAIMS).get((scope_id, key))
             owned = claim is not None and claims.is_owned(view, claim)
             return ResourceSummary(key, [_held(view, claim.lease)] if claim is not None and owned else [])

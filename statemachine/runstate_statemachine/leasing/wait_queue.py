@@ -81,7 +81,7 @@ def declare(
     kept: bool = False,
     leased: bool = False,
     check: Callable[[Context, Any], None] = _never_signalled,
-    parent: Callable[[View, str], str | UnsetType] = lambda view, line: UNSET,
+    parent: Callable[[View, str], str | UnsetType] = lambda view, queue_id: UNSET,
 ) -> None:
     """Register a primitive's kind of wait queue. See `Kind` for the arguments."""
     assert kind not in KINDS, kind
@@ -144,7 +144,7 @@ class Waiter(Record, frozen=True):
 def join(
     context: Context,
     kind: str,
-    line: str,
+    queue_id: str,
     *,
     scope_id: str,
     holder: str,
@@ -161,7 +161,7 @@ def join(
             id=id_of(number),
             space=context.space,
             kind=kind,
-            line=line,
+            line=queue_id,
             scope_id=scope_id,
             holder=holder,
             session=session,
@@ -184,9 +184,9 @@ def insert(context: Context, waiter: Waiter) -> Waiter:
     return waiter
 
 
-def id_of(place: int) -> str:
+def id_of(position: int) -> str:
     """Return the ID of the waiter with this sequence number."""
-    return f"wtr_{place:020x}"
+    return f"wtr_{position:020x}"
 
 
 def wake_hold(context: Context, waiter: Waiter) -> None:
@@ -203,17 +203,17 @@ def emit(context: Context, type_: str, waiter: Waiter, **facts: Any) -> None:
 
 
 def pass_through(
-    context: Context, kind: str, line: str, *, scope_id: str, holder: str, units: int, state: str, result: str
+    context: Context, kind: str, queue_id: str, *, scope_id: str, holder: str, units: int, state: str, result: str
 ) -> WaiterOutcome:
     """Record the outcome of a client that was served without waiting, as `join` and `serve` would in a kept queue."""
     id_, since_ms, forget_at_ms = context.new_id("wtr"), context.wall_now_ms, context.lease_now_ms + RETENTION_MS
     ended = WaiterOutcome(
-        id_, context.space, kind, line, scope_id, holder, units, state, result, since_ms, forget_at_ms
+        id_, context.space, kind, queue_id, scope_id, holder, units, state, result, since_ms, forget_at_ms
     )
     return waiter_outcomes.note(context, ended)
 
 
-def select_next(context: Context, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
+def select_next(context: Context, kind: str, queue_id: str, *, unsignalled: bool = False) -> Waiter | None:
     """Remove expired waiters from the head of the queue, and return the next waiter to serve.
 
     With `unsignalled`, skip waiters that already have a reservation.
@@ -224,7 +224,7 @@ def select_next(context: Context, kind: str, line: str, *, unsignalled: bool = F
     rows = context.rows(WAITERS)
     index = UNSIGNALLED if unsignalled else QUEUE
     for passed in range(PASSED_MAX + 1):
-        first = rows.first(index, (kind, line))
+        first = rows.first(index, (kind, queue_id))
         if first is None or is_waiting(context, first):
             return None if first is None or unconfirmed(first) else first
         if passed < PASSED_MAX:
@@ -242,10 +242,10 @@ def signal(context: Context, waiter: Waiter, for_ms: int) -> Waiter:
     return context.rows(WAITERS).put(signalled)
 
 
-def withdraw(context: Context, kind: str, line: str) -> Waiter | None:
+def withdraw(context: Context, kind: str, queue_id: str) -> Waiter | None:
     """Cancel the last reservation and return its waiter, which keeps its position. Returns None if it had expired."""
-    last = context.rows(WAITERS).first(LAST_SIGNALLED, (kind, line))
-    assert last is not None, (kind, line)
+    last = context.rows(WAITERS).first(LAST_SIGNALLED, (kind, queue_id))
+    assert last is not None, (kind, queue_id)
     if not is_waiting(context, last):
         give_up(context, last)
         return None
@@ -295,21 +295,21 @@ def give_up(context: Context, waiter: Waiter, state: str = "") -> None:
         idempotency.drop(context, waiter.keyed[0])
 
 
-def give_up_above(context: Context, kind: str, line: str, units: int, budget: int) -> int:
+def give_up_above(context: Context, kind: str, queue_id: str, units: int, budget: int) -> int:
     """Cancel waiters that request more than `units`. The caller is responsible for serving the next one.
 
     Returns the number cancelled; fewer than `budget` means done.
     """
-    above = context.rows(WAITERS).ordered(BY_UNITS, (kind, line), after=(units, NUMBER_MAX))
+    above = context.rows(WAITERS).ordered(BY_UNITS, (kind, queue_id), after=(units, NUMBER_MAX))
     found = list(islice(above, budget))
     for waiter in found:
         give_up(context, waiter)
     return len(found)
 
 
-def any_above(view: View, kind: str, line: str, units: int) -> bool:
+def any_above(view: View, kind: str, queue_id: str, units: int) -> bool:
     """Return whether any waiter requests more than `units`."""
-    return next(view.rows(WAITERS).ordered(BY_UNITS, (kind, line), after=(units, NUMBER_MAX)), None) is not None
+    return next(view.rows(WAITERS).ordered(BY_UNITS, (kind, queue_id), after=(units, NUMBER_MAX)), None) is not None
 
 
 def _records_outcome(waiter: Waiter) -> bool:
@@ -368,14 +368,14 @@ def _run_is_active(view: View, waiter: Waiter) -> bool:
     return run is not None and runs.ended(view, run) is None
 
 
-def head(view: View, kind: str, line: str, *, unsignalled: bool = False) -> Waiter | None:
+def head(view: View, kind: str, queue_id: str, *, unsignalled: bool = False) -> Waiter | None:
     """Return the next waiter without changing the queue.
 
     After skipping PASSED_MAX expired waiters, this returns the following one even if it has expired too. With
     `unsignalled`, waiters that already have a reservation are ignored.
     """
     index = UNSIGNALLED if unsignalled else QUEUE
-    for passed, waiter in enumerate(view.rows(WAITERS).ordered(index, (kind, line))):
+    for passed, waiter in enumerate(view.rows(WAITERS).ordered(index, (kind, queue_id))):
         if passed == PASSED_MAX or is_waiting(view, waiter):
             return waiter
     return None
@@ -387,9 +387,9 @@ def position(view: View, waiter: Waiter) -> int:
     return rows.count(QUEUE, group) - rows.count(QUEUE, group, after=waiter.place) + (waiter.state == ABSENT)
 
 
-def length(view: View, kind: str, line: str) -> int:
+def length(view: View, kind: str, queue_id: str) -> int:
     """Return the number of waiting and signalled waiters in the queue."""
-    return view.rows(WAITERS).count(QUEUE, (kind, line))
+    return view.rows(WAITERS).count(QUEUE, (kind, queue_id))
 
 
 def length_of_keys(view: View, parent_id: str) -> int:
@@ -397,20 +397,20 @@ def length_of_keys(view: View, parent_id: str) -> int:
     return view.rows(WAITERS).total(ON_KEYS, parent_id)
 
 
-def size(view: View, kind: str, line: str) -> int:
+def size(view: View, kind: str, queue_id: str) -> int:
     """Return the number of waiters in the queue, including absent ones."""
     rows = view.rows(WAITERS)
-    return rows.count(BY_UNITS, (kind, line)) + rows.count(LAST_SIGNALLED, (kind, line))
+    return rows.count(BY_UNITS, (kind, queue_id)) + rows.count(LAST_SIGNALLED, (kind, queue_id))
 
 
-def requested_units(view: View, kind: str, line: str) -> int:
+def requested_units(view: View, kind: str, queue_id: str) -> int:
     """Return the units requested by waiters in state WAITING, including expired ones not yet swept."""
-    return view.rows(WAITERS).total(REQUESTED, (kind, line))
+    return view.rows(WAITERS).total(REQUESTED, (kind, queue_id))
 
 
-def reserved_units(view: View, kind: str, line: str) -> int:
+def reserved_units(view: View, kind: str, queue_id: str) -> int:
     """Return the units reserved for signalled waiters, including expired ones not yet swept."""
-    return view.rows(WAITERS).total(RESERVED, (kind, line))
+    return view.rows(WAITERS).total(RESERVED, (kind, queue_id))
 
 
 def topic(waiter_id: str) -> Topic:

@@ -63,10 +63,10 @@ def check(context: Context, waiter: Waiter) -> None:
             KINDS[waiter.kind].moved(context, waiter.line)
 
 
-def start(context: Context, kind: str, line: str, timeout_ms: int) -> None:
+def start(context: Context, kind: str, queue_id: str, timeout_ms: int) -> None:
     """Start a probe of a wait queue, unless one is running."""
-    if (kind, line) not in context.rows(PROBES):
-        _advance(context, Probe(kind, line, timeout_ms, 0, context.lease_now_ms))
+    if (kind, queue_id) not in context.rows(PROBES):
+        _advance(context, Probe(kind, queue_id, timeout_ms, 0, context.lease_now_ms))
 
 
 def needs_confirmation(view: View, waiter_id: str) -> bool:

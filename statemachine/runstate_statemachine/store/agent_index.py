@@ -67,10 +67,10 @@ class ActiveAgents:
     def add_leases(self, agent: Agent, leases: int) -> None:
         """Adjust an agent's lease count. Zero counts are dropped, so that equal records give equal counters."""
         space, holder, session = agent
-        place = space, holder
-        sessions = self.held.get(place)
+        owner = space, holder
+        sessions = self.held.get(owner)
         if sessions is None:
-            sessions = self.held[place] = {}
+            sessions = self.held[owner] = {}
         before = sessions.get(session, 0)
         after = before + leases
         if after:
@@ -78,7 +78,7 @@ class ActiveAgents:
         else:
             del sessions[session]
             if not sessions:
-                del self.held[place]
+                del self.held[owner]
         if (before > 0) != (after > 0):
             self._add_agents(self._owners.get(space, space), 1 if after > 0 else -1)
 

@@ -44,10 +44,10 @@ def take_outdated(store: Store, dirty: Dirty, queued: Sequence[Dirty]) -> Locato
     for table, records in _packed(store):
         displaced, records.displaced = records.displaced, {}
         for key, locator in displaced.items():
-            place = table.name, key
-            if place in dirty:
-                outdated[place] = locator
-            elif place in unwritten:
+            row = table.name, key
+            if row in dirty:
+                outdated[row] = locator
+            elif row in unwritten:
                 records.displaced[key] = locator
             else:  # the change was rolled back
                 records.relocate(key, locator)
@@ -64,11 +64,11 @@ def relocate(store: Store, moves: Moves, queued: Sequence[Dirty]) -> None:
     """
     tables = {table.name: records for table, records in _packed(store)}
     unwritten = _unwritten(store, queued)
-    for place, target in moves.items():
-        name, key = place
+    for row, target in moves.items():
+        name, key = row
         records = tables[name]
         records.displaced.pop(key, None)
-        if place not in unwritten:
+        if row not in unwritten:
             records.relocate(key, target)
         elif type(target) is int:
             records.displaced[key] = target
@@ -79,7 +79,7 @@ def _unwritten(store: Store, queued: Sequence[Dirty]) -> Dirty:
     assert store.dirty is not None, "changes are not tracked"
     if not queued:
         return store.dirty
-    return {place: record for dirty in (*queued, store.dirty) for place, record in dirty.items()}
+    return {row: record for dirty in (*queued, store.dirty) for row, record in dirty.items()}
 
 
 def _packed(store: Store) -> Iterator[tuple[Table[Any], PackedRecords]]:

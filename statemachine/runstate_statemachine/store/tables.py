@@ -361,13 +361,13 @@ class Store:
         for rows, key, old, new in self.changes:
             table = rows.table
             name = table.name
-            place = name, key
+            row = name, key
             if dirty is not None:
-                dirty[place] = new
+                dirty[row] = new
             if not table.watchable:
                 continue
             topic, also, record = table.topic, table.also, old if new is None else new
-            touched[place if topic is None else (name, topic(record))] = None
+            touched[row if topic is None else (name, topic(record))] = None
             if also is not None:
                 for extra in also(record):
                     touched[name, extra] = None

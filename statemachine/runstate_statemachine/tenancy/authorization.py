@@ -62,9 +62,9 @@ def require_permission(
 
     `permissions` overrides the declared ones, for a part of the request that needs less.
     """
-    needs = declared.permissions if permissions is None else permissions
-    if key is None or declared.access is _SYSTEM or declared.access is _KEY or not needs:
+    required = declared.permissions if permissions is None else permissions
+    if key is None or declared.access is _SYSTEM or declared.access is _KEY or not required:
         return
-    if needs.isdisjoint(key.permissions):
-        needed = " or ".join(sorted(needs))
+    if required.isdisjoint(key.permissions):
+        needed = " or ".join(sorted(required))
         raise ApiError(FORBIDDEN, f"the API key lacks the permission {needed}")

@@ -94,8 +94,8 @@ def _expand_task(view: View, node: Node) -> Needs:
         return _NOTHING
     if task.state == records.LEASED:
         return _all_of([_holder(view, task.lease)])
-    needs = view.rows(QUEUES)[task.mailbox_id].needs if task.needs is None else task.needs
-    return _all_of([Target(POOL, pool_id, count=units) for pool_id, units in needs.pools])
+    requirements = view.rows(QUEUES)[task.mailbox_id].needs if task.needs is None else task.needs
+    return _all_of([Target(POOL, pool_id, count=units) for pool_id, units in requirements.pools])
 
 
 def _unfinished_task(view: View, node: Node) -> Message | None:

@@ -60,10 +60,10 @@ class Need(Record, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class Shortage:
-    """Why a need cannot be taken now. `line` is the wait queue in which to wait for it."""
+    """Why a need cannot be taken now. `queue_id` is the wait queue in which to wait for it."""
 
     need: Need
-    line: str
+    queue_id: str
     error: ApiError
 
 

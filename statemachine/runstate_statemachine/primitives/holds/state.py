@@ -139,7 +139,7 @@ def wait_for(context: Context, hold: Hold, shortage: Shortage) -> Hold:
     kept = tuple([id_ for id_ in hold.waiter_ids if id_ < waiter_id])
     context.rows(HOLDS).put(replace(hold, waiter_ids=(*kept, waiter_id)))
     if waiter_id not in hold.waiter_ids:
-        wait_queue.insert(context, _waiter(hold, need, shortage.line))
+        wait_queue.insert(context, _waiter(hold, need, shortage.queue_id))
     _notify(context, _leave(context, [id_ for id_ in hold.waiter_ids if id_ > waiter_id]))
     _notify(context, [context.rows(WAITERS)[waiter_id]])
     return context.rows(HOLDS)[hold.id]
@@ -164,12 +164,12 @@ def advance(context: Context, hold: Hold) -> Hold:
     return hold
 
 
-def _waiter(hold: Hold, need: Need, line: str) -> Waiter:
+def _waiter(hold: Hold, need: Need, queue_id: str) -> Waiter:
     return Waiter(
         id=wait_queue.id_of(need.place),
         space=hold.space,
         kind=need.kind,
-        line=line,
+        line=queue_id,
         scope_id=hold.scope_id,
         holder=hold.holder,
         session=hold.session,
@@ -311,9 +311,9 @@ def _probe(context: Context, hold: Hold) -> None:
     """Probe the clients that wait behind a hold which has not been fetched, because they may be dead too."""
     context.rows(HOLDS).put(replace(hold, probed=hold.probed + 1))
     need = hold.needs[hold.probed]
-    line = resources.queue_of_taken(context, need)
-    if wait_queue.length(context, need.kind, line):
-        waiter_probes.start(context, need.kind, line, READY_MS // 2 - hold.probed)
+    queue_id = resources.queue_of_taken(context, need)
+    if wait_queue.length(context, need.kind, queue_id):
+        waiter_probes.start(context, need.kind, queue_id, READY_MS // 2 - hold.probed)
 
 
 def find(view: View, hold_id: str) -> Hold | None:

@@ -293,13 +293,13 @@ def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[M
         by_size=False,  # a batch is small, and dead letters are in memory
     )
     changed = skipped = 0
-    for place, message in enumerate(found):
+    for position, message in enumerate(found):
         try:
             done = change(message)
         except ApiError:
             if not changed:
                 raise
-            cursor = encode_cursor(DEAD_IN_QUEUE.order(found[place - 1]))
+            cursor = encode_cursor(DEAD_IN_QUEUE.order(found[position - 1]))
             break
         changed += done
         skipped += not done

@@ -325,9 +325,9 @@ def _as_change(view: View, name: str, value: Any) -> dict[str, Any]:
 
 def _rounded(change: dict[str, Any]) -> dict[str, Any]:
     """Return a change of requirements as a client without exact amounts declares it."""
-    needs = change["requirements"]
-    budgets = [{"name": one["name"], "reserveMinor": one["reserveMinor"]} for one in needs["budgets"]]
-    return {"requirements": {**needs, "budgets": budgets}}
+    required = change["requirements"]
+    budgets = [{"name": one["name"], "reserveMinor": one["reserveMinor"]} for one in required["budgets"]]
+    return {"requirements": {**required, "budgets": budgets}}
 
 
 def _effective_settings(queue: Queue) -> dict[str, Any]:

@@ -142,13 +142,13 @@ class RequirementsView(Response, frozen=True):
     budgets: list[MoneyNeeded]
 
 
-def requirements_view(view: View, needs: ResourceRequirements) -> RequirementsView:
+def requirements_view(view: View, requirements: ResourceRequirements) -> RequirementsView:
     """Return the API representation of stored requirements. It omits deleted resources."""
-    needs = without_deleted(view, needs)
+    requirements = without_deleted(view, requirements)
     return RequirementsView(
-        pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in needs.pools],
-        quotas=[UnitsNeeded(view.rows(quota_state.QUOTAS)[id_].name, units) for id_, units in needs.quotas],
-        budgets=[_money(view, id_, dict(needs.budgets)[id_], amount) for id_, amount in needs.money()],
+        pools=[UnitsNeeded(view.rows(pool_state.POOLS)[id_].name, units) for id_, units in requirements.pools],
+        quotas=[UnitsNeeded(view.rows(quota_state.QUOTAS)[id_].name, units) for id_, units in requirements.quotas],
+        budgets=[_money(view, id_, dict(requirements.budgets)[id_], amount) for id_, amount in requirements.money()],
     )
 
 

@@ -63,14 +63,14 @@ class ResourceRequirements(Record, frozen=True):
 NO_REQUIREMENTS = ResourceRequirements()
 
 
-def without_deleted(view: View, needs: ResourceRequirements) -> ResourceRequirements:
+def without_deleted(view: View, requirements: ResourceRequirements) -> ResourceRequirements:
     """Return a finished task's requirements without the resources that have been deleted since."""
-    money = [at for at, (id_, _) in enumerate(needs.budgets) if id_ in view.rows(budgets.BUDGETS)]
-    exact = () if needs.exact is UNSET else tuple(needs.exact[at] for at in money)
+    money = [at for at, (id_, _) in enumerate(requirements.budgets) if id_ in view.rows(budgets.BUDGETS)]
+    exact = () if requirements.exact is UNSET else tuple(requirements.exact[at] for at in money)
     return ResourceRequirements(
-        tuple(one for one in needs.pools if one[0] in view.rows(pools.POOLS)),
-        tuple(one for one in needs.quotas if one[0] in view.rows(quotas.QUOTAS)),
-        tuple(needs.budgets[at] for at in money),
+        tuple(one for one in requirements.pools if one[0] in view.rows(pools.POOLS)),
+        tuple(one for one in requirements.quotas if one[0] in view.rows(quotas.QUOTAS)),
+        tuple(requirements.budgets[at] for at in money),
         exact if any(fraction for _, fraction in exact) else UNSET,
     )
 
@@ -112,20 +112,20 @@ ShortageCheck: TypeAlias = Callable[[View, str, int], Shortage | None]
 
 
 def shortage(
-    view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
+    view: View, requirements: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
 ) -> Shortage | None:
     """Return the first shortage, or None. `limit_id` is the work limit in which a slot is needed, or ""."""
-    if needs is NO_REQUIREMENTS and not limit_id:
+    if requirements is NO_REQUIREMENTS and not limit_id:
         return None
-    return next(shortages(view, needs, limit_id, known), None)
+    return next(shortages(view, requirements, limit_id, known), None)
 
 
 def shortages(
-    view: View, needs: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
+    view: View, requirements: ResourceRequirements, limit_id: str, known: ShortageCache | None = None
 ) -> Iterator[Shortage]:
     """Yield every shortage. `known` caches results, and is valid only while the state does not change."""
     known = {} if known is None else known
-    for check, id_, amount in _checks(needs, limit_id):
+    for check, id_, amount in _checks(requirements, limit_id):
         if (id_, amount) not in known:
             known[id_, amount] = check(view, id_, amount)
         found = known[id_, amount]
@@ -133,14 +133,14 @@ def shortages(
             yield found
 
 
-def _checks(needs: ResourceRequirements, limit_id: str) -> Iterator[tuple[ShortageCheck, str, int]]:
+def _checks(requirements: ResourceRequirements, limit_id: str) -> Iterator[tuple[ShortageCheck, str, int]]:
     if limit_id:
         yield _check_work_limit, limit_id, 1
-    for pool_id, units in needs.pools:
+    for pool_id, units in requirements.pools:
         yield _check_pool, pool_id, units
-    for quota_id, units in needs.quotas:
+    for quota_id, units in requirements.quotas:
         yield _check_quota, quota_id, units
-    for budget_id, amount in needs.money():
+    for budget_id, amount in requirements.money():
         yield _check_budget, budget_id, amount
 
 
@@ -196,25 +196,25 @@ def _check_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
     return Shortage("budget", budget_id, budget.name, text, topics)
 
 
-def _head_waiter_topics(view: View, kind: str, line: str, *, unsignalled: bool = False) -> list[Topic]:
+def _head_waiter_topics(view: View, kind: str, queue_id: str, *, unsignalled: bool = False) -> list[Topic]:
     """Return the topics notified when the first waiter's run ends, which removes that waiter from the wait queue."""
-    head = wait_queue.head(view, kind, line, unsignalled=unsignalled)
+    head = wait_queue.head(view, kind, queue_id, unsignalled=unsignalled)
     return [] if head is None else runs.lineage_topics(view, head.scope_id)
 
 
-def admission_capacity(view: View, needs: ResourceRequirements, limit_id: str) -> dict[Topic, int]:
+def admission_capacity(view: View, requirements: ResourceRequirements, limit_id: str) -> dict[Topic, int]:
     """Return how many such tasks each resource could admit now, keyed by the resource's topic. Assumes no shortage."""
     found: dict[Topic, int] = {}
     if limit_id:
         limit = view.rows(work_limits.LIMITS)[limit_id]
         found[work_limits.topic(limit_id)] = limit.max_outstanding - work_limits.outstanding(view, limit)
-    for pool_id, units in needs.pools:
+    for pool_id, units in requirements.pools:
         found[pools.topics(pool_id)[0]] = pools.free_units(view, view.rows(pools.POOLS)[pool_id]) // units
-    for quota_id, units in needs.quotas:
+    for quota_id, units in requirements.quotas:
         quota = view.rows(quotas.QUOTAS)[quota_id]
         left = algorithms.left(quota.rate, quota.meter, view.wall_now_ms)
         found[quotas.topics(quota_id)[0]] = left // units
-    for budget_id, amount in needs.money():
+    for budget_id, amount in requirements.money():
         if amount:
             available = reservations.available(view, view.rows(budgets.BUDGETS)[budget_id])
             found[reservations.topics(budget_id)[0]] = available // amount
@@ -222,7 +222,7 @@ def admission_capacity(view: View, needs: ResourceRequirements, limit_id: str) -
 
 
 def take(
-    context: Context, needs: ResourceRequirements, *, scope_id: str, holder: str, session: str, seconds: int
+    context: Context, requirements: ResourceRequirements, *, scope_id: str, holder: str, session: str, seconds: int
 ) -> AcquiredResources:
     """Acquire everything except the work limit slot. `shortage` must have returned None in this operation.
 
@@ -230,18 +230,18 @@ def take(
         scope_id: The run that will own the grants and reservations.
         seconds: Lease duration of the pool grants.
     """
-    if needs is NO_REQUIREMENTS:
+    if requirements is NO_REQUIREMENTS:
         return NOTHING_ACQUIRED
     grants, consumptions, reserved = [], [], []
-    for pool_id, units in needs.pools:
+    for pool_id, units in requirements.pools:
         pool = context.rows(pools.POOLS)[pool_id]
         grant = pools.take(context, pool, units, scope_id, holder, session, seconds)
-        assert grant is not None, (needs, pool)
+        assert grant is not None, (requirements, pool)
         grants.append(grant.id)
-    for quota_id, units in needs.quotas:
+    for quota_id, units in requirements.quotas:
         quota = context.rows(quotas.QUOTAS)[quota_id]
         consumptions.append(quotas.take(context, quota, units, scope_id, holder))
-    for budget_id, amount in needs.money():
+    for budget_id, amount in requirements.money():
         budget = context.rows(budgets.BUDGETS)[budget_id]
         reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
     return AcquiredResources(tuple(grants), tuple(consumptions), tuple(reserved))

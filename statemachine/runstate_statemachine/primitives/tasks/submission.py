@@ -77,7 +77,7 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask) -> Message:
 
     Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
     """
-    needs = None if new.requirements is None else requirements.resolve(context, new.requirements)
+    required = None if new.requirements is None else requirements.resolve(context, new.requirements)
     limit_id = "" if new.work_limit is None else work_limits.find_nearest(context, run, new.work_limit).id
     backlog.require_capacity_in_run(context, queue, run, new.priority)
     payload = bytes(NULL if new.input is UNSET else new.input)
@@ -91,7 +91,7 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask) -> Message:
         priority=new.priority,
         delay_ms=new.delay_seconds * 1000 if new.delay_ms is None else new.delay_ms,
         deadline_ms=None if new.deadline is None else time_ms(new.deadline),
-        wanted=needs,
+        wanted=required,
         limit_id=limit_id,
         label=labels.choose(new.label, payload) if context.feature_level >= 2 else UNSET,
     )

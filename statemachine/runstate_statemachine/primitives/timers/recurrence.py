@@ -56,8 +56,8 @@ def from_request(
     if every_seconds is None and cron is None:
         for field, given in (("timeZone", time_zone), ("missed", missed)):
             if given is not None:
-                needs = "cron" if field == "timeZone" else "everySeconds or cron"
-                raise ApiError(VALIDATION_FAILED, f"{field}: requires {needs}")
+                required = "cron" if field == "timeZone" else "everySeconds or cron"
+                raise ApiError(VALIDATION_FAILED, f"{field}: requires {required}")
         return None
     if cron is None:
         if time_zone is not None:
