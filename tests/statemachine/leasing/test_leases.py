@@ -25,7 +25,7 @@ def at(context: Context, lease_now_ms: int) -> Context:
     return context
 
 
-def test_a_lease_lasts_until_its_deadline_and_not_at_it(context: Context) -> None:
+def test_lease_expires_exactly_at_its_deadline(context: Context) -> None:
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     assert (lease.holder, lease.session, lease.generation, lease.seconds) == ("ann", "s1", 1, 30)
     assert (lease.acquired_at_ms, lease.deadline_ms, lease.since_ms) == (10_000, 40_000, WALL_START_MS)
@@ -35,7 +35,7 @@ def test_a_lease_lasts_until_its_deadline_and_not_at_it(context: Context) -> Non
     assert leases.left_ms(at(context, 90_000), lease) == 0
 
 
-def test_only_the_current_token_of_a_live_lease_will_do(context: Context) -> None:
+def test_requires_the_current_token_of_a_live_lease(context: Context) -> None:
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     leases.require(at(context, 39_999), lease, lease.token)
     for token in ("", lease.token + "0", lease.token[:-1], leases.grant(context, THING, 1, "ann", "s1", 30).token):
@@ -47,20 +47,20 @@ def test_only_the_current_token_of_a_live_lease_will_do(context: Context) -> Non
     assert refused.value.error.code == "STALE_CLAIM"
 
 
-def test_a_token_names_its_thing_and_no_two_are_alike(context: Context) -> None:
+def test_tokens_are_unique_and_identify_their_resource(context: Context) -> None:
     tokens = [leases.grant(context, THING, 1, "ann", "s1", 30).token for _ in range(100)]
     assert len({*tokens}) == 100
     assert {leases.resource_of(token) for token in tokens} == {THING}
     assert leases.resource_of("no token at all") == "no token at all"
 
 
-def test_a_first_time_may_be_shorter_than_the_lease(context: Context) -> None:
+def test_initial_deadline_can_be_shorter_than_the_lease(context: Context) -> None:
     lease = leases.grant(context, THING, 2, "ann", "s1", 30, first_ms=5_000)
     assert lease.deadline_ms == 15_000
     assert leases.renewed(at(context, 12_000), lease, None).deadline_ms == 42_000
 
 
-def test_a_renewal_lasts_as_long_as_was_last_asked_for(context: Context) -> None:
+def test_renewal_defaults_to_the_last_requested_duration(context: Context) -> None:
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     assert leases.renewed(at(context, 20_000), lease, None).deadline_ms == 50_000
     longer = leases.renewed(context, lease, 50)
@@ -76,7 +76,7 @@ def test_a_renewal_changes_nothing_else(context: Context) -> None:
         assert getattr(renewed, field) == getattr(lease, field)
 
 
-def test_nobody_renews_past_the_bound_of_the_space(context: Context) -> None:
+def test_renewal_fails_after_max_hold_seconds(context: Context) -> None:
     lease = leases.grant(context, THING, 1, "ann", "s1", 30)
     for now_ms in (30_000, 50_000, 69_999):
         lease = leases.renewed(at(context, now_ms), lease, 30)

@@ -27,7 +27,7 @@ def lapsed(driver: Driver) -> list[str]:
     return [event.aggregate_id for event in events if event.type == "claim.lapsed"]
 
 
-def test_many_leases_of_one_deadline_do_not_stall_the_others(driver: Driver) -> None:
+def test_mass_expiry_does_not_stall_other_requests(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     keys = [f"k{number:04}" for number in range(COUNT)]
     for start in range(0, COUNT, 200):
@@ -59,7 +59,7 @@ def test_many_leases_of_one_deadline_do_not_stall_the_others(driver: Driver) -> 
     assert sorted(lapsed(driver)) == keys
 
 
-def test_a_lapse_is_seen_at_once_behind_however_many_live_leases(driver: Driver) -> None:
+def test_lease_expires_on_time_among_many_live_leases(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     for start in range(0, 1_000, 250):
         driver.apply([acquire(driver, run, f"k{number}", 3600) for number in range(start, start + 250)])

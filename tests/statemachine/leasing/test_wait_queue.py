@@ -69,7 +69,7 @@ def counter(driver: Driver) -> Iterator[Counter]:
     del wait_queue.KINDS[KIND]
 
 
-def test_first_come_first_served(counter: Counter) -> None:
+def test_serves_waiters_in_fifo_order(counter: Counter) -> None:
     for holder in ("ann", "bob", "cem"):
         counter.join(holder)
     counter.join("dan", SECOND)
@@ -84,7 +84,7 @@ def test_first_come_first_served(counter: Counter) -> None:
     assert counter.moved == []
 
 
-def test_a_waiter_says_what_it_waits_for(counter: Counter) -> None:
+def test_join_records_units_and_deadline(counter: Counter) -> None:
     waiter = counter.join("ann", units=7, wait_ms=500, now_ms=40)
     assert waiter.id.startswith("wtr_")
     assert (waiter.units, waiter.state, waiter.due_ms, waiter.since_ms) == (7, WAITING, 540, WALL_START_MS)
@@ -103,7 +103,7 @@ def test_positions_and_lengths(counter: Counter) -> None:
     assert wait_queue.length(context, KIND, "nobody's") == 0
 
 
-def test_a_waiter_stands_until_its_time_is_up_whether_or_not_it_is_swept(counter: Counter) -> None:
+def test_timed_out_waiter_is_skipped_before_the_sweep(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=100), counter.join("bob", wait_ms=200)
     assert wait_queue.head(counter.context(99), KIND, FIRST) == ann
     assert wait_queue.head(counter.context(100), KIND, FIRST) == bob
@@ -114,7 +114,7 @@ def test_a_waiter_stands_until_its_time_is_up_whether_or_not_it_is_swept(counter
     assert counter.order() == ["bob"]
 
 
-def test_who_leaves_in_front_moves_the_line_and_nobody_else_does(counter: Counter) -> None:
+def test_queue_advances_only_when_its_head_leaves(counter: Counter) -> None:
     ann, bob, cem = [counter.join(holder) for holder in ("ann", "bob", "cem")]
     wait_queue.leave(counter.context(), bob)
     assert counter.moved == []
@@ -125,7 +125,7 @@ def test_who_leaves_in_front_moves_the_line_and_nobody_else_does(counter: Counte
     assert counter.order() == []
 
 
-def test_time_takes_waiters_out_and_moves_the_line(counter: Counter) -> None:
+def test_sweep_removes_timed_out_waiters_and_advances_the_queue(counter: Counter) -> None:
     counter.join("ann", wait_ms=100)
     counter.join("bob", wait_ms=300)
     counter.join("cem", wait_ms=200)
@@ -137,7 +137,7 @@ def test_time_takes_waiters_out_and_moves_the_line(counter: Counter) -> None:
     assert (counter.order(), counter.moved) == ([], [FIRST, FIRST])
 
 
-def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> None:
+def test_reservation_passes_to_the_next_waiter_if_not_taken(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=1_000), counter.join("bob", wait_ms=9_000)
     signalled = wait_queue.signal(counter.context(900), ann, 5_000)
     assert (signalled.state, signalled.due_ms) == (SIGNALED, 5_900)  # its wait timeout no longer applies
@@ -152,7 +152,7 @@ def test_what_is_set_aside_passes_on_when_it_is_not_taken(counter: Counter) -> N
     assert wait_queue.select_next(counter.context(5_900), KIND, FIRST) == bob
 
 
-def test_waiters_of_an_ended_run_stand_in_no_line(counter: Counter) -> None:
+def test_waiters_of_an_ended_run_are_skipped_before_cleanup(counter: Counter) -> None:
     ann = counter.join("ann")
     counter.scope_id = counter.other_scope_id
     bob = counter.join("bob")
@@ -166,7 +166,7 @@ def test_waiters_of_an_ended_run_stand_in_no_line(counter: Counter) -> None:
     assert cleanup_hooks.end_run(counter.context(), ann.scope_id, 10) == 0
 
 
-def test_the_end_of_a_run_is_worked_off_in_steps(counter: Counter) -> None:
+def test_ended_run_removes_its_waiters_in_bounded_steps(counter: Counter) -> None:
     for number in range(5):
         counter.join(f"w{number}", f"line/{number}")
     taken = [cleanup_hooks.end_run(counter.context(), counter.scope_id, 2) for _ in range(4)]
@@ -174,7 +174,7 @@ def test_the_end_of_a_run_is_worked_off_in_steps(counter: Counter) -> None:
     assert len(counter.store.rows(WAITERS)) == 0
 
 
-def test_the_end_of_a_run_moves_only_lines_that_it_was_first_in(counter: Counter) -> None:
+def test_ended_run_advances_only_queues_that_it_headed(counter: Counter) -> None:
     counter.join("here")
     ended, counter.scope_id = counter.scope_id, counter.other_scope_id
     counter.join("gone")
@@ -184,7 +184,7 @@ def test_the_end_of_a_run_moves_only_lines_that_it_was_first_in(counter: Counter
     assert counter.moved == [FIRST]
 
 
-def test_a_line_is_moved_once_a_step_when_many_leave_it(counter: Counter) -> None:
+def test_queue_advances_once_per_cleanup_step(counter: Counter) -> None:
     for number in range(4):
         counter.join(f"w{number}")
     counter.join("other", SECOND)
@@ -194,7 +194,7 @@ def test_a_line_is_moved_once_a_step_when_many_leave_it(counter: Counter) -> Non
     assert counter.moved == [FIRST, FIRST, SECOND]
 
 
-def test_a_run_that_is_forgotten_first_moves_its_lines_as_well(counter: Counter) -> None:
+def test_purge_before_cleanup_also_advances_queues(counter: Counter) -> None:
     """After a long outage, wall time may purge a run before the cleanup of its end has run."""
     counter.join("gone")
     gone, counter.scope_id = counter.scope_id, counter.other_scope_id
@@ -203,9 +203,7 @@ def test_a_run_that_is_forgotten_first_moves_its_lines_as_well(counter: Counter)
     assert (counter.order(), counter.moved) == (["next"], [FIRST])
 
 
-def test_lines_whose_move_changes_much_are_left_to_the_next_step(
-    counter: Counter, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cleanup_defers_queues_after_too_many_changes(counter: Counter, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wait_queue, "CHANGES_MAX", 3)
     for number in range(6):
         counter.join(f"w{number}", f"line/{number % 3}")
@@ -220,7 +218,7 @@ def test_a_waiter_of_another_space_is_not_found(counter: Counter) -> None:
     assert wait_queue.find(counter.context(space="spc_other"), waiter.id) is None
 
 
-def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
+def test_many_timed_out_waiters_block_only_until_the_sweep(counter: Counter) -> None:
     for number in range(PASSED_MAX + 10):
         counter.join(f"gone{number}", wait_ms=10)
     last = counter.join("here", wait_ms=99_999)
@@ -235,7 +233,7 @@ def test_many_who_have_gone_hold_nobody_up_for_ever(counter: Counter) -> None:
     assert wait_queue.select_next(counter.context(10), KIND, FIRST) == last
 
 
-def test_who_leaves_in_vain_takes_its_idempotency_record_along(counter: Counter) -> None:
+def test_unserved_waiter_deletes_its_idempotency_record(counter: Counter) -> None:
     context = counter.context()
     context.keyed = ("key", b"fingerprint")
     left, served = (
@@ -269,7 +267,7 @@ def _end(counter: Counter, waiter: Waiter, now_ms: int = 0) -> tuple[str, str] |
     return None if ended is None else (ended.state, ended.result)
 
 
-def test_a_kept_line_knows_how_its_waiters_ended(kept: Counter) -> None:
+def test_records_waiter_outcomes(kept: Counter) -> None:
     served, cancelled, given_up, waiting = [kept.join(name, units=3) for name in ("ann", "bob", "cem", "dan")]
     wait_queue.serve(kept.context(), served, "GRANTED", "con_1")
     wait_queue.leave(kept.context(), cancelled, CANCELLED)
@@ -283,7 +281,7 @@ def test_a_kept_line_knows_how_its_waiters_ended(kept: Counter) -> None:
     assert (ended.holder, ended.units, ended.since_ms) == ("ann", 3, WALL_START_MS)
 
 
-def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
+def test_outcome_is_the_same_before_and_after_the_sweep(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=100), kept.join("bob", wait_ms=500)
     assert [_end(kept, ann, now_ms) for now_ms in (99, 100)] == [None, (EXPIRED, "")]
     assert len(kept.store.rows(OUTCOMES)) == 0  # reading changes nothing
@@ -296,7 +294,7 @@ def test_a_kept_line_judges_by_now_and_the_sweep_agrees(kept: Counter) -> None:
     assert len(kept.store.rows(OUTCOMES)) == 2
 
 
-def test_who_was_told_of_the_end_of_its_run_is_told_the_same_later(kept: Counter) -> None:
+def test_cancelled_outcome_survives_a_later_timeout(kept: Counter) -> None:
     """The wait may also have timed out by the time the cleanup of a large run reaches it."""
     ann = kept.join("ann", wait_ms=100)
     wait_queue.runs.end(kept.context(), kept.store.rows(wait_queue.runs.RUNS)[ann.scope_id], "CANCELLED")
@@ -305,7 +303,7 @@ def test_who_was_told_of_the_end_of_its_run_is_told_the_same_later(kept: Counter
     assert _end(kept, ann, 100) == (CANCELLED, "")
 
 
-def test_who_is_served_without_waiting_is_known_as_well(kept: Counter) -> None:
+def test_records_an_outcome_for_a_request_served_without_waiting(kept: Counter) -> None:
     waiting = kept.join("ann")
     ended = wait_queue.pass_through(
         kept.context(),
@@ -323,7 +321,7 @@ def test_who_is_served_without_waiting_is_known_as_well(kept: Counter) -> None:
     assert kept.order(SECOND) == []
 
 
-def test_lines_that_are_not_kept_leave_nothing_behind(counter: Counter) -> None:
+def test_outcomes_are_not_recorded_by_default(counter: Counter) -> None:
     ann, bob = counter.join("ann", wait_ms=100), counter.join("bob", wait_ms=100)
     assert wait_queue.ended(counter.context(100), ann.id) is None
     wait_queue.serve(counter.context(), ann)
@@ -332,7 +330,7 @@ def test_lines_that_are_not_kept_leave_nothing_behind(counter: Counter) -> None:
     assert len(counter.store.rows(OUTCOMES)) == 0
 
 
-def test_the_end_of_a_waiter_is_forgotten_after_its_time_and_with_its_run(kept: Counter) -> None:
+def test_outcome_is_purged_after_retention_or_with_its_run(kept: Counter) -> None:
     ann = kept.join("ann")
     kept.scope_id = kept.other_scope_id
     bob = kept.join("bob")
@@ -345,7 +343,7 @@ def test_the_end_of_a_waiter_is_forgotten_after_its_time_and_with_its_run(kept: 
     assert _end(kept, bob) == (CANCELLED, "")
 
 
-def test_a_space_keeps_so_many_ends_and_the_oldest_go_first(kept: Counter, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_outcomes_are_evicted_over_the_limit(kept: Counter, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiter_outcomes, "OUTCOMES_MAX", 3)
     waiters = [kept.join(f"w{number}") for number in range(5)]
     for now_ms, waiter in enumerate(waiters):
@@ -353,14 +351,14 @@ def test_a_space_keeps_so_many_ends_and_the_oldest_go_first(kept: Counter, monke
     assert [_end(kept, waiter) is not None for waiter in waiters] == [False, False, True, True, True]
 
 
-def test_the_end_of_a_waiter_of_another_space_is_not_told(kept: Counter) -> None:
+def test_outcome_of_another_space_is_not_found(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=100), kept.join("bob")
     wait_queue.leave(kept.context(), bob, CANCELLED)
     for waiter in (ann, bob):
         assert wait_queue.ended(kept.context(100, space="spc_other"), waiter.id) is None
 
 
-def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Counter) -> None:
+def test_unserved_waiter_with_an_outcome_keeps_its_idempotency_record(kept: Counter) -> None:
     context = kept.context()
     context.keyed = ("key", b"fingerprint")
     waiter = wait_queue.join(context, KIND, FIRST, scope_id=kept.scope_id, holder="ann", session="", wait_ms=100)
@@ -372,7 +370,7 @@ def test_who_leaves_a_kept_line_in_vain_leaves_its_idempotency_record(kept: Coun
 # ---------------------------------------------------------------------- several signaled waiters
 
 
-def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
+def test_selects_the_first_unsignaled_waiter(kept: Counter) -> None:
     ann, bob, cem = (kept.join(name, units=units) for name, units in (("ann", 2), ("bob", 3), ("cem", 1)))
     wait_queue.signal(kept.context(), ann, 100)
     assert wait_queue.select_next(kept.context(), KIND, FIRST, unsignalled=True) == bob
@@ -386,7 +384,7 @@ def test_the_next_one_for_whom_nothing_is_set_aside(kept: Counter) -> None:
     assert kept.moved == [FIRST, FIRST]
 
 
-def test_those_who_ask_for_more_than_there_can_be_are_cancelled_in_steps(kept: Counter) -> None:
+def test_oversized_waiters_are_cancelled_in_bounded_steps(kept: Counter) -> None:
     waiters = [kept.join(f"w{number}", units=units) for number, units in enumerate((3, 9, 2, 5, 4))]
     signalled = wait_queue.signal(kept.context(), waiters[1], 100)
     assert wait_queue.requested_units(kept.context(), KIND, FIRST) == 14
@@ -398,7 +396,7 @@ def test_those_who_ask_for_more_than_there_can_be_are_cancelled_in_steps(kept: C
     assert kept.moved == []
 
 
-def test_what_was_set_aside_is_withdrawn_from_the_last_one_first_and_it_waits_on(kept: Counter) -> None:
+def test_withdrawal_returns_the_last_signaled_waiter_to_waiting(kept: Counter) -> None:
     ann, bob = kept.join("ann", wait_ms=500), kept.join("bob", wait_ms=500)
     for waiter in (ann, bob):
         wait_queue.signal(kept.context(), waiter, 9_000)
@@ -416,7 +414,7 @@ def test_what_was_set_aside_is_withdrawn_from_the_last_one_first_and_it_waits_on
     assert wait_queue.reserved_units(kept.context(), KIND, FIRST) == 0
 
 
-def test_a_request_that_stays_open_leaves_nothing_behind_in_a_kept_line_either(kept: Counter) -> None:
+def test_blocking_acquire_records_no_outcome(kept: Counter) -> None:
     context = kept.context()
     context.keyed = ("key", b"fingerprint")
     served, left = (

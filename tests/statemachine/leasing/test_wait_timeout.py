@@ -29,14 +29,14 @@ def wait(driver: Driver, contested: dict[str, Any], **more: Any) -> Result:
     )
 
 
-def test_a_repeat_finds_the_place_as_long_as_it_stays(driver: Driver, contested: dict[str, Any]) -> None:
+def test_retry_resumes_the_waiter_after_normal_retention(driver: Driver, contested: dict[str, Any]) -> None:
     place = wait(driver, contested)
     driver.advance(2 * RETENTION_MS)
     again = wait(driver, contested)
     assert (again.status, again.replayed, again["waiterId"]) == (202, True, place["waiterId"])
 
 
-def test_no_pressure_takes_the_answer_away_while_the_place_stays(
+def test_response_of_a_live_waiter_is_not_evicted(
     driver: Driver, contested: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = wait(driver, contested)
@@ -48,7 +48,7 @@ def test_no_pressure_takes_the_answer_away_while_the_place_stays(
     assert (again.status, again["waiterId"]) == (202, place["waiterId"])
 
 
-def test_an_answer_of_a_place_that_nobody_comes_back_to_is_kept_no_longer_than_others(driver: Driver) -> None:
+def test_response_of_a_quota_waiter_has_normal_retention(driver: Driver) -> None:
     """A quota reports a waiter's outcome by waiter ID, so the record is not needed."""
     quota = driver.do("allowances.create", name="api", units_limit=1, window_seconds=HOUR_S)["id"]
     ask = {"allowance_id": quota, "scope_id": driver.do("scopes.create")["id"], "units": 1, "ttl_seconds": 60}

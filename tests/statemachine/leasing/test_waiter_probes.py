@@ -111,7 +111,7 @@ def test_an_absent_waiter_blocks_no_newcomer_and_is_served_on_return(form: str, 
     assert queue.take(skipped)
 
 
-def test_a_prompt_handover_adds_no_log_entries(form: str, driver: Driver) -> None:
+def test_prompt_take_triggers_no_probes(form: str, driver: Driver) -> None:
     queue = Queue(form, driver)
     first, _ = queue.join(live=True), queue.join(live=True)
     queue.release()

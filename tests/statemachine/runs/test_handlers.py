@@ -20,7 +20,7 @@ def events(driver: Driver) -> list[tuple[str, str]]:
     return [(event["type"], event["aggregate"]["id"]) for event in found]
 
 
-def test_create_answers_the_run(driver: Driver) -> None:
+def test_create_returns_the_run(driver: Driver) -> None:
     result = driver.do("scopes.create", name="nightly", deadline="2026-01-01T02:00:00.5+01:00")
     assert result.status == 201
     assert result["id"].startswith("scp_")
@@ -36,12 +36,12 @@ def test_create_answers_the_run(driver: Driver) -> None:
     assert driver.ask("scopes.get", scope_id=result["id"]).body == result.body
 
 
-def test_nulls_are_absent(driver: Driver) -> None:
+def test_null_fields_are_treated_as_omitted(driver: Driver) -> None:
     result = driver.do("scopes.create", name=None, parent_id=None, deadline=None, child_limit=None)
     assert (result.status, result["name"], result["deadline"]) == (201, None, None)
 
 
-def test_names_of_created_runs_are_labels(driver: Driver) -> None:
+def test_created_runs_do_not_reserve_their_name(driver: Driver) -> None:
     one = driver.do("scopes.create", name="same")
     two = driver.do("scopes.create", name="same")
     joined = driver.do("runs.join", name="same")
@@ -59,7 +59,7 @@ def test_a_deadline_that_has_passed_ends_the_run_at_once(driver: Driver) -> None
 # ---------------------------------------------------------------------- named runs
 
 
-def test_a_name_is_joined_without_a_change(driver: Driver) -> None:
+def test_joining_an_existing_run_changes_nothing(driver: Driver) -> None:
     made = driver.do("runs.join", name="crawl/ü:1+2 %")
     joined = driver.do("runs.join", name="crawl/ü:1+2 %")
     assert (made.status, joined.status) == (201, 200)
@@ -68,14 +68,14 @@ def test_a_name_is_joined_without_a_change(driver: Driver) -> None:
     assert not driver.applied.touched
 
 
-def test_the_first_deadline_stands(driver: Driver) -> None:
+def test_join_keeps_the_original_deadline(driver: Driver) -> None:
     driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 1000))
     joined = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 9000))
     assert joined["deadline"] == time_text(driver.wall_ms + 1000)
 
 
 @pytest.mark.parametrize("ending", ["scopes.cancel", "scopes.complete"])
-def test_a_run_that_ended_gives_its_name_to_a_fresh_one(driver: Driver, ending: str) -> None:
+def test_name_of_an_ended_run_is_reusable(driver: Driver, ending: str) -> None:
     old = driver.do("runs.join", name="crawl")
     driver.do(ending, scope_id=old["id"])
     new = driver.do("runs.join", name="crawl")
@@ -84,14 +84,14 @@ def test_a_run_that_ended_gives_its_name_to_a_fresh_one(driver: Driver, ending: 
     assert driver.do("runs.join", name="crawl")["id"] == new["id"]
 
 
-def test_a_run_past_its_deadline_gives_its_name_away(driver: Driver) -> None:
+def test_name_of_an_expired_run_is_reusable(driver: Driver) -> None:
     old = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 5))
     new = driver.do("runs.join", name="crawl", advance_ms=5)
     assert (new.status, new["deadline"]) == (201, None)
     assert driver.ask("scopes.get", scope_id=old["id"])["storedState"] == "EXPIRED"
 
 
-def test_also_before_the_sweep_came_by(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_of_an_expired_run_is_reusable_before_the_sweep(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     old = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 5))
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
     driver.apply(advance_ms=5)
@@ -107,7 +107,7 @@ def look_up(driver: Driver, name: str, actor: bytes | None = None) -> Any:
     return driver.first.look_up("runs.join", request, driver.space, driver.actor if actor is None else actor)
 
 
-def test_a_look_up_agrees_with_the_operation(driver: Driver) -> None:
+def test_lookup_agrees_with_join(driver: Driver) -> None:
     assert OPERATIONS["runs.join"].lookup is not None
     assert look_up(driver, "crawl") is None
     made = driver.do("runs.join", name="crawl")
@@ -116,7 +116,7 @@ def test_a_look_up_agrees_with_the_operation(driver: Driver) -> None:
     assert look_up(driver, "crawl") is None
 
 
-def test_a_reader_may_join_what_exists_and_create_nothing(driver: Driver) -> None:
+def test_read_key_can_join_but_not_create(driver: Driver) -> None:
     reader = driver.key("reader", "read")
     assert driver.do("runs.join", name="crawl", actor=reader).code == "FORBIDDEN"
     made = driver.do("runs.join", name="crawl")
@@ -149,7 +149,7 @@ def test_a_child_limit_counts_direct_active_children(driver: Driver) -> None:
     assert driver.do("scopes.create", parent_id=root).status == 201
 
 
-def test_a_child_past_its_deadline_does_not_count(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_child_does_not_count_towards_the_limit(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     root = driver.do("scopes.create", child_limit=2)["id"]
     driver.do("scopes.create", parent_id=root)
     driver.do("scopes.create", parent_id=root, deadline=time_text(driver.wall_ms + 5))
@@ -159,7 +159,7 @@ def test_a_child_past_its_deadline_does_not_count(driver: Driver, monkeypatch: p
     assert driver.do("scopes.create", parent_id=root).code == "CONFLICT"
 
 
-def test_a_child_limit_of_none_at_all(driver: Driver) -> None:
+def test_child_limit_of_zero_rejects_all_children(driver: Driver) -> None:
     root = driver.do("scopes.create", child_limit=0)["id"]
     assert driver.do("scopes.create", parent_id=root).code == "CONFLICT"
 
@@ -179,7 +179,7 @@ def test_depth_is_bounded(driver: Driver) -> None:
 
 @pytest.mark.parametrize(("first", "state"), [("cancel", "CANCELLED"), ("complete", "COMPLETED")])
 @pytest.mark.parametrize("second", ["cancel", "complete"])
-def test_an_ended_run_stays_as_it_is(driver: Driver, first: str, state: str, second: str) -> None:
+def test_ending_a_run_twice_changes_nothing(driver: Driver, first: str, state: str, second: str) -> None:
     scope_id = driver.do("scopes.create")["id"]
     ended = driver.do(f"scopes.{first}", scope_id=scope_id)
     again = driver.do(f"scopes.{second}", scope_id=scope_id)
@@ -188,7 +188,7 @@ def test_an_ended_run_stays_as_it_is(driver: Driver, first: str, state: str, sec
     assert events(driver) == [("scope.created", scope_id), (f"scope.{state.lower()}", scope_id)]
 
 
-def test_a_child_of_an_ended_run_stays_as_it_is(driver: Driver) -> None:
+def test_completing_a_child_of_an_ended_run_changes_nothing(driver: Driver) -> None:
     root = driver.do("scopes.create")["id"]
     child = driver.do("scopes.create", parent_id=root)["id"]
     driver.do("scopes.cancel", scope_id=root)
@@ -202,7 +202,7 @@ def test_an_expired_run_cannot_be_completed(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("name", ["scopes.cancel", "scopes.complete"])
-def test_an_ending_is_never_refused_for_lack_of_room_and_keeps_no_answer(driver: Driver, name: str) -> None:
+def test_ending_a_run_works_in_a_full_space_and_stores_no_response(driver: Driver, name: str) -> None:
     space = driver.do("spaces.create", name="small", settings={"maxRecords": 2})["id"]
     where = {"space": space, "actor": driver.key("small", "work", space=space)}
     scope_id = driver.do("scopes.create", **where)["id"]
@@ -213,11 +213,11 @@ def test_an_ending_is_never_refused_for_lack_of_room_and_keeps_no_answer(driver:
 
 
 @pytest.mark.parametrize("name", ["scopes.cancel", "scopes.complete"])
-def test_ending_an_unknown_run(driver: Driver, name: str) -> None:
+def test_ending_an_unknown_run_is_not_found(driver: Driver, name: str) -> None:
     assert driver.do(name, scope_id="scp_none").code == "NOT_FOUND"
 
 
-def test_events_tell_of_the_run(driver: Driver) -> None:
+def test_emits_lifecycle_events(driver: Driver) -> None:
     root = driver.do("runs.join", name="crawl")["id"]
     child = driver.do("scopes.create", parent_id=root, name="part", deadline=time_text(driver.wall_ms + 5))["id"]
     driver.apply(advance_ms=5)
@@ -241,7 +241,7 @@ def ids(result: Result) -> list[str]:
     return [row["id"] for row in result["scopes"]]
 
 
-def test_lists(driver: Driver) -> None:
+def test_list_filters_by_parent_and_state(driver: Driver) -> None:
     roots = [driver.do("scopes.create")["id"] for _ in range(3)]
     children = [driver.do("scopes.create", parent_id=roots[0])["id"] for _ in range(4)]
     driver.do("scopes.cancel", scope_id=children[1])
@@ -299,7 +299,7 @@ def test_spaces_do_not_see_each_others_runs(driver: Driver) -> None:
         {"parent": "scp_1"},
     ],
 )
-def test_bad_input_is_refused(driver: Driver, arguments: dict[str, Any]) -> None:
+def test_rejects_invalid_requests(driver: Driver, arguments: dict[str, Any]) -> None:
     assert driver.do("scopes.create", **arguments).code == "VALIDATION_FAILED"
 
 
@@ -310,6 +310,6 @@ def test_bad_input_is_refused(driver: Driver, arguments: dict[str, Any]) -> None
         ("0001-01-01T00:00:00+12:00", "1970-01-01T00:00:00.000Z"),
     ],
 )
-def test_deadlines_at_the_ends_of_the_calendar(driver: Driver, deadline: str, answered: str) -> None:
+def test_out_of_range_deadlines_are_clamped(driver: Driver, deadline: str, answered: str) -> None:
     assert driver.do("scopes.create", deadline=deadline)["deadline"] == answered
     driver.settle_due()

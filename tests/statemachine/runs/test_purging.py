@@ -249,7 +249,7 @@ def test_the_events_of_an_active_run_include_those_of_its_purged_descendants(dri
     assert [one["type"] for one in driver.ask("ops.history", scope_id=root)["history"]].count("scope.purged") == 2
 
 
-def test_tombstones_go_with_the_events_that_need_them(driver: Driver) -> None:
+def test_tombstones_are_purged_with_their_events(driver: Driver) -> None:
     configure(driver, eventCount=1)
     root = driver.do("runs.join", name="active")["id"]
     for _ in range(4):
@@ -295,7 +295,7 @@ def test_a_purge_takes_only_runs_of_the_given_age_and_space(driver: Driver) -> N
     assert driver.ask("purges.get", purge_id=done["id"]).code == "NOT_FOUND"
 
 
-def test_a_request_must_say_what_to_purge(driver: Driver) -> None:
+def test_purge_requires_either_a_run_or_an_age(driver: Driver) -> None:
     run = ended_run(driver, "old")
     assert driver.do("purges.create").code == "VALIDATION_FAILED"
     assert driver.do("purges.create", scope_id=run, older_than_seconds=0).code == "VALIDATION_FAILED"

@@ -32,7 +32,7 @@ def records(driver: Driver) -> int:
     return sum(len(driver.first.store.rows(table)) for table in TABLES.values())
 
 
-def test_its_keys_stop_at_once(driver: Driver) -> None:
+def test_deletion_disables_api_keys_at_once(driver: Driver) -> None:
     where = begin(driver)
     results = driver.apply(
         [
@@ -46,7 +46,7 @@ def test_its_keys_stop_at_once(driver: Driver) -> None:
     assert driver.ask("scopes.list", **where).code == "UNAUTHENTICATED"
 
 
-def test_it_is_not_found_from_then_on(driver: Driver) -> None:
+def test_deleted_space_is_not_found(driver: Driver) -> None:
     where = begin(driver)
     space = where["space"]
     driver.do("spaces.delete", space_id=space)
@@ -56,7 +56,7 @@ def test_it_is_not_found_from_then_on(driver: Driver) -> None:
     assert space not in [row["id"] for row in driver.ask("spaces.list")["spaces"]]
 
 
-def test_nothing_is_left_of_it_and_nothing_else_is_touched(driver: Driver) -> None:
+def test_deletion_removes_all_records_of_that_space_only(driver: Driver) -> None:
     where = begin(driver)
     kept = driver.do("runs.join", name="crawl")["id"]
     root = driver.do("runs.join", name="crawl", **where)["id"]
@@ -73,7 +73,7 @@ def test_nothing_is_left_of_it_and_nothing_else_is_touched(driver: Driver) -> No
     assert where["space"] not in driver.first.store.usage
 
 
-def test_held_leases_and_lines_go_with_it(driver: Driver) -> None:
+def test_deletion_removes_leases_and_waiters(driver: Driver) -> None:
     where = begin(driver)
     scope_id = driver.do("runs.join", name="crawl", **where)["id"]
     caller = {"scope_id": scope_id, "holder": "w", **where}
@@ -90,7 +90,7 @@ def test_held_leases_and_lines_go_with_it(driver: Driver) -> None:
     driver.settle_due()
 
 
-def test_it_goes_in_bounded_steps() -> None:
+def test_deletion_proceeds_in_bounded_steps() -> None:
     driver = Driver(reload_every=20, checked=False)
     where = begin(driver)
     for _ in range(3):
@@ -108,7 +108,7 @@ def test_it_goes_in_bounded_steps() -> None:
     assert remains(driver, where["space"]) == []
 
 
-def test_what_a_primitive_keeps_beside_the_runs_goes_too(driver: Driver) -> None:
+def test_deletion_calls_space_cleanup_hooks(driver: Driver) -> None:
     where = begin(driver)
     asked: list[tuple[str, int]] = []
 

@@ -69,7 +69,7 @@ def test_an_unknown_run_and_one_of_another_space_are_not_found(driver: Driver) -
 
 
 @pytest.mark.parametrize("ending", ["cancel", "complete"])
-def test_a_subtree_refuses_work_from_the_entry_that_ends_it(driver: Driver, ending: str) -> None:
+def test_subtree_rejects_work_as_soon_as_it_ends(driver: Driver, ending: str) -> None:
     root = create(driver)
     child = create(driver, root)
     grandchild = create(driver, child)
@@ -79,7 +79,7 @@ def test_a_subtree_refuses_work_from_the_entry_that_ends_it(driver: Driver, endi
     assert refusal(driver, root) == refusal(driver, other) == ""
 
 
-def test_a_later_operation_of_the_same_entry_is_refused(driver: Driver) -> None:
+def test_run_rejects_work_later_in_the_entry_that_ends_it(driver: Driver) -> None:
     root = create(driver)
     results = driver.apply(
         [
@@ -103,7 +103,7 @@ def test_a_deadline_ends_the_subtree(driver: Driver) -> None:
     assert state(driver, child) == ("ACTIVE", "EXPIRED")
 
 
-def test_a_deadline_counts_before_the_sweep_came_by(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadline_applies_before_the_sweep(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     root = create(driver, deadline_ms=driver.wall_ms + 1000)
     child = create(driver, root)
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
@@ -117,7 +117,7 @@ def test_a_deadline_counts_before_the_sweep_came_by(driver: Driver, monkeypatch:
     assert state(driver, root) == ("EXPIRED", "EXPIRED")
 
 
-def test_the_nearest_ended_run_decides(driver: Driver) -> None:
+def test_nearest_ended_ancestor_determines_the_state(driver: Driver) -> None:
     root = create(driver)
     middle = create(driver, root, deadline_ms=driver.wall_ms + 10)
     leaf = create(driver, middle)
@@ -131,7 +131,7 @@ def test_the_nearest_ended_run_decides(driver: Driver) -> None:
 @pytest.mark.parametrize(
     ("child_ms", "reason"), [(999, "of the child"), (1000, "of the child"), (1001, runs.ENDED_REASON)]
 )
-def test_what_ended_first_says_why_work_is_cancelled_whatever_ends_later(
+def test_earliest_end_gives_the_cancellation_reason(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, child_ms: int, reason: str
 ) -> None:
     root = create(driver, deadline_ms=driver.wall_ms + 1000)
@@ -155,7 +155,7 @@ def test_what_ended_first_says_why_work_is_cancelled_whatever_ends_later(
     assert reasons() == (reason, "COMPLETED")
 
 
-def test_a_run_that_ended_is_kept_for_longer_where_that_is_wanted(driver: Driver) -> None:
+def test_retain_until_only_extends_retention(driver: Driver) -> None:
     root = create(driver)
     driver.do("scopes.cancel", scope_id=root)
     context = Context(driver.first.store, driver.space, b"", 0, 0, driver.wall_ms, position=0, entropy=b"")
@@ -164,7 +164,7 @@ def test_a_run_that_ended_is_kept_for_longer_where_that_is_wanted(driver: Driver
         assert driver.first.store.rows(RUNS)[root].forget_at_ms == driver.wall_ms + kept * DAY_MS
 
 
-def test_lineage(driver: Driver) -> None:
+def test_lineage_topics_and_subtree_membership(driver: Driver) -> None:
     root = create(driver)
     child = create(driver, root)
     grandchild = create(driver, child)
@@ -179,7 +179,7 @@ def test_lineage(driver: Driver) -> None:
     assert not runs.in_subtree(seen, "scp_none", root)
 
 
-def test_an_ending_wakes_those_who_wait_below(driver: Driver) -> None:
+def test_ending_a_run_wakes_waiters_in_its_descendants(driver: Driver) -> None:
     root = create(driver)
     child = create(driver, root)
     topics = runs.lineage_topics(view(driver), child)
@@ -190,7 +190,7 @@ def test_an_ending_wakes_those_who_wait_below(driver: Driver) -> None:
 # ---------------------------------------------------------------------- generations of purged keys
 
 
-def test_generations_go_on_from_the_highest_one_forgotten(driver: Driver) -> None:
+def test_generations_continue_after_the_highest_purged_one(driver: Driver) -> None:
     root = create(driver)
     assert runs.first_generation(runs.find(view(driver), root)) == 1
     for generation in (7, 3):
@@ -238,7 +238,7 @@ def marked(driver: Driver, table: object, ids: list[str]) -> list[bool]:
     return [bool(rows[id_].runs) for id_ in ids]
 
 
-def test_what_waits_in_the_whole_subtree_is_cancelled(tended: SimpleNamespace) -> None:
+def test_teardown_covers_the_whole_subtree(tended: SimpleNamespace) -> None:
     driver = Driver()
     root = create(driver)
     tree = [root, *(create(driver, root) for _ in range(3))]
@@ -253,7 +253,7 @@ def test_what_waits_in_the_whole_subtree_is_cancelled(tended: SimpleNamespace) -
     assert not len(driver.first.store.rows(TEARDOWNS))
 
 
-def test_it_is_done_in_bounded_steps(tended: SimpleNamespace) -> None:
+def test_teardown_proceeds_in_bounded_steps(tended: SimpleNamespace) -> None:
     driver = Driver(reload_every=7, checked=False)
     root = create(driver)
     tree = [root, *(create(driver, root) for _ in range(20))]
@@ -271,7 +271,7 @@ def test_it_is_done_in_bounded_steps(tended: SimpleNamespace) -> None:
     assert not len(driver.first.store.rows(TEARDOWNS))
 
 
-def test_runs_without_anything_in_them_count_as_well() -> None:
+def test_empty_runs_count_towards_the_step_limit() -> None:
     driver = Driver(reload_every=20, checked=False)
     root = create(driver)
     for _ in range(3):
@@ -290,7 +290,7 @@ def test_runs_without_anything_in_them_count_as_well() -> None:
     assert [before - after for before, after in pairwise(left)] == [256, 256, 89]
 
 
-def test_a_child_that_ended_by_itself_is_left_to_its_own_walk(tended: SimpleNamespace) -> None:
+def test_teardown_skips_a_child_that_ended_earlier(tended: SimpleNamespace) -> None:
     driver = Driver()
     root = create(driver)
     child = create(driver, root)
@@ -303,7 +303,7 @@ def test_a_child_that_ended_by_itself_is_left_to_its_own_walk(tended: SimpleName
     assert not any(marked(driver, tended.table, ids))
 
 
-def test_a_run_is_forgotten_a_week_after_its_end(tended: SimpleNamespace) -> None:
+def test_run_is_purged_a_week_after_its_end(tended: SimpleNamespace) -> None:
     driver = Driver(reload_every=7, checked=False)
     root, stays = create(driver), create(driver)
     below = create(driver, create(driver, root))
@@ -325,7 +325,7 @@ def test_a_run_is_forgotten_a_week_after_its_end(tended: SimpleNamespace) -> Non
     assert state(driver, stays) == ("ACTIVE", "ACTIVE")
 
 
-def test_a_child_run_is_forgotten_while_its_root_goes_on(driver: Driver) -> None:
+def test_ended_child_is_purged_while_its_root_is_active(driver: Driver) -> None:
     root = create(driver)
     child = create(driver, root)
     create(driver, child)

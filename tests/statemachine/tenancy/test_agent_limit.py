@@ -37,19 +37,19 @@ def runs(driver: Driver, count: int) -> list[bytes]:
     return [driver.operation("scopes.create") for _ in range(count)]
 
 
-def test_the_bound_is_exact_within_an_entry(driver: Driver) -> None:
+def test_operation_limit_is_exact_within_an_entry(driver: Driver) -> None:
     plan(driver, operationsPerMonth=3)
     assert [one.code for one in driver.apply(runs(driver, 5))] == ["", "", "", *["OPERATIONS_EXHAUSTED"] * 2]
     assert used(driver, "operations") == 3
 
 
-def test_a_plan_counts_what_was_done_before_it_in_its_own_entry(driver: Driver) -> None:
+def test_new_plan_counts_earlier_operations_of_its_entry(driver: Driver) -> None:
     change = driver.operation("organizations.change", organizationId="org_default", plan={"operationsPerMonth": 3})
     codes = [one.code for one in driver.apply([*runs(driver, 2), change, *runs(driver, 2)])]
     assert codes == ["", "", "", "", "OPERATIONS_EXHAUSTED"]
 
 
-def test_an_entry_costs_one_record_however_much_it_does(driver: Driver) -> None:
+def test_metering_writes_one_record_per_entry(driver: Driver) -> None:
     driver.first.freeze()
     driver.apply(runs(driver, 20))
     dirty = driver.first.freeze().dirty
@@ -67,7 +67,7 @@ def test_a_request_that_waits_counts_once(driver: Driver) -> None:
     assert used(driver, "operations") == 4
 
 
-def test_what_became_of_a_key_is_told_when_no_operation_is_left(driver: Driver) -> None:
+def test_once_result_is_returned_after_the_operation_limit(driver: Driver) -> None:
     """This holds even when the request records a use of the key."""
     run = driver.do("scopes.create")["id"]
     acquire = {"scope_id": run, "key": "k", "holder": "ann", "holder_session": "s"}
@@ -86,7 +86,7 @@ def test_a_month_begins_at_midnight_of_utc(driver: Driver, seconds_before: int) 
     assert again.code == ("OPERATIONS_EXHAUSTED" if seconds_before else "")
 
 
-def test_a_reader_in_the_next_month_sees_nothing_used(driver: Driver) -> None:
+def test_usage_reads_as_zero_in_the_next_month(driver: Driver) -> None:
     driver.do("scopes.create")
     for machine in (driver.first, driver.second):
         machine.read_wall_ms = lambda: driver.wall_ms + 31 * DAY_MS
@@ -95,7 +95,7 @@ def test_a_reader_in_the_next_month_sees_nothing_used(driver: Driver) -> None:
     assert answer["organization"]["resetsAt"] == "2026-03-01T00:00:00.000Z"
 
 
-def test_whoever_hands_back_is_never_refused() -> None:
+def test_renewals_releases_and_cancellations_are_urgent() -> None:
     """This defines what `urgent` means for plans. The list is short enough to review."""
     urgent = {name for name, declared in OPERATIONS.items() if declared.urgent}
     assert urgent >= {
@@ -108,7 +108,7 @@ def test_whoever_hands_back_is_never_refused() -> None:
 # ---------------------------------------------------------------------- active agents
 
 
-def test_there_is_room_as_soon_as_an_agent_holds_nothing(driver: Driver) -> None:
+def test_agent_stops_counting_when_it_holds_nothing(driver: Driver) -> None:
     plan(driver, agentsAtOnce=1)
     run = driver.do("scopes.create")["id"]
     tokens = [claim(driver, run, key)["token"] for key in "ab"]
@@ -120,7 +120,7 @@ def test_there_is_room_as_soon_as_an_agent_holds_nothing(driver: Driver) -> None
     assert claim(driver, run, "d", "cem", advance_ms=1).status == 201, "an expired lease does not count"
 
 
-def test_whose_turn_comes_needs_room_as_well(driver: Driver) -> None:
+def test_claim_passes_on_from_a_waiter_over_the_agent_limit(driver: Driver) -> None:
     """A waiter that exceeds the agent limit does not block the next one."""
     run = driver.do("scopes.create")["id"]
     token = claim(driver, run, "k")["token"]
@@ -137,7 +137,7 @@ def test_whose_turn_comes_needs_room_as_well(driver: Driver) -> None:
     assert used(driver, "agents") == 2
 
 
-def test_units_that_were_set_aside_pass_on_without_room(driver: Driver) -> None:
+def test_pool_units_are_freed_from_a_waiter_over_the_agent_limit(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     pool = driver.do("permits.create", name="p", units=1)["id"]
     acquire = {"permit_id": pool, "scope_id": run, "holder_session": "s"}
@@ -151,7 +151,7 @@ def test_units_that_were_set_aside_pass_on_without_room(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("call", ["messages.receive", "tasks.admit"])
-def test_work_is_handed_out_to_whoever_may_take_it(driver: Driver, call: str) -> None:
+def test_delivery_respects_the_agent_limit(driver: Driver, call: str) -> None:
     plan(driver, agentsAtOnce=1)
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.create", name="box")["id"]
@@ -166,7 +166,7 @@ def test_work_is_handed_out_to_whoever_may_take_it(driver: Driver, call: str) ->
 # ---------------------------------------------------------------------- retention
 
 
-def test_what_has_finished_is_kept_as_long_as_the_plan_says(driver: Driver) -> None:
+def test_finished_work_is_kept_for_the_plans_retention(driver: Driver) -> None:
     plan(driver, retentionDays=2)
     endless = driver.do("scopes.create")["id"]
     token = driver.do("once.acquire", scope_id=endless, key="k", holder="a", holder_session="s")["token"]

@@ -32,7 +32,7 @@ def admin(driver: Driver) -> bytes:
     return driver.key("admin", "admin")
 
 
-def test_a_key_as_it_is_answered(driver: Driver) -> None:
+def test_create_returns_the_key(driver: Driver) -> None:
     expires = time_text(driver.wall_ms + DAY_MS)
     made = make(driver, "s1", space_id=driver.space, name="ci", permissions=["work", "read"], expires_at=expires)
     assert made.status == 201
@@ -47,13 +47,13 @@ def test_a_key_as_it_is_answered(driver: Driver) -> None:
     assert made["id"].startswith("key_")
 
 
-def test_the_default_key(driver: Driver) -> None:
+def test_default_key_has_all_permissions_but_admin(driver: Driver) -> None:
     made = make(driver, "s1", space_id=driver.space)
     assert (made["name"], made["permissions"], made["expiresAt"]) == (None, ["read", "resource_config", "work"], None)
     assert driver.do("scopes.create", actor=digest("s1")).status == 201
 
 
-def test_the_hash_is_the_nodes_to_fill_in(driver: Driver) -> None:
+def test_hash_is_a_required_server_field(driver: Driver) -> None:
     for name in ("keys.create", "spaces.create-key"):
         assert OPERATIONS[name].server_fields == ("hash",)
         assert "key" in OPERATIONS[name].response.__struct_fields__
@@ -61,7 +61,7 @@ def test_the_hash_is_the_nodes_to_fill_in(driver: Driver) -> None:
         assert driver.do("spaces.create-key", space_id=driver.space).code == "INTERNAL"
 
 
-def test_nothing_shows_a_hash(driver: Driver, admin: bytes) -> None:
+def test_no_response_shows_the_hash(driver: Driver, admin: bytes) -> None:
     made = make(driver, "s1", actor=admin)
     spelled = b64encode(digest("s1")).decode()
     shown = [
@@ -75,12 +75,12 @@ def test_nothing_shows_a_hash(driver: Driver, admin: bytes) -> None:
     assert all(spelled not in str(result.body) and digest("s1").hex() not in str(result.body) for result in shown)
 
 
-def test_a_secret_is_used_once(driver: Driver, admin: bytes) -> None:
+def test_duplicate_secret_is_a_conflict(driver: Driver, admin: bytes) -> None:
     make(driver, "s1", actor=admin)
     assert make(driver, "s1", actor=admin).code == "CONFLICT"
 
 
-def test_a_replay_is_the_first_answer(driver: Driver, admin: bytes) -> None:
+def test_retried_create_replays_the_response_without_a_secret(driver: Driver, admin: bytes) -> None:
     keyed = {"actor": admin, "idempotency": ("k", b"same request")}
     made = make(driver, "s1", **keyed)
     again = make(driver, "s2", **keyed)
@@ -112,7 +112,7 @@ def test_a_key_expires_by_wall_time(driver: Driver, admin: bytes) -> None:
     assert driver.ask("whoami", actor=digest("s1")).code == "UNAUTHENTICATED"
 
 
-def test_an_expired_key_is_listed_for_a_while(driver: Driver) -> None:
+def test_expired_key_is_listed_until_its_retention_ends(driver: Driver) -> None:
     make(driver, "s1", space_id=driver.space, expires_at=time_text(driver.wall_ms + 1000))
     driver.apply(advance_ms=999 + EXPIRED_RETENTION_MS)
     assert len(driver.ask("spaces.list-keys", space_id=driver.space)["keys"]) == 2
@@ -121,7 +121,7 @@ def test_an_expired_key_is_listed_for_a_while(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("ms", [0, -1])
-def test_a_key_that_is_born_expired(driver: Driver, admin: bytes, ms: int) -> None:
+def test_rejects_an_expiry_in_the_past(driver: Driver, admin: bytes, ms: int) -> None:
     refused = make(driver, "s1", actor=admin, expires_at=time_text(driver.wall_ms + ms))
     assert refused.code == "VALIDATION_FAILED"
     assert "expiresAt" in refused.message
@@ -130,7 +130,7 @@ def test_a_key_that_is_born_expired(driver: Driver, admin: bytes, ms: int) -> No
 # ---------------------------------------------------------------------- permissions
 
 
-def test_an_admin_key_rules_its_own_space_alone(driver: Driver, admin: bytes) -> None:
+def test_admin_key_manages_only_its_own_space(driver: Driver, admin: bytes) -> None:
     made = make(driver, "s1", actor=admin, permissions=["admin"])
     assert made["permissions"] == ["admin"]
     other = driver.do("spaces.create", name="other")["id"]
@@ -143,7 +143,7 @@ def test_an_admin_key_rules_its_own_space_alone(driver: Driver, admin: bytes) ->
     assert driver.do("spaces.revoke-key", space_id=other, key_id=theirs)["revoked"] is True
 
 
-def test_others_may_not(driver: Driver) -> None:
+def test_key_management_requires_the_right_credential(driver: Driver) -> None:
     everything_else = driver.key("plain", "work", "resource_config", "read")
     key_id = driver.ask("whoami", actor=everything_else)["keyId"]
     assert make(driver, "s1", actor=everything_else).code == "FORBIDDEN"
@@ -154,7 +154,7 @@ def test_others_may_not(driver: Driver) -> None:
     assert make(driver, "s1", actor=OPERATOR).code == "UNAUTHENTICATED"
 
 
-def test_an_unknown_space(driver: Driver) -> None:
+def test_unknown_space_is_not_found(driver: Driver) -> None:
     assert make(driver, "s1", space_id="spc_none").code == "NOT_FOUND"
     assert driver.ask("spaces.list-keys", space_id="spc_none").code == "NOT_FOUND"
     assert driver.do("spaces.revoke-key", space_id="spc_none", key_id="key_x").code == "NOT_FOUND"
@@ -174,7 +174,7 @@ def test_a_full_space_can_still_revoke(driver: Driver) -> None:
     assert driver.do("keys.revoke", actor=admin, space=space, key_id=key_id).status == 200
 
 
-def test_pages(driver: Driver, admin: bytes) -> None:
+def test_list_is_paginated(driver: Driver, admin: bytes) -> None:
     made = [make(driver, f"s{number}", actor=admin)["id"] for number in range(3)]
     page = driver.ask("keys.list", actor=admin, limit=2)
     rest = driver.ask("keys.list", actor=admin, limit=9, cursor=page["nextCursor"])
@@ -194,7 +194,7 @@ def test_pages(driver: Driver, admin: bytes) -> None:
         {"key": "x"},
     ],
 )
-def test_bad_input_is_refused(driver: Driver, admin: bytes, arguments: dict[str, Any]) -> None:
+def test_rejects_invalid_requests(driver: Driver, admin: bytes, arguments: dict[str, Any]) -> None:
     assert make(driver, "s1", actor=admin, **arguments).code == "VALIDATION_FAILED"
 
 

@@ -21,7 +21,7 @@ def listed(driver: Driver, admin: bytes) -> dict[str, Any]:
     return {row["id"]: row["lastUsedAt"] for row in driver.ask("keys.list", actor=admin)["keys"]}
 
 
-def test_a_use_is_known_to_the_hour(driver: Driver, admin: bytes) -> None:
+def test_last_use_is_recorded_once_an_hour(driver: Driver, admin: bytes) -> None:
     first, second = listed(driver, admin)
     assert set(listed(driver, admin).values()) == {None}
     used_at = time_text(driver.wall_ms)
@@ -36,7 +36,7 @@ def test_a_use_is_known_to_the_hour(driver: Driver, admin: bytes) -> None:
     assert listed(driver, admin)[first] == time_text(driver.wall_ms)
 
 
-def test_nothing_is_left_of_a_key_that_is_gone(driver: Driver, admin: bytes) -> None:
+def test_last_use_is_deleted_with_its_key(driver: Driver, admin: bytes) -> None:
     first, second = listed(driver, admin)
     driver.do("keys.note-uses", keys=[first, second])
     driver.do("keys.revoke", actor=admin, key_id=first)
@@ -48,7 +48,7 @@ def test_nothing_is_left_of_a_key_that_is_gone(driver: Driver, admin: bytes) -> 
     assert len(driver.first.store.rows(KEY_USES)) == 0
 
 
-def test_the_operation_is_what_a_node_proposes(driver: Driver, admin: bytes) -> None:
+def test_uses_operation_records_the_last_use(driver: Driver, admin: bytes) -> None:
     first, _ = listed(driver, admin)
     (outcome,) = driver.apply([api_keys.uses_operation([first])])
     assert outcome.status == 200

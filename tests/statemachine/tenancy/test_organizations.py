@@ -12,7 +12,7 @@ from tests.statemachine.support.driver import Driver
 UNLIMITED = dict.fromkeys(("operationsPerMonth", "agentsAtOnce", "spaces", "retentionDays", "payloadBytes"))
 
 
-def test_a_default_one_exists_and_has_no_bounds(driver: Driver) -> None:
+def test_default_organization_is_unlimited(driver: Driver) -> None:
     (found,) = driver.ask("organizations.list")["organizations"]
     assert found == {
         "id": organizations.DEFAULT,
@@ -31,7 +31,7 @@ def test_a_plan_is_kept_as_given(driver: Driver) -> None:
     assert driver.ask("organizations.list")["organizations"][1] == made.body
 
 
-def test_who_called_before_in_the_same_entry_is_judged_by_the_organization_as_it_is_now(driver: Driver) -> None:
+def test_change_applies_to_later_operations_of_the_same_entry(driver: Driver) -> None:
     work = driver.operation("scopes.create")
     changes = ({"suspended": True}, {"suspended": False}, {"plan": {"operationsPerMonth": 2}})
     suspend, resume, bound = (
@@ -51,7 +51,7 @@ def test_a_new_plan_replaces_the_old_one_as_a_whole(driver: Driver) -> None:
     assert driver.do("organizations.change", organization_id=made["id"], plan={})["plan"] == UNLIMITED
 
 
-def test_of_two_who_change_a_plan_neither_undoes_the_other(driver: Driver) -> None:
+def test_changing_single_limits_keeps_the_others(driver: Driver) -> None:
     made = driver.do("organizations.create", name="acme", plan={"spaces": 2, "agentsAtOnce": 5}, advance_ms=1)["id"]
     driver.do("organizations.change", organization_id=made, bounds={"retentionDays": 3, "spaces": "none"})
     changed = driver.do("organizations.change", organization_id=made, bounds={"agentsAtOnce": 0})
@@ -60,7 +60,7 @@ def test_of_two_who_change_a_plan_neither_undoes_the_other(driver: Driver) -> No
     assert both["plan"] == {**UNLIMITED, "spaces": 4, "payloadBytes": 9}
 
 
-def test_changing_an_unknown_one(driver: Driver) -> None:
+def test_changing_an_unknown_organization_is_not_found(driver: Driver) -> None:
     assert driver.do("organizations.change", organization_id="org_none", name="x").code == "NOT_FOUND"
 
 
@@ -77,14 +77,14 @@ def test_changing_an_unknown_one(driver: Driver) -> None:
         {"spaces": "many"},
     ],
 )
-def test_bounds_of_a_plan(driver: Driver, plan: dict[str, Any]) -> None:
+def test_rejects_invalid_plans(driver: Driver, plan: dict[str, Any]) -> None:
     assert driver.do("organizations.create", name="acme", plan=plan).code == "VALIDATION_FAILED"
     for field in ("plan", "bounds"):
         refused = driver.do("organizations.change", organization_id=organizations.DEFAULT, **{field: plan})
         assert refused.code == "VALIDATION_FAILED"
 
 
-def test_pages(driver: Driver) -> None:
+def test_list_is_paginated(driver: Driver) -> None:
     for number in range(3):
         driver.do("organizations.create", name=f"o{number}", advance_ms=1)
     page = driver.ask("organizations.list", limit=3)
@@ -95,7 +95,7 @@ def test_pages(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("name", ["organizations.create", "organizations.change"])
-def test_only_the_operator_may(driver: Driver, name: str) -> None:
+def test_only_the_operator_manages_organizations(driver: Driver, name: str) -> None:
     admin = driver.key("admin", "admin", "work", "read", "resource_config")
     assert driver.do(name, actor=admin, name="x", organization_id=organizations.DEFAULT).code == "FORBIDDEN"
     assert driver.do(name, actor=b"nobody", name="x", organization_id=organizations.DEFAULT).code == "UNAUTHENTICATED"

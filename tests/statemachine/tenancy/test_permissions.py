@@ -26,7 +26,7 @@ BY_FORCE = {"claims.revoke"}
 
 
 @pytest.mark.parametrize("name", sorted(name for name, one in OPERATIONS.items() if one.access is Access.SPACE))
-def test_a_change(name: str) -> None:
+def test_operation_requires_its_documented_permission(name: str) -> None:
     permissions = OPERATIONS[name].permissions
     if name.startswith("keys.") or name in BY_FORCE:
         assert permissions == ADMIN
@@ -39,7 +39,7 @@ def test_a_change(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(name for name, one in QUERIES.items() if one.access is not Access.OPERATOR))
-def test_a_look(name: str) -> None:
+def test_query_requires_its_documented_permission(name: str) -> None:
     declared = QUERIES[name]
     if declared.access is Access.KEY:
         assert declared.permissions == ANY

@@ -27,7 +27,7 @@ def small(driver: Driver, **settings: int) -> dict[str, Any]:
     return {"space": space, "actor": driver.key("small", "work", "read", "resource_config", space=space)}
 
 
-def test_create_answers_the_space(driver: Driver) -> None:
+def test_create_returns_the_space(driver: Driver) -> None:
     made = driver.do("spaces.create", name="staging")
     assert made.status == 201
     assert made.body == {
@@ -44,14 +44,14 @@ def test_create_answers_the_space(driver: Driver) -> None:
     assert driver.ask("spaces.list")["spaces"][1] == made.body
 
 
-def test_a_space_of_an_organization(driver: Driver) -> None:
+def test_create_assigns_an_existing_organization(driver: Driver) -> None:
     organization = driver.do("organizations.create", name="acme")["id"]
     made = driver.do("spaces.create", name="staging", organization_id=organization)
     assert made["organizationId"] == organization
     assert driver.do("spaces.create", name="staging", organization_id="org_none").code == "NOT_FOUND"
 
 
-def test_settings_that_are_not_named_stay(driver: Driver) -> None:
+def test_change_keeps_omitted_settings(driver: Driver) -> None:
     made = driver.do("spaces.create", name="staging", settings={"maxLapses": 3})
     assert made["settings"] == {**DEFAULTS, "maxLapses": 3}
     changed = driver.do("spaces.change", space_id=made["id"], settings={"resultDays": 60, "maxLapses": None})
@@ -80,12 +80,12 @@ def test_settings_that_are_not_named_stay(driver: Driver) -> None:
         {"maxGold": 1},
     ],
 )
-def test_bounds_of_settings(driver: Driver, settings: dict[str, Any]) -> None:
+def test_rejects_invalid_settings(driver: Driver, settings: dict[str, Any]) -> None:
     assert driver.do("spaces.create", name="x", settings=settings).code == "VALIDATION_FAILED"
     assert driver.do("spaces.change", space_id=driver.space, settings=settings).code == "VALIDATION_FAILED"
 
 
-def test_events_are_kept_as_the_settings_say() -> None:
+def test_event_retention_follows_the_event_count_setting() -> None:
     driver = Driver(checked=False, reload_every=50)
     where = small(driver, eventCount=1)
     for _ in range(300):
@@ -100,7 +100,7 @@ def test_events_are_kept_as_the_settings_say() -> None:
 # ---------------------------------------------------------------------- suspension
 
 
-def test_a_suspended_space_refuses_everything_until_it_is_resumed(driver: Driver) -> None:
+def test_suspended_space_rejects_requests_until_resumed(driver: Driver) -> None:
     where = small(driver)
     driver.do("spaces.change", space_id=where["space"], suspended=True)
     assert driver.do("scopes.create", **where).code == "SPACE_SUSPENDED"
@@ -110,7 +110,7 @@ def test_a_suspended_space_refuses_everything_until_it_is_resumed(driver: Driver
     assert driver.do("scopes.create", **where).status == 201
 
 
-def test_who_called_before_in_the_same_entry_is_judged_anew(driver: Driver) -> None:
+def test_suspension_applies_to_later_operations_of_the_same_entry(driver: Driver) -> None:
     where = small(driver)
     work = driver.operation("scopes.create", **where)
     suspend, resume = (
@@ -128,7 +128,7 @@ def nearly_full(driver: Driver, where: dict[str, Any]) -> list[dict[str, Any]]:
     return [event["payload"] for event in page["events"] if event["type"] == "space.nearly-full"]
 
 
-def test_a_space_tells_once_that_it_is_nearly_full(driver: Driver) -> None:
+def test_nearly_full_event_is_emitted_once(driver: Driver) -> None:
     where = small(driver, maxRecords=10)
     for _ in range(6):  # with the key: seven
         driver.do("scopes.create", **where)
@@ -140,7 +140,7 @@ def test_a_space_tells_once_that_it_is_nearly_full(driver: Driver) -> None:
     assert len(nearly_full(driver, where)) == 1
 
 
-def test_and_again_after_it_had_room(driver: Driver) -> None:
+def test_nearly_full_event_recurs_after_usage_drops(driver: Driver) -> None:
     where = small(driver, maxRecords=10)
     for _ in range(7):
         driver.do("scopes.create", **where)
@@ -151,7 +151,7 @@ def test_and_again_after_it_had_room(driver: Driver) -> None:
     assert [told["records"] for told in nearly_full(driver, where)] == [8, 10]
 
 
-def test_it_is_not_told_again_while_it_stays_about_there(driver: Driver) -> None:
+def test_nearly_full_event_does_not_recur_near_the_threshold(driver: Driver) -> None:
     where = small(driver, maxRecords=10)
     for _ in range(7):
         driver.do("scopes.create", **where)
@@ -161,13 +161,13 @@ def test_it_is_not_told_again_while_it_stays_about_there(driver: Driver) -> None
     assert [told["records"] for told in nearly_full(driver, where)] == [8]
 
 
-def test_below_the_bound_nothing_is_noted(driver: Driver) -> None:
+def test_write_below_the_threshold_does_not_touch_the_space(driver: Driver) -> None:
     where = small(driver)
     driver.do("scopes.create", **where)
     assert ("spaces", where["space"]) not in driver.applied.touched
 
 
-def test_bytes_count_as_well(driver: Driver) -> None:
+def test_byte_limit_warns_and_then_rejects(driver: Driver) -> None:
     where = small(driver, maxBytes=3000)
     while not (told := nearly_full(driver, where)):
         driver.do("scopes.create", **where)
@@ -178,7 +178,7 @@ def test_bytes_count_as_well(driver: Driver) -> None:
     assert "3000 bytes" in refused.message
 
 
-def test_a_full_space_refuses_new_work_alone(driver: Driver) -> None:
+def test_full_space_rejects_only_new_work(driver: Driver) -> None:
     where = small(driver, maxRecords=3)
     scope_id = driver.do("scopes.create", **where)["id"]
     driver.do("scopes.create", **where)
@@ -197,7 +197,7 @@ def test_usage_is_shown(driver: Driver) -> None:
     assert shown["bytes"] > 500
 
 
-def test_pages(driver: Driver) -> None:
+def test_list_is_paginated(driver: Driver) -> None:
     made = [driver.do("spaces.create", name=f"s{number}")["id"] for number in range(3)]
     page = driver.ask("spaces.list", limit=2)
     rest = driver.ask("spaces.list", limit=9, cursor=page["nextCursor"])
@@ -206,7 +206,7 @@ def test_pages(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("name", ["spaces.create", "spaces.change", "spaces.delete"])
-def test_only_the_operator_may(driver: Driver, name: str) -> None:
+def test_only_the_operator_manages_spaces(driver: Driver, name: str) -> None:
     admin = driver.key("admin", "admin")
     assert driver.do(name, actor=admin, name="x", space_id=driver.space).code == "FORBIDDEN"
     assert driver.ask("spaces.list", actor=admin).code == "FORBIDDEN"

@@ -40,7 +40,7 @@ def settled(answer: BarrierView) -> bool:
     return judge(answer)
 
 
-def test_a_name_is_one_barrier_however_often_it_is_declared(driver: Driver, run: str) -> None:
+def test_declare_is_idempotent_by_name(driver: Driver, run: str) -> None:
     made = declare(driver, run, target=2)
     assert made.status == 201
     again = driver.apply([driver.operation("barriers.declare", name="ready", scope_id=run, target=2)] * 3)
@@ -48,7 +48,7 @@ def test_a_name_is_one_barrier_however_often_it_is_declared(driver: Driver, run:
     assert not driver.applied.touched
 
 
-def test_two_who_declare_a_name_in_one_entry_get_one_barrier(driver: Driver, run: str) -> None:
+def test_two_declarations_in_one_entry_share_a_barrier(driver: Driver, run: str) -> None:
     one, two = driver.apply([driver.operation("barriers.declare", name="ready", scope_id=run, target=2)] * 2)
     assert (one.status, two.status, one["id"]) == (201, 200, two["id"])
 
@@ -60,16 +60,16 @@ def test_names_are_any_text(driver: Driver, run: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "\0", "x" * 257, None, 7])
-def test_what_is_no_name_is_refused(driver: Driver, run: str, name: Any) -> None:
+def test_rejects_invalid_names(driver: Driver, run: str, name: Any) -> None:
     assert declare(driver, run, name, target=1).code == "VALIDATION_FAILED"
 
 
 @pytest.mark.parametrize("target", [0, -1, 100_001, 2.0, True, "2", None])
-def test_targets_have_bounds(driver: Driver, run: str, target: Any) -> None:
+def test_rejects_invalid_targets(driver: Driver, run: str, target: Any) -> None:
     assert driver.do("barriers.create", scope_id=run, target=target).code == "VALIDATION_FAILED"
 
 
-def test_a_thousand_in_one_entry_are_each_counted_once(driver: Driver, run: str) -> None:
+def test_duplicate_arrivals_in_one_entry_count_once(driver: Driver, run: str) -> None:
     driver.checked = driver.first.checked = False
     barrier = declare(driver, run, target=300)["id"]
     keys = [f"k{number % 300}" for number in range(500)]
@@ -109,7 +109,7 @@ def test_a_poll_may_wait_for_a_later_epoch(driver: Driver, run: str) -> None:
     assert settled(asked(driver, barrier, epoch=2))
 
 
-def test_a_poll_ends_with_any_run_above(driver: Driver, run: str) -> None:
+def test_long_poll_ends_when_an_ancestor_run_ends(driver: Driver, run: str) -> None:
     child = driver.do("scopes.create", parent_id=run)["id"]
     barrier = declare(driver, child, target=2)["id"]
     request = GetBarrier(barrier_id=barrier, wait_ms=1_000)
@@ -123,7 +123,7 @@ def test_a_poll_ends_with_any_run_above(driver: Driver, run: str) -> None:
     assert (answer.state, settled(answer)) == ("CANCELLED", True)
 
 
-def test_what_a_poll_waits_with_looks_like_any_other_answer(driver: Driver, run: str) -> None:
+def test_unsettled_long_poll_response_has_no_extra_fields(driver: Driver, run: str) -> None:
     barrier = declare(driver, run, target=2)["id"]
     answer = asked(driver, barrier)
     assert isinstance(answer, BarrierAwaited)
@@ -139,7 +139,7 @@ def test_what_a_poll_waits_with_looks_like_any_other_answer(driver: Driver, run:
     }
 
 
-def test_nobody_sees_the_barriers_of_another_space(driver: Driver, run: str) -> None:
+def test_barrier_of_another_space_is_not_found(driver: Driver, run: str) -> None:
     barrier = declare(driver, run, target=2)["id"]
     driver.space = driver.new_space("other")
     driver.actor = driver.key("other", "work", "read")

@@ -57,7 +57,7 @@ def many() -> Driver:
     return Driver(checked=False, reload_every=7)
 
 
-def test_an_arrival_wakes_nobody_but_the_last_one_all(driver: Driver) -> None:
+def test_only_the_last_arrival_wakes_waiters(driver: Driver) -> None:
     meeting = Meeting(driver, 2)
     topic = (BARRIERS.name, meeting.id)
     meeting.arrive("ann")
@@ -69,7 +69,7 @@ def test_an_arrival_wakes_nobody_but_the_last_one_all(driver: Driver) -> None:
     assert not driver.applied.touched
 
 
-def test_the_arrivals_of_a_past_epoch_go_in_bounded_steps(many: Driver) -> None:
+def test_reset_deletes_old_arrivals_in_bounded_steps(many: Driver) -> None:
     meeting = Meeting(many, 2 * STEP_RECORDS + 10)
     meeting.fill(2 * STEP_RECORDS + 10)
     assert meeting.look()["state"] == "RELEASED"
@@ -83,7 +83,7 @@ def test_the_arrivals_of_a_past_epoch_go_in_bounded_steps(many: Driver) -> None:
     assert many.first.due_lease_ms is None
 
 
-def test_arrivals_of_the_new_epoch_stay_while_those_of_the_past_one_go(many: Driver) -> None:
+def test_cleanup_after_a_reset_keeps_new_arrivals(many: Driver) -> None:
     meeting = Meeting(many, STEP_RECORDS + 10)
     meeting.fill(STEP_RECORDS + 10)
     (_, arrived) = many.apply([many.operation("barriers.reset", barrier_id=meeting.id), meeting.arrival("k000000")])
@@ -104,7 +104,7 @@ def test_arrivals_of_the_new_epoch_stay_while_those_of_the_past_one_go(many: Dri
     }
 
 
-def test_resets_as_fast_as_can_be_leave_a_bounded_rest(many: Driver) -> None:
+def test_cleanup_keeps_up_with_rapid_resets(many: Driver) -> None:
     meeting = Meeting(many, 1)
     reset = many.operation("barriers.reset", barrier_id=meeting.id)
     for _ in range(20):
@@ -117,7 +117,7 @@ def test_resets_as_fast_as_can_be_leave_a_bounded_rest(many: Driver) -> None:
     assert meeting.look()["epoch"] == 20 * 250 + 1
 
 
-def test_a_forgotten_barrier_takes_its_arrivals_with_it_in_bounded_steps(many: Driver) -> None:
+def test_purge_deletes_arrivals_in_bounded_steps(many: Driver) -> None:
     meeting = Meeting(many, 2 * STEP_RECORDS)
     meeting.fill(2 * STEP_RECORDS)
     many.apply(advance_ms=30 * DAY_MS - 1)
@@ -129,7 +129,7 @@ def test_a_forgotten_barrier_takes_its_arrivals_with_it_in_bounded_steps(many: D
     assert meeting.look().code == "NOT_FOUND"
 
 
-def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None:
+def test_ended_run_cancels_and_purges_barriers_in_bounded_steps(many: Driver) -> None:
     meeting = Meeting(many, STEP_RECORDS, name="big")
     meeting.fill(STEP_RECORDS)
     meeting.reset()
@@ -153,7 +153,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
     assert not len(many.first.store.rows(CLEANUP_JOBS))
 
 
-def test_a_run_that_is_forgotten_takes_what_is_left_of_past_epochs(many: Driver) -> None:
+def test_purged_run_deletes_arrivals_of_past_epochs(many: Driver) -> None:
     meeting = Meeting(many, 3 * STEP_RECORDS)
     meeting.fill(3 * STEP_RECORDS)
     many.do("scopes.cancel", scope_id=meeting.run)
@@ -166,7 +166,7 @@ def test_a_run_that_is_forgotten_takes_what_is_left_of_past_epochs(many: Driver)
     assert (meeting.arrivals(), len(many.first.store.rows(CLEANUP_JOBS))) == (0, 0)
 
 
-def test_a_deleted_space_keeps_nothing_of_its_barriers(many: Driver) -> None:
+def test_space_deletion_removes_barriers(many: Driver) -> None:
     meeting = Meeting(many, STEP_RECORDS)
     meeting.fill(STEP_RECORDS)
     meeting.reset()
@@ -178,7 +178,7 @@ def test_a_deleted_space_keeps_nothing_of_its_barriers(many: Driver) -> None:
     assert many.space not in many.first.store.usage
 
 
-def test_each_transition_insists_on_where_it_begins(driver: Driver) -> None:
+def test_invalid_transitions_fail_an_assertion(driver: Driver) -> None:
     meeting = Meeting(driver, 2)
     meeting.arrive("ann")
     machine = driver.first

@@ -79,7 +79,7 @@ def test_a_task_with_rounded_requirements_reserves_the_exact_amount_of_its_queue
 
 
 @pytest.mark.parametrize("requirements", [EXACT, {"budgets": [{"name": "llm"}]}])
-def test_level_1_refuses_exact_requirements_before_any_other_check(requirements: Any) -> None:
+def test_level_1_rejects_exact_requirements_before_any_other_check(requirements: Any) -> None:
     driver = Driver(feature_level=1)
     task = {"task_key": "k", "input": Raw(b"1e999")}
     calls: dict[str, dict[str, Any]] = {

@@ -64,7 +64,7 @@ def wall_ms(year: int, month: int, day: int) -> int:
 
 
 @pytest.mark.parametrize("amount", NOT_AMOUNTS, ids=repr)
-def test_what_is_no_amount_moves_no_money(driver: Driver, money: Money, amount: Any) -> None:
+def test_invalid_amount_changes_no_balance(driver: Driver, money: Money, amount: Any) -> None:
     held = money.held(10)
     before = money.sums()
     for call in ("budgets.reserve", "budgets.settle"):
@@ -83,7 +83,7 @@ def test_what_is_no_amount_moves_no_money(driver: Driver, money: Money, amount: 
     books(money)
 
 
-def test_nothing_can_be_reserved_and_settled_too(driver: Driver, money: Money) -> None:
+def test_zero_can_be_reserved_and_settled(driver: Driver, money: Money) -> None:
     """0 is a valid amount. It reserves nothing, and charges nothing without an overrun."""
     nothing = money.held(0)
     assert money.settle(nothing, 1).code == "CONFLICT"
@@ -95,7 +95,7 @@ def test_nothing_can_be_reserved_and_settled_too(driver: Driver, money: Money) -
     assert books(money).charged == 100
 
 
-def test_the_largest_amounts_add_up_and_can_be_kept(driver: Driver) -> None:
+def test_largest_amounts_add_up_and_survive_a_reload(driver: Driver) -> None:
     """One reservation can be charged in two periods, so its total may exceed 63 bits but never 64."""
     money = Money(driver, limit=MINOR_MAX, reset_every="DAY")
     held = money.held(MINOR_MAX)
@@ -110,7 +110,7 @@ def test_the_largest_amounts_add_up_and_can_be_kept(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("currency", ["EUR", "US", "USDX", "U$D", "usd "])
-def test_a_budget_is_not_had_in_another_currency(driver: Driver, money: Money, currency: str) -> None:
+def test_rejects_a_different_or_invalid_currency(driver: Driver, money: Money, currency: str) -> None:
     for call in ("budgets.create", "budgets.declare"):
         given = {"name": "llm", "currency": currency, "scale": 2, "limit_minor": "100"}
         refused = driver.do(call, **given)
@@ -142,7 +142,7 @@ def overdue() -> Money:
     return money
 
 
-def test_an_overrun_charges_no_money_that_is_not_released_yet(overdue: Money) -> None:
+def test_overrun_cannot_use_expired_reservations_awaiting_release(overdue: Money) -> None:
     kept = overdue.view()["reservations"][-1]["id"]
     settled = overdue.settle(kept, 1_001, allow_overrun=True)
     charged = int(settled["chargedMinor"])
@@ -153,7 +153,7 @@ def test_an_overrun_charges_no_money_that_is_not_released_yet(overdue: Money) ->
     books(overdue)
 
 
-def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -> None:
+def test_limit_cannot_drop_below_expired_reservations_awaiting_release(overdue: Money) -> None:
     """Otherwise the budget would be overcommitted, and no reservation could ever be released."""
     stays = 1_001 - machine.SWEPT_MAX - reservations.OVERDUE_MAX
     refused = overdue.change(limit_minor=str(stays - 1))
@@ -174,7 +174,7 @@ def test_a_limit_is_not_lowered_below_what_is_not_released_yet(overdue: Money) -
 
 
 @seeds(range(20), fast=3)
-def test_whatever_comes_in_one_entry_the_books_balance(seed: int) -> None:
+def test_random_operations_in_one_entry_keep_the_ledger_balanced(seed: int) -> None:
     """Reserve, settle, void, overrun, resize and expiry occur in one entry, in any order and across periods."""
     random = Random(seed)
     driver = Driver(reload_every=7)
@@ -211,7 +211,7 @@ def test_whatever_comes_in_one_entry_the_books_balance(seed: int) -> None:
     assert ledger.charged > 0
 
 
-def test_every_way_to_end_one_reservation_in_one_entry_ends_it_once(driver: Driver, money: Money) -> None:
+def test_competing_settlements_and_voids_end_a_reservation_once(driver: Driver, money: Money) -> None:
     ways = [
         ("budgets.settle", {"amount_minor": "10", "work_key": "a"}),
         ("budgets.settle", {"amount_minor": "4", "work_key": "b"}),
@@ -227,7 +227,7 @@ def test_every_way_to_end_one_reservation_in_one_entry_ends_it_once(driver: Driv
         money.change(limit_minor=str(money.sums()[0] + 100))
 
 
-def test_a_settlement_and_its_repeats_charge_once(driver: Driver, money: Money) -> None:
+def test_retried_settlement_charges_once(driver: Driver, money: Money) -> None:
     """A retry gets the first response in the same entry and later, even after the reservation has ended."""
     held = money.held(50)
     part = driver.operation(
@@ -244,7 +244,7 @@ def test_a_settlement_and_its_repeats_charge_once(driver: Driver, money: Money) 
     books(money)
 
 
-def test_a_reservation_is_made_once_by_its_idempotency_key(driver: Driver, money: Money) -> None:
+def test_retried_reservation_reserves_once(driver: Driver, money: Money) -> None:
     given: dict[str, Any] = {"idempotency": ("once", b"f"), "settle_by": time_text(driver.wall_ms + 1_000)}
     first = money.reserve(60, **given)
     assert money.reserve(60, **given).body == first.body
@@ -270,7 +270,7 @@ def test_a_reservation_is_made_once_by_its_idempotency_key(driver: Driver, money
         ("MONTH", (2028, 3, 1)),
     ],
 )
-def test_on_the_edge_of_a_period_money_is_counted_once(driver: Driver, every: str, edge: tuple[int, int, int]) -> None:
+def test_money_is_counted_once_at_a_period_boundary(driver: Driver, every: str, edge: tuple[int, int, int]) -> None:
     edge_ms = wall_ms(*edge)
     driver.advance(edge_ms - 1 - driver.wall_ms)
     money = Money(driver, reset_every=every)
@@ -299,7 +299,7 @@ def test_on_the_edge_of_a_period_money_is_counted_once(driver: Driver, every: st
     assert (ledger.charged, money.types().count("reset")) == (70, 1)
 
 
-def test_a_wall_clock_that_falls_back_gives_no_period_twice(driver: Driver) -> None:
+def test_backward_clock_step_does_not_reset_the_budget(driver: Driver) -> None:
     money = Money(driver, reset_every="DAY")
     money.settle(money.held(100), 100)
     driver.apply(advance_ms=DAY_MS)
@@ -318,7 +318,7 @@ def test_a_wall_clock_that_falls_back_gives_no_period_twice(driver: Driver) -> N
     books(money)
 
 
-def test_changing_the_period_to_and_fro_frees_nothing(driver: Driver) -> None:
+def test_changing_the_period_frees_no_money(driver: Driver) -> None:
     money = Money(driver, reset_every="DAY")
     money.settle(money.held(100), 100)
     for every in ("NEVER", "WEEK", "DAY", "MONTH", "DAY"):
@@ -330,7 +330,7 @@ def test_changing_the_period_to_and_fro_frees_nothing(driver: Driver) -> None:
 # ---------------------------------------------------------------------- soft limits
 
 
-def test_a_soft_limit_is_told_once_a_period_however_it_is_reached(driver: Driver) -> None:
+def test_soft_limit_event_is_emitted_once_per_period(driver: Driver) -> None:
     money = Money(driver, limit=1_000, soft_limit_minor="50", reset_every="DAY")
     for day in range(1, 4):
         held = money.held(60)
@@ -346,7 +346,7 @@ def test_a_soft_limit_is_told_once_a_period_however_it_is_reached(driver: Driver
     books(money)
 
 
-def test_what_is_only_reserved_reaches_no_soft_limit(driver: Driver) -> None:
+def test_reservations_do_not_count_towards_the_soft_limit(driver: Driver) -> None:
     money = Money(driver, soft_limit_minor="50")
     held = money.held(100)
     money.settle(held, 49)
@@ -357,7 +357,7 @@ def test_what_is_only_reserved_reaches_no_soft_limit(driver: Driver) -> None:
 # ---------------------------------------------------------------------- resizing
 
 
-def test_a_limit_goes_down_to_what_is_spent_and_reserved_and_no_further(driver: Driver, money: Money) -> None:
+def test_limit_cannot_drop_below_spent_plus_reserved(driver: Driver, money: Money) -> None:
     held = money.held(30)
     money.settle(money.held(20), 20)
     assert money.change(limit_minor="49").details == {
@@ -379,7 +379,7 @@ def test_a_limit_goes_down_to_what_is_spent_and_reserved_and_no_further(driver: 
 
 @pytest.mark.parametrize("end", ["scopes.cancel", "scopes.complete"])
 @pytest.mark.parametrize("above", [True, False])
-def test_an_ended_run_takes_no_money_and_gives_back_what_it_has(driver: Driver, end: str, above: bool) -> None:
+def test_ended_run_can_settle_and_void_but_not_reserve(driver: Driver, end: str, above: bool) -> None:
     money = Money(driver)
     root, money.run = money.run, str(driver.do("scopes.create", parent_id=money.run)["id"])
     one, two = money.held(30), money.held(30)
@@ -391,7 +391,7 @@ def test_an_ended_run_takes_no_money_and_gives_back_what_it_has(driver: Driver, 
     books(money)
 
 
-def test_a_run_past_its_deadline_takes_no_money(driver: Driver, money: Money) -> None:
+def test_expired_run_can_settle_but_not_reserve(driver: Driver, money: Money) -> None:
     money.run = str(driver.do("scopes.create", deadline=time_text(driver.wall_ms + 1_000))["id"])
     held = money.held(30)
     driver.apply(advance_ms=1_000)
@@ -400,7 +400,7 @@ def test_a_run_past_its_deadline_takes_no_money(driver: Driver, money: Money) ->
     books(money)
 
 
-def test_a_space_that_is_being_deleted_moves_no_money_and_has_no_defect() -> None:
+def test_space_deletion_rejects_charges_and_survives_due_reservations() -> None:
     """Its reservations fall due, and its periods end, while they are removed in steps."""
     driver = Driver(reload_every=10**9, checked=False)
     default, owner = driver.space, driver.actor

@@ -99,7 +99,7 @@ def test_thousands_of_reservations_and_parts_add_up() -> None:
     assert money.sums() == (18_000, 82_000, 0)
 
 
-def test_a_hundred_at_once_get_no_more_than_there_is(driver: Driver, money: Money) -> None:
+def test_concurrent_reservations_never_exceed_the_limit(driver: Driver, money: Money) -> None:
     wanted = [
         driver.operation(
             "budgets.reserve", budget_id=money.budget, scope_id=money.run, holder=f"w{n}", amount_minor="7"
@@ -113,7 +113,7 @@ def test_a_hundred_at_once_get_no_more_than_there_is(driver: Driver, money: Mone
     assert money.sums() == (0, 98, 2)
 
 
-def test_what_cannot_be_is_a_defect_that_changes_nothing(driver: Driver, money: Money) -> None:
+def test_out_of_range_amounts_fail_an_assertion(driver: Driver, money: Money) -> None:
     held = money.held(100)
     record = driver.first.store.rows(RESERVATIONS)[held]
     context = context_of(driver)
@@ -132,7 +132,7 @@ def test_what_cannot_be_is_a_defect_that_changes_nothing(driver: Driver, money: 
         driver.first.store.undo(0, 0)
 
 
-def test_money_is_looked_for_where_it_is_now(driver: Driver, money: Money) -> None:
+def test_stale_budget_record_cannot_spend_twice(driver: Driver, money: Money) -> None:
     """A caller with a stale budget record, such as one that makes two reservations, cannot spend money twice."""
     context = context_of(driver)
     before = driver.first.store.rows(BUDGETS)[money.budget]
@@ -175,7 +175,7 @@ def test_a_reservation_ends_once(driver: Driver, money: Money, ending: str) -> N
         assert call.details == {"state": record.state}
 
 
-def test_settling_in_the_entry_that_ends_it_comes_too_late(driver: Driver, money: Money) -> None:
+def test_expiry_precedes_settlement_in_the_same_entry(driver: Driver, money: Money) -> None:
     """Expiry precedes settlement in the same entry. A settlement just before the deadline succeeds."""
     late, punctual = money.held(10, settle_by=soon(driver)), money.held(20, settle_by=soon(driver))
     assert driver.do("scopes.create", advance_ms=9_999).status == 201
@@ -187,7 +187,7 @@ def test_settling_in_the_entry_that_ends_it_comes_too_late(driver: Driver, money
 
 
 @pytest.mark.usefixtures("unswept")
-def test_what_is_out_of_time_is_free_before_the_sweep(driver: Driver, money: Money) -> None:
+def test_expired_reservation_is_available_before_the_sweep(driver: Driver, money: Money) -> None:
     late, kept = money.held(60, settle_by=soon(driver)), money.held(40)
     driver.apply(advance_ms=10_000)
     assert driver.first.store.rows(RESERVATIONS)[late].state == "ACTIVE", "test setup: it must not be swept yet"
@@ -206,7 +206,7 @@ def test_what_is_out_of_time_is_free_before_the_sweep(driver: Driver, money: Mon
 
 @pytest.mark.usefixtures("unswept")
 @pytest.mark.parametrize("call", ["overrun", "lower"])
-def test_other_calls_see_the_freed_money_before_the_sweep_as_well(driver: Driver, money: Money, call: str) -> None:
+def test_overrun_and_limit_change_see_expiry_before_the_sweep(driver: Driver, money: Money, call: str) -> None:
     money.held(60, settle_by=soon(driver))
     mine = money.held(10)
     driver.apply(advance_ms=10_000)
@@ -223,7 +223,7 @@ def test_other_calls_see_the_freed_money_before_the_sweep_as_well(driver: Driver
     assert "released" in money.types()
 
 
-def test_many_out_of_time_at_once_are_free_in_a_moment(driver: Driver) -> None:
+def test_mass_expiry_frees_money_in_the_same_entry(driver: Driver) -> None:
     many = reservations.OVERDUE_MAX * 3
     money = Money(Driver(reload_every=10**9, checked=False), limit=many)
     driver = money.driver
@@ -249,7 +249,7 @@ def test_many_out_of_time_at_once_are_free_in_a_moment(driver: Driver) -> None:
     assert money.sums() == (0, 1, many - 1)
 
 
-def test_a_settlement_may_be_hurried(driver: Driver, money: Money) -> None:
+def test_settle_within_only_shortens_the_deadline(driver: Driver, money: Money) -> None:
     """An admission does this when its delivery ends."""
     plain, early = money.held(10), money.held(10, settle_by=soon(driver))
     for replica in (driver.first, driver.second):
@@ -267,7 +267,7 @@ def test_a_settlement_may_be_hurried(driver: Driver, money: Money) -> None:
 # ---------------------------------------------------------------------- retention
 
 
-def test_ended_ones_over_the_bound_of_the_space_go_oldest_first(
+def test_oldest_ended_reservations_are_evicted_over_the_limit(
     driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reservations, "ENDED_MAX", 3)
@@ -281,7 +281,9 @@ def test_ended_ones_over_the_bound_of_the_space_go_oldest_first(
     assert money.settle(held[0], 1).code == "NOT_FOUND"
 
 
-def test_one_of_many_parts_is_evicted_in_steps(driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eviction_deletes_all_partial_settlements(
+    driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reservations, "ENDED_MAX", 1)
     long = money.held(20)
     for part in range(20):
@@ -293,7 +295,9 @@ def test_one_of_many_parts_is_evicted_in_steps(driver: Driver, money: Money, mon
     assert not [one for one in answers.all() if one.reservation_id == long]
 
 
-def test_one_of_many_parts_is_forgotten_in_steps(driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_purge_deletes_partial_settlements_in_bounded_steps(
+    driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reservations, "STEP_RECORDS", 4)
     long = money.held(10)
     for part in range(10):
@@ -309,7 +313,9 @@ def test_one_of_many_parts_is_forgotten_in_steps(driver: Driver, money: Money, m
     assert money.sums() == (10, 0, 90)
 
 
-def test_parts_have_a_bound_that_loses_no_money(driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_on_partial_settlements_allows_a_final_settle_or_void(
+    driver: Driver, money: Money, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("runstate_statemachine.primitives.budgets.reservation_handlers.PARTS_MAX", 2)
     held = money.held(10)
     assert [money.settle(held, 1, str(part)).status for part in range(3)] == [200, 200, 409]
@@ -321,7 +327,7 @@ def test_parts_have_a_bound_that_loses_no_money(driver: Driver, money: Money, mo
     assert money.void(other)["releasedMinor"] == "8"
 
 
-def test_a_forgotten_run_frees_what_it_holds_in_steps(driver: Driver, money: Money) -> None:
+def test_purged_run_releases_its_reservations_in_bounded_steps(driver: Driver, money: Money) -> None:
     held = [money.held(10) for _ in range(3)]
     money.settle(held[0], 10)
     context = context_of(driver)
@@ -335,7 +341,7 @@ def test_a_forgotten_run_frees_what_it_holds_in_steps(driver: Driver, money: Mon
     assert view == {held[1]: "RELEASED", held[2]: "RELEASED"}
 
 
-def test_a_space_goes_with_all_its_money(driver: Driver) -> None:
+def test_space_deletion_removes_budgets_and_reservations(driver: Driver) -> None:
     operator_space = driver.space
     driver.space = driver.new_space("gone")
     driver.actor = driver.key("boss", "work", "read", "resource_config")
@@ -350,7 +356,7 @@ def test_a_space_goes_with_all_its_money(driver: Driver) -> None:
     assert gone not in store.usage
 
 
-def test_an_answer_is_kept_once(driver: Driver, money: Money) -> None:
+def test_response_is_stored_once_per_operation_and_work_key(driver: Driver, money: Money) -> None:
     held = money.held(10)
     money.settle(held, 4)
     context = context_of(driver)
@@ -364,7 +370,7 @@ def test_an_answer_is_kept_once(driver: Driver, money: Money) -> None:
 # ---------------------------------------------------------------------- waiters
 
 
-def test_every_move_of_money_touches_its_budget(driver: Driver, money: Money) -> None:
+def test_every_balance_change_wakes_budget_watchers(driver: Driver, money: Money) -> None:
     topic = (RESERVATIONS.name, money.budget)
     held = money.held(10)
     assert topic in driver.applied.touched
@@ -377,7 +383,7 @@ def test_every_move_of_money_touches_its_budget(driver: Driver, money: Money) ->
     assert topic in driver.applied.touched
 
 
-def test_shortage_says_what_there_is(driver: Driver, money: Money) -> None:
+def test_shortage_reports_the_available_amount(driver: Driver, money: Money) -> None:
     view = driver.first.view(driver.space, driver.actor)
     budget = driver.first.store.rows(BUDGETS)[money.budget]
     assert reservations.shortage(view, budget, budget.limit) is None

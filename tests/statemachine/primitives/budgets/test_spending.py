@@ -187,7 +187,7 @@ def test_models_beyond_the_maximum_share_one_row(ledger, monkeypatch):
     assert ledger.amounts(by="model") == ledger.amounts(by="model", scope_id=ledger.run) == expected
 
 
-def test_totals_stop_at_what_a_record_can_store(driver):
+def test_totals_saturate_instead_of_overflowing(driver):
     ledger = Ledger(driver, MINOR_MAX, reset_every="DAY", scale=0)
     for _ in range(2):
         ledger.call(str(MINOR_MAX), input_tokens=COUNT_MAX)

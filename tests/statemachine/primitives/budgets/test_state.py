@@ -37,7 +37,7 @@ def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 # ---------------------------------------------------------------------- creating
 
 
-def test_create_answers_the_budget(driver: Driver) -> None:
+def test_create_returns_the_budget(driver: Driver) -> None:
     made = driver.do("budgets.create", name="llm", currency="eur", scale=3, limit_minor="0250", reset_every="MONTH")
     assert made.status == 201
     assert made["id"].startswith("bdg_")
@@ -79,7 +79,7 @@ def test_create_answers_the_budget(driver: Driver) -> None:
         ({"scale": True}, "scale"),
     ],
 )
-def test_what_does_not_fit_is_refused_by_name(driver: Driver, bad: dict[str, Any], field: str) -> None:
+def test_validation_error_names_the_field(driver: Driver, bad: dict[str, Any], field: str) -> None:
     refused = driver.do("budgets.create", name="llm", **{**SETTINGS, **bad})
     assert refused.code == "VALIDATION_FAILED"
     assert field in refused.message
@@ -97,7 +97,7 @@ def test_what_does_not_fit_is_refused_by_name(driver: Driver, bad: dict[str, Any
     ],
 )
 @pytest.mark.parametrize("call", ["budgets.create", "budgets.declare"])
-def test_what_differs_is_named(driver: Driver, call: str, other: dict[str, Any], text: str) -> None:
+def test_conflict_names_the_differing_setting(driver: Driver, call: str, other: dict[str, Any], text: str) -> None:
     driver.do("budgets.create", name="llm", **SETTINGS)
     refused = driver.do(call, name="llm", **{**SETTINGS, **other})
     assert refused.code == "CONFLICT"
@@ -105,7 +105,7 @@ def test_what_differs_is_named(driver: Driver, call: str, other: dict[str, Any],
     assert text in refused.message
 
 
-def test_a_look_up_makes_no_change(driver: Driver) -> None:
+def test_declaring_an_existing_budget_changes_nothing(driver: Driver) -> None:
     assert OPERATIONS["budgets.declare"].lookup is not None
     made = driver.do("budgets.declare", name="llm", **SETTINGS)
     assert made.status == 201
@@ -117,7 +117,7 @@ def test_a_look_up_makes_no_change(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("missing", ["currency", "scale", "limitMinor"])
-def test_making_one_by_name_needs_its_settings(driver: Driver, missing: str) -> None:
+def test_declaring_a_new_budget_requires_its_settings(driver: Driver, missing: str) -> None:
     refused = driver.do(
         "budgets.declare", name="llm", **{name: value for name, value in SETTINGS.items() if name != missing}
     )
@@ -125,7 +125,7 @@ def test_making_one_by_name_needs_its_settings(driver: Driver, missing: str) -> 
     assert refused.message.startswith(f"{missing}: ")
 
 
-def test_a_space_has_so_many(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_budgets_per_space_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget_handlers, "BUDGETS_MAX", 2)
     for name in ("a", "b"):
         assert driver.do("budgets.create", name=name, **SETTINGS).status == 201
@@ -134,7 +134,7 @@ def test_a_space_has_so_many(driver: Driver, monkeypatch: pytest.MonkeyPatch) ->
         assert driver.do(call, name="a", **SETTINGS).status == 200
 
 
-def test_names_and_ids_are_of_their_space(driver: Driver) -> None:
+def test_budgets_are_isolated_by_space(driver: Driver) -> None:
     money = Money(driver)
     held = money.held(10)
     other = driver.new_space("other")
@@ -152,7 +152,7 @@ def test_names_and_ids_are_of_their_space(driver: Driver) -> None:
     assert money.void(held, budget_id=mine, **there).code == "NOT_FOUND"
 
 
-def test_a_reservation_is_of_its_budget(driver: Driver) -> None:
+def test_reservation_of_another_budget_is_not_found(driver: Driver) -> None:
     money = Money(driver)
     held = money.held(10)
     other = money.make("other", 100)
@@ -163,7 +163,7 @@ def test_a_reservation_is_of_its_budget(driver: Driver) -> None:
 # ---------------------------------------------------------------------- changing
 
 
-def test_what_is_absent_stays(driver: Driver) -> None:
+def test_change_keeps_omitted_settings(driver: Driver) -> None:
     money = Money(driver, soft_limit_minor="50", reset_every="DAY")
     assert money.change().status == 200
     assert not driver.applied.touched
@@ -173,7 +173,7 @@ def test_what_is_absent_stays(driver: Driver) -> None:
     assert money.change(reset_every="NEVER")["resetsAt"] is None
 
 
-def test_a_change_is_told_and_audited(driver: Driver) -> None:
+def test_change_emits_an_event_and_is_audited(driver: Driver) -> None:
     money = Money(driver)
     money.change(limit_minor="90", soft_limit_minor="5")
     assert money.events()[-1] == {
@@ -222,7 +222,7 @@ def test_a_period_is_over_before_the_sweep(driver: Driver, call: str) -> None:
     assert money.types().count("reset") == 1
 
 
-def test_a_reset_that_comes_late_is_one_reset(driver: Driver) -> None:
+def test_missed_periods_cause_one_reset(driver: Driver) -> None:
     money = Money(driver, reset_every="DAY")
     money.settle(money.held(90), 90)
     driver.apply(advance_ms=40 * DAY_MS)
@@ -234,7 +234,7 @@ def test_a_reset_that_comes_late_is_one_reset(driver: Driver) -> None:
     assert money.sums() == (0, 0, 100)
 
 
-def test_while_nothing_is_spent_nothing_is_due(driver: Driver) -> None:
+def test_no_reset_is_scheduled_while_nothing_is_spent(driver: Driver) -> None:
     money = Money(driver, reset_every="DAY")
     money.settle(money.held(5), 0)
     slots = driver.first.store.due["wall"]._slots
@@ -244,7 +244,7 @@ def test_while_nothing_is_spent_nothing_is_due(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize(("old", "new"), [("NEVER", "WEEK"), ("DAY", "MONTH"), ("MONTH", "DAY"), ("WEEK", "NEVER")])
-def test_another_period_begins_with_the_change(driver: Driver, old: str, new: str) -> None:
+def test_period_change_keeps_spending_until_the_new_boundary(driver: Driver, old: str, new: str) -> None:
     money = Money(driver, reset_every=old)
     money.settle(money.held(30), 30)
     ends = {"NEVER": None, "DAY": 1, "WEEK": 4, "MONTH": 31}[new]  # days from Thursday, 2026-01-01
@@ -257,7 +257,7 @@ def test_another_period_begins_with_the_change(driver: Driver, old: str, new: st
     assert money.sums()[0] == (30 if ends is None else 0)
 
 
-def test_a_soft_limit_is_reached_anew_in_the_next_period(driver: Driver) -> None:
+def test_soft_limit_is_reached_again_in_the_next_period(driver: Driver) -> None:
     money = Money(driver, soft_limit_minor="50", reset_every="DAY")
     for _ in range(2):
         for key in ("a", "b"):
@@ -266,7 +266,7 @@ def test_a_soft_limit_is_reached_anew_in_the_next_period(driver: Driver) -> None
     assert money.types().count("soft-limit-reached") == 2
 
 
-def test_a_change_after_the_period_does_not_tell_of_the_past(driver: Driver, unswept: None) -> None:
+def test_soft_limit_change_ignores_the_previous_period(driver: Driver, unswept: None) -> None:
     money = Money(driver, soft_limit_minor="50", reset_every="DAY")
     money.settle(money.held(40), 40)
     driver.apply(advance_ms=DAY_MS)
@@ -277,7 +277,7 @@ def test_a_change_after_the_period_does_not_tell_of_the_past(driver: Driver, uns
 # ---------------------------------------------------------------------- queries
 
 
-def test_what_is_shown_is_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_get_shows_a_bounded_number_of_reservations(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(budget_handlers, "OPEN_SHOWN_MAX", 3)
     monkeypatch.setattr(budget_handlers, "ENDED_SHOWN_MAX", 2)
     money = Money(driver)
@@ -297,7 +297,7 @@ def test_what_is_shown_is_bounded(driver: Driver, monkeypatch: pytest.MonkeyPatc
     ]
 
 
-def test_a_list_has_no_reservations(driver: Driver) -> None:
+def test_list_omits_reservations(driver: Driver) -> None:
     money = Money(driver)
     money.held(1)
     (row,) = driver.ask("budgets.list")["budgets"]
@@ -307,7 +307,7 @@ def test_a_list_has_no_reservations(driver: Driver) -> None:
 
 
 @pytest.mark.usefixtures("unswept")
-def test_a_released_one_is_shown_for_a_day_to_the_millisecond(driver: Driver) -> None:
+def test_released_reservation_is_shown_for_exactly_a_day(driver: Driver) -> None:
     money = Money(driver)
     money.held(1, settle_by=time_text(driver.wall_ms + 5))
     driver.advance(5)
@@ -319,7 +319,7 @@ def test_a_released_one_is_shown_for_a_day_to_the_millisecond(driver: Driver) ->
     assert len(driver.first.store.rows(RESERVATIONS)) == 2, "test setup: it must not be swept yet"
 
 
-def test_stale_is_who_holds_for_an_hour_without_an_end(driver: Driver) -> None:
+def test_reservation_without_a_deadline_is_stale_after_an_hour(driver: Driver) -> None:
     money = Money(driver)
     money.held(1)
     money.held(1, settle_by=time_text(driver.wall_ms + 10 * DAY_MS))
@@ -341,7 +341,7 @@ def test_a_full_space_settles_and_voids(driver: Driver) -> None:
     assert money.void(two).status == 200
 
 
-def test_permissions(driver: Driver) -> None:
+def test_operations_require_their_permission(driver: Driver) -> None:
     money = Money(driver)
     held = money.held(10)
     boss, reader = driver.key("boss", "resource_config"), driver.key("reader", "read")
@@ -355,7 +355,7 @@ def test_permissions(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("settle_by", ["2025-12-31T23:59:59Z", "2026-01-01T00:00:00Z"])
-def test_nobody_reserves_for_the_past(driver: Driver, settle_by: str) -> None:
+def test_rejects_a_settle_by_in_the_past(driver: Driver, settle_by: str) -> None:
     refused = Money(driver).reserve(1, settle_by=settle_by)
     assert refused.code == "VALIDATION_FAILED"
     assert refused.message.startswith("settleBy: ")

@@ -46,7 +46,7 @@ def test_a_full_space_rejects_a_begin_and_accepts_an_end(driver: Driver) -> None
     assert ended["steps"] == [{"releaseGrant": {"released": True}}, {"completeOnce": {"state": "DONE"}}]
 
 
-def test_a_full_space_stores_no_refusal(driver: Driver) -> None:
+def test_full_space_stores_no_response_for_an_empty_begin(driver: Driver) -> None:
     arguments = call(driver)
     driver.do("calls.begin", **arguments)
     limit_bytes(driver, -1)

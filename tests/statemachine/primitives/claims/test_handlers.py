@@ -23,7 +23,7 @@ def acquire(driver: Driver, run: str, holder: str = "ann", session: str = "s1", 
     return driver.do("claims.acquire", key=key, scope_id=run, holder=holder, holder_session=session, **more)
 
 
-def test_acquire_answers_the_lease(driver: Driver, run: str) -> None:
+def test_acquire_returns_the_lease(driver: Driver, run: str) -> None:
     result = acquire(driver, run)
     assert result.status == 201
     assert result.body == {
@@ -37,12 +37,12 @@ def test_acquire_answers_the_lease(driver: Driver, run: str) -> None:
     assert result["claimId"].startswith("clm_")
 
 
-def test_null_is_the_default(driver: Driver, run: str) -> None:
+def test_null_lease_seconds_uses_the_default(driver: Driver, run: str) -> None:
     assert acquire(driver, run, lease_seconds=None)["leaseExpiresAt"] == "2026-01-01T00:00:30.000Z"
 
 
 @pytest.mark.parametrize("seconds", [1, 3600])
-def test_a_lease_lasts_as_long_as_asked(driver: Driver, run: str, seconds: int) -> None:
+def test_lease_lasts_the_requested_duration(driver: Driver, run: str, seconds: int) -> None:
     token = acquire(driver, run, lease_seconds=seconds)["token"]
     driver.apply(advance_ms=seconds * 1000 - 1)
     assert driver.ask("claims.verify", key=KEY, token=token)["valid"]
@@ -51,7 +51,7 @@ def test_a_lease_lasts_as_long_as_asked(driver: Driver, run: str, seconds: int) 
 
 
 @pytest.mark.parametrize(("holder", "session"), [("ann", "s1"), ("ann", "s2"), ("bob", "s1")])
-def test_nobody_gets_a_key_that_is_held_not_even_its_owner(driver: Driver, run: str, holder: str, session: str) -> None:
+def test_held_key_cannot_be_acquired_even_by_its_owner(driver: Driver, run: str, holder: str, session: str) -> None:
     acquire(driver, run, lease_seconds=10)
     driver.advance(4_000)
     refused = acquire(driver, run, holder, session)
@@ -60,7 +60,7 @@ def test_nobody_gets_a_key_that_is_held_not_even_its_owner(driver: Driver, run: 
     assert refused.retry_after_ms == 6_000
 
 
-def test_keys_and_runs_are_apart(driver: Driver, run: str) -> None:
+def test_distinct_keys_and_runs_do_not_conflict(driver: Driver, run: str) -> None:
     child = driver.do("scopes.create", parent_id=run)["id"]
     for scope, key in ((run, "a"), (run, "A"), (run, "a "), (child, "a"), (run, "a/b"), (run, "ä"), (run, "x" * 512)):
         assert acquire(driver, scope, key=key)["generation"] == 1
@@ -89,7 +89,7 @@ def test_keys_and_runs_are_apart(driver: Driver, run: str) -> None:
         {"color": "red"},
     ],
 )
-def test_what_does_not_fit_is_refused(driver: Driver, run: str, bad: dict[str, Any]) -> None:
+def test_rejects_invalid_requests(driver: Driver, run: str, bad: dict[str, Any]) -> None:
     fields = {"key": KEY, "scope_id": run, "holder": "ann", "holder_session": "s1", **bad}
     assert driver.do("claims.acquire", **fields).code == "VALIDATION_FAILED"
 
@@ -99,7 +99,7 @@ def test_an_unknown_run_is_not_found(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("above", [False, True])
-def test_an_ended_run_has_no_new_owners(driver: Driver, run: str, above: bool) -> None:
+def test_ended_run_rejects_acquire(driver: Driver, run: str, above: bool) -> None:
     child = driver.do("scopes.create", parent_id=run)["id"]
     driver.do("scopes.cancel", scope_id=run if above else child)
     assert acquire(driver, child).code == "SCOPE_CANCELLED"
@@ -109,7 +109,7 @@ def test_an_ended_run_has_no_new_owners(driver: Driver, run: str, above: bool) -
 # ---------------------------------------------------------------------- wait queue
 
 
-def test_who_waits_without_need_waits_not(driver: Driver, run: str) -> None:
+def test_free_key_is_acquired_without_queueing(driver: Driver, run: str) -> None:
     assert acquire(driver, run, wait_ms=30_000).status == 201
     assert len(driver.first.store.rows(WAITERS)) == 0
 
@@ -133,7 +133,7 @@ def test_waiting_writes_nothing(driver: Driver, run: str) -> None:
     assert not driver.applied.touched
 
 
-def test_the_place_names_what_the_node_waits_for(driver: Driver, run: str) -> None:
+def test_waiting_response_gives_the_topic_and_resume_request(driver: Driver, run: str) -> None:
     acquire(driver, run)
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     wait = OPERATIONS["claims.acquire"].wait
@@ -153,7 +153,7 @@ def test_the_lease_begins_when_the_token_is_fetched(driver: Driver, run: str) ->
     assert driver.do("claims.renew", key=KEY, token=granted["token"], advance_ms=30_000).status == 200
 
 
-def test_the_bound_on_holding_does_not_count_for_fetching(driver: Driver) -> None:
+def test_max_hold_seconds_does_not_apply_to_fetching_the_token(driver: Driver) -> None:
     driver.space = driver.new_space("short", max_hold_seconds=1)
     driver.actor = driver.key("short", "work", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -163,7 +163,7 @@ def test_the_bound_on_holding_does_not_count_for_fetching(driver: Driver) -> Non
     assert driver.resume(waiting, advance_ms=4_000).status == 201
 
 
-def test_a_repeated_fetch_is_answered_while_that_owner_owns_the_key(driver: Driver, run: str) -> None:
+def test_retried_fetch_succeeds_until_release(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     driver.do("claims.release", key=KEY, token=token)
@@ -174,7 +174,7 @@ def test_a_repeated_fetch_is_answered_while_that_owner_owns_the_key(driver: Driv
     assert driver.resume(waiting).code == "CLAIM_HELD"
 
 
-def test_leaving_after_the_fetch_takes_nothing_back(driver: Driver, run: str) -> None:
+def test_leaving_after_the_fetch_keeps_the_claim(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     driver.do("claims.release", key=KEY, token=token)
@@ -183,7 +183,7 @@ def test_leaving_after_the_fetch_takes_nothing_back(driver: Driver, run: str) ->
     assert driver.ask("claims.verify", key=KEY, token=granted["token"])["valid"]
 
 
-def test_leaving_is_refused_as_if_nobody_had_waited(driver: Driver, run: str) -> None:
+def test_leaving_returns_the_same_error_as_not_waiting(driver: Driver, run: str) -> None:
     acquire(driver, run, lease_seconds=10)
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     left, plain = driver.resume(waiting, leave=True), acquire(driver, run, "bob")
@@ -192,7 +192,7 @@ def test_leaving_is_refused_as_if_nobody_had_waited(driver: Driver, run: str) ->
     assert driver.resume(waiting).code == "CLAIM_HELD"
 
 
-def test_who_is_first_in_line_and_leaves_takes_the_key_from_nobody(driver: Driver, run: str) -> None:
+def test_head_waiter_leaving_does_not_affect_the_owner(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     first, second = (acquire(driver, run, holder, wait_ms=30_000) for holder in ("bob", "cid"))
     assert driver.resume(first, leave=True).code == "CLAIM_HELD"
@@ -201,7 +201,7 @@ def test_who_is_first_in_line_and_leaves_takes_the_key_from_nobody(driver: Drive
     assert driver.resume(second).status == 201
 
 
-def test_who_leaves_with_the_key_set_aside_frees_it(driver: Driver, run: str) -> None:
+def test_leaving_frees_a_key_reserved_for_the_waiter(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     driver.do("claims.release", key=KEY, token=token)
@@ -223,7 +223,7 @@ def test_the_end_of_the_run_ends_the_wait(driver: Driver, run: str) -> None:
     assert driver.ask("claims.list", scope_id=run)["claims"] == []
 
 
-def test_a_place_of_another_space_is_nobodys(driver: Driver, run: str) -> None:
+def test_waiter_of_another_space_is_not_found(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     driver.do("claims.release", key=KEY, token=token)
@@ -237,13 +237,13 @@ def test_a_place_of_another_space_is_nobodys(driver: Driver, run: str) -> None:
 # ---------------------------------------------------------------------- idempotency
 
 
-def test_a_repeat_gets_the_same_token(driver: Driver, run: str) -> None:
+def test_retry_returns_the_same_token(driver: Driver, run: str) -> None:
     first = acquire(driver, run, idempotency=("i", b"f"))
     again = acquire(driver, run, idempotency=("i", b"f"))
     assert (again.status, again.body, again.replayed) == (201, first.body, True)
 
 
-def test_a_repeat_of_one_that_waits_has_the_same_place(driver: Driver, run: str) -> None:
+def test_retry_while_waiting_resumes_the_same_waiter(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     keyed: dict[str, Any] = {"wait_ms": 30_000, "idempotency": ("i", b"f")}
     waiting = acquire(driver, run, "bob", **keyed)
@@ -258,7 +258,7 @@ def test_a_repeat_of_one_that_waits_has_the_same_place(driver: Driver, run: str)
 
 
 @pytest.mark.parametrize("how", ["left", "expired", "passed on", "run ended"])
-def test_one_that_waited_in_vain_may_try_afresh_with_its_key(driver: Driver, run: str, how: str) -> None:
+def test_idempotency_key_is_reusable_after_an_unsuccessful_wait(driver: Driver, run: str, how: str) -> None:
     token = acquire(driver, run, lease_seconds=3600)["token"]
     keyed: dict[str, Any] = {"wait_ms": 10_000, "idempotency": ("i", b"f")}
     waiting = acquire(driver, run, "bob", **keyed)
@@ -279,7 +279,7 @@ def test_one_that_waited_in_vain_may_try_afresh_with_its_key(driver: Driver, run
     assert again.status == expected[how]
 
 
-def test_a_refusal_is_not_kept(driver: Driver, run: str) -> None:
+def test_error_response_is_not_replayed(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     assert acquire(driver, run, "bob", idempotency=("i", b"f")).code == "CLAIM_HELD"
     driver.do("claims.release", key=KEY, token=token)

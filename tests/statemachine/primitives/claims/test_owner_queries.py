@@ -45,7 +45,7 @@ def test_a_renewal_keeps_the_key(driver: Driver, run: str) -> None:
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(None, "00:00:11"), (60, "00:01:01"), (1, "00:00:02")])
-def test_a_renewal_lasts_as_long_as_asked(driver: Driver, run: str, seconds: int | None, expected: str) -> None:
+def test_renewal_lasts_the_requested_duration(driver: Driver, run: str, seconds: int | None, expected: str) -> None:
     token = acquire(driver, run, lease_seconds=10)["token"]
     renewed = driver.do("claims.renew", key=KEY, token=token, lease_seconds=seconds, advance_ms=1_000)
     assert renewed["leaseExpiresAt"] == f"2026-01-01T{expected}.000Z"
@@ -58,7 +58,7 @@ def test_renewals_have_no_events(driver: Driver, run: str) -> None:
     assert len(driver.ask("events.list", limit=1000)["events"]) == before
 
 
-def test_an_owner_may_not_renew_for_ever(driver: Driver) -> None:
+def test_renewal_fails_after_max_hold_seconds(driver: Driver) -> None:
     driver.space = driver.new_space("short", max_hold_seconds=60)
     driver.actor = driver.key("short", "work", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -71,7 +71,7 @@ def test_an_owner_may_not_renew_for_ever(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("ending", ["scopes.cancel", "scopes.complete"])
-def test_an_ended_run_refuses_renewals_and_takes_keys_back(driver: Driver, run: str, ending: str) -> None:
+def test_ended_run_rejects_renewal_but_accepts_release(driver: Driver, run: str, ending: str) -> None:
     token = acquire(driver, run)["token"]
     driver.do(ending, scope_id=run)
     assert driver.do("claims.renew", key=KEY, token=token).code == "SCOPE_CANCELLED"
@@ -79,7 +79,7 @@ def test_an_ended_run_refuses_renewals_and_takes_keys_back(driver: Driver, run: 
     assert driver.do("claims.release", key=KEY, token=token).body == {"released": True}
 
 
-def test_a_lost_token_comes_before_an_ended_run(driver: Driver, run: str) -> None:
+def test_stale_token_error_precedes_ended_run_error(driver: Driver, run: str) -> None:
     token = acquire(driver, run, lease_seconds=1)["token"]
     driver.do("scopes.cancel", scope_id=run, advance_ms=1_000)
     assert driver.do("claims.renew", key=KEY, token=token).code == "STALE_CLAIM"
@@ -95,7 +95,7 @@ def test_a_released_key_is_free_at_once(driver: Driver, run: str) -> None:
     assert acquire(driver, run, "bob")["generation"] == 2
 
 
-def test_a_repeated_release_is_answered_until_the_next_owner(driver: Driver, run: str) -> None:
+def test_release_is_idempotent_until_the_next_owner(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     for observation in ({"a": 1}, {"a": 1}):
         assert driver.do("claims.release", key=KEY, token=token, observation=observation).status == 200
@@ -107,7 +107,7 @@ def test_a_repeated_release_is_answered_until_the_next_owner(driver: Driver, run
     assert driver.do("claims.release", key=KEY, token=token, observation={"a": 1}).code == "STALE_CLAIM"
 
 
-def test_a_release_is_no_repeat_of_somebody_elses(driver: Driver, run: str) -> None:
+def test_previous_owner_cannot_retry_its_release(driver: Driver, run: str) -> None:
     tokens = [acquire(driver, run, "ann")["token"]]
     driver.do("claims.release", key=KEY, token=tokens[0])
     tokens.append(acquire(driver, run, "bob")["token"])
@@ -147,7 +147,7 @@ def test_numbers_of_an_observation_keep_their_spelling(driver: Driver, run: str)
 
 
 @pytest.mark.parametrize("length", [OBSERVATION_EVENT_BYTES_MAX - 2, OBSERVATION_EVENT_BYTES_MAX - 1])
-def test_a_long_observation_is_kept_and_its_size_told(driver: Driver, run: str, length: int) -> None:
+def test_long_observation_is_stored_and_its_event_has_only_the_size(driver: Driver, run: str, length: int) -> None:
     text = "x" * length
     driver.do("claims.release", key=KEY, token=acquire(driver, run)["token"], observation=text)
     assert row(driver, run)["observation"] == text
@@ -159,7 +159,7 @@ def test_a_long_observation_is_kept_and_its_size_told(driver: Driver, run: str, 
         assert "observation" not in payload
 
 
-def test_tokens_open_nothing_but_their_own_key(driver: Driver, run: str) -> None:
+def test_token_is_valid_only_for_its_own_key(driver: Driver, run: str) -> None:
     one, two = acquire(driver, run, key="one"), acquire(driver, run, key="two")
     wrong = [one["token"], two["token"][:-1], f"{run}.1.{'0' * 32}", "x", "scp_unheard.1.00", run]
     for token in wrong:
@@ -170,7 +170,7 @@ def test_tokens_open_nothing_but_their_own_key(driver: Driver, run: str) -> None
     assert driver.ask("claims.verify", key="two", token=two["token"])["valid"]
 
 
-def test_a_full_space_takes_keys_back(driver: Driver) -> None:
+def test_full_space_accepts_renewal_and_release(driver: Driver) -> None:
     driver.space = driver.new_space("small", max_records=3)  # the key, the run, one claim
     driver.actor = driver.key("small", "work", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -204,7 +204,7 @@ def test_only_an_admin_revokes(driver: Driver, run: str) -> None:
     assert driver.do("claims.revoke", key=KEY, scope_id=run).code == "FORBIDDEN"
 
 
-def test_only_the_owner_that_was_meant_is_revoked(driver: Driver, run: str, admin: bytes) -> None:
+def test_revoke_checks_the_expected_generation(driver: Driver, run: str, admin: bytes) -> None:
     driver.do("claims.release", key=KEY, token=acquire(driver, run)["token"])
     acquire(driver, run, "bob")
     refused = driver.do("claims.revoke", actor=admin, key=KEY, scope_id=run, generation=1)
@@ -213,7 +213,7 @@ def test_only_the_owner_that_was_meant_is_revoked(driver: Driver, run: str, admi
 
 
 @pytest.mark.parametrize("before", ["never", "released", "lapsed", "revoked"])
-def test_what_nobody_owns_cannot_be_revoked(driver: Driver, run: str, admin: bytes, before: str) -> None:
+def test_unowned_key_cannot_be_revoked(driver: Driver, run: str, admin: bytes, before: str) -> None:
     if before != "never":
         token = acquire(driver, run, lease_seconds=1)["token"]
         if before == "released":
@@ -234,7 +234,7 @@ def test_a_key_of_an_ended_run_can_be_revoked(driver: Driver, run: str, admin: b
 # ---------------------------------------------------------------------- queries
 
 
-def test_a_row_says_who_owns_what_and_no_token(driver: Driver, run: str) -> None:
+def test_list_shows_the_owner_but_not_the_token(driver: Driver, run: str) -> None:
     claim = acquire(driver, run, lease_seconds=10)
     acquire(driver, run, "bob", wait_ms=30_000)
     assert row(driver, run) == {
@@ -251,7 +251,7 @@ def test_a_row_says_who_owns_what_and_no_token(driver: Driver, run: str) -> None
     }
 
 
-def test_the_list_has_the_owned_keys_of_one_run_oldest_first_in_pages(driver: Driver, run: str) -> None:
+def test_list_pages_through_a_runs_held_keys_oldest_first(driver: Driver, run: str) -> None:
     keys = ["m", "b", "z", "a", "k"]
     tokens = {key: acquire(driver, run, key=key)["token"] for key in keys}
     acquire(driver, str(driver.do("scopes.create", parent_id=run)["id"]), key="below")
@@ -273,7 +273,7 @@ def test_an_unknown_key_has_no_row_and_an_unknown_run_is_not_found(driver: Drive
     assert driver.ask("claims.list", scope_id="scp_unheard").code == "NOT_FOUND"
 
 
-def test_readers_may_look_and_verify(driver: Driver, run: str) -> None:
+def test_read_key_can_list_and_verify_but_not_renew(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     reader = driver.key("reader", "read")
     assert driver.ask("claims.list", actor=reader, scope_id=run).status == 200

@@ -42,7 +42,7 @@ def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.undo()
 
 
-def test_a_takeover_tells_whose_it_was(driver: Driver, run: str) -> None:
+def test_takeover_event_names_the_previous_holder(driver: Driver, run: str) -> None:
     one = acquire(driver, run, "ann", lease_seconds=10)
     driver.apply(advance_ms=10_000)
     acquire(driver, run, "bob")
@@ -73,7 +73,7 @@ def test_no_event_shows_a_token(driver: Driver, run: str) -> None:
         assert token.rpartition(".")[2] not in told
 
 
-def test_the_next_in_line_owns_the_key_in_the_entry_that_frees_it(driver: Driver, run: str) -> None:
+def test_head_waiter_acquires_the_key_in_the_entry_that_frees_it(driver: Driver, run: str) -> None:
     first = acquire(driver, run, "ann", lease_seconds=10)
     acquire(driver, run, "bob", wait_ms=30_000)
     driver.apply(advance_ms=10_000)
@@ -83,14 +83,14 @@ def test_the_next_in_line_owns_the_key_in_the_entry_that_frees_it(driver: Driver
     assert ("claims", (run, KEY)) in driver.applied.touched
 
 
-def test_the_waiter_is_woken_when_its_turn_has_come(driver: Driver, run: str) -> None:
+def test_release_wakes_the_head_waiter(driver: Driver, run: str) -> None:
     first = acquire(driver, run, "ann")
     waiting = acquire(driver, run, "bob", wait_ms=30_000)
     driver.do("claims.release", key=KEY, token=first["token"])
     assert ("waiters", waiting["waiterId"]) in driver.applied.touched
 
 
-def test_a_key_that_nobody_fetches_goes_down_the_line(driver: Driver, run: str) -> None:
+def test_unfetched_key_passes_to_the_next_waiter(driver: Driver, run: str) -> None:
     first = acquire(driver, run, "ann", lease_seconds=30)
     waits = [acquire(driver, run, holder, wait_ms=30_000) for holder in ("bob", "cem", "dan")]
     driver.do("claims.release", key=KEY, token=first["token"])
@@ -102,7 +102,7 @@ def test_a_key_that_nobody_fetches_goes_down_the_line(driver: Driver, run: str) 
     assert owners == ["ann", "bob", "cem", "dan"]
 
 
-def test_a_revoked_owner_that_had_not_fetched_its_token_is_out(driver: Driver, run: str) -> None:
+def test_revoking_an_unfetched_key_passes_it_to_the_next_waiter(driver: Driver, run: str) -> None:
     admin = driver.key("boss", "admin")
     first = acquire(driver, run, "ann")
     waits = [acquire(driver, run, holder, wait_ms=30_000) for holder in ("bob", "cem")]
@@ -116,7 +116,7 @@ def test_a_revoked_owner_that_had_not_fetched_its_token_is_out(driver: Driver, r
 # ---------------------------------------------------------------------- purging
 
 
-def test_a_key_that_nobody_owns_is_forgotten_and_its_generation_is_not(driver: Driver, run: str) -> None:
+def test_generation_survives_the_purge_of_an_unowned_key(driver: Driver, run: str) -> None:
     for holder in ("ann", "bob", "cem"):
         token = acquire(driver, run, holder)["token"]
         driver.do("claims.release", key=KEY, token=token)
@@ -131,7 +131,7 @@ def test_a_key_that_nobody_owns_is_forgotten_and_its_generation_is_not(driver: D
     assert acquire(driver, run, "eve", key="never seen")["generation"] == 4
 
 
-def test_the_floor_only_rises(driver: Driver, run: str) -> None:
+def test_generation_floor_never_decreases(driver: Driver, run: str) -> None:
     for key, owners in (("much", 5), ("little", 1)):
         for _ in range(owners):
             driver.do("claims.release", key=key, token=acquire(driver, run, "ann", key=key)["token"])
@@ -141,7 +141,7 @@ def test_the_floor_only_rises(driver: Driver, run: str) -> None:
     assert driver.first.store.rows(RUNS)[run].generation_floor == 5
 
 
-def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
+def test_purged_run_deletes_its_claims_in_bounded_steps(driver: Driver, run: str) -> None:
     for number in range(5):
         token = acquire(driver, run, "ann", key=f"k{number}")["token"]
         if number % 2:
@@ -159,7 +159,7 @@ def test_what_a_run_held_goes_with_it(driver: Driver, run: str) -> None:
 
 
 @pytest.mark.usefixtures("unswept")
-def test_a_lease_that_ran_out_is_stale_before_the_sweep(driver: Driver, run: str) -> None:
+def test_expired_lease_is_stale_before_the_sweep(driver: Driver, run: str) -> None:
     token = acquire(driver, run, "ann", lease_seconds=10)["token"]
     driver.advance(10_000)
     driver.apply()
@@ -183,7 +183,7 @@ def test_a_newcomer_takes_over_before_the_sweep(driver: Driver, run: str) -> Non
 
 
 @pytest.mark.usefixtures("unswept")
-def test_a_newcomer_does_not_overtake_the_line_before_the_sweep(driver: Driver, run: str) -> None:
+def test_newcomer_does_not_overtake_waiters_before_the_sweep(driver: Driver, run: str) -> None:
     acquire(driver, run, "ann", lease_seconds=10)
     bob = acquire(driver, run, "bob", wait_ms=30_000)
     driver.advance(10_000)
@@ -195,7 +195,7 @@ def test_a_newcomer_does_not_overtake_the_line_before_the_sweep(driver: Driver, 
 
 
 @pytest.mark.parametrize("gone", [2, 3])
-def test_a_newcomer_does_not_overtake_the_line_behind_many_who_have_just_gone(
+def test_newcomer_does_not_overtake_a_waiter_after_many_timed_out_ones(
     driver: Driver, run: str, gone: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key then passes to no waiter: a release skips a bounded number of them, and the sweep removes the rest."""
@@ -214,7 +214,7 @@ def test_a_newcomer_does_not_overtake_the_line_behind_many_who_have_just_gone(
     assert driver.resume(bob)["generation"] == 2
 
 
-def test_the_sweep_then_hands_over_in_order(driver: Driver, run: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_sweep_serves_waiters_in_order(driver: Driver, run: str, monkeypatch: pytest.MonkeyPatch) -> None:
     acquire(driver, run, "ann", lease_seconds=10)
     bob = acquire(driver, run, "bob", wait_ms=30_000)
     monkeypatch.setattr(machine, "SWEPT_MAX", 0)
@@ -226,7 +226,7 @@ def test_the_sweep_then_hands_over_in_order(driver: Driver, run: str, monkeypatc
 
 
 @pytest.mark.usefixtures("unswept")
-def test_waiters_whose_time_is_up_hold_nobody_up_before_the_sweep(driver: Driver, run: str) -> None:
+def test_timed_out_waiter_does_not_block_before_the_sweep(driver: Driver, run: str) -> None:
     acquire(driver, run, "ann", lease_seconds=10)
     gone = acquire(driver, run, "bob", wait_ms=1_000)
     driver.advance(10_000)
@@ -235,7 +235,7 @@ def test_waiters_whose_time_is_up_hold_nobody_up_before_the_sweep(driver: Driver
     assert len(driver.first.store.rows(WAITERS)) == 0
 
 
-def test_an_owner_whose_time_ran_out_fetches_nothing_before_the_sweep(
+def test_expired_owner_cannot_fetch_its_token_before_the_sweep(
     driver: Driver, run: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     token = acquire(driver, run, "ann")["token"]
@@ -247,7 +247,7 @@ def test_an_owner_whose_time_ran_out_fetches_nothing_before_the_sweep(
     assert driver.resume(bob, advance_ms=1).code == "CLAIM_HELD"
 
 
-def test_lines_are_of_one_key(driver: Driver) -> None:
+def test_each_key_has_its_own_wait_queue(driver: Driver) -> None:
     assert claims.wait_queue_id("scp_1", "a/b").partition("/")[0] == "scp_1"
     assert claims.wait_queue_id("scp_1", "a/b") != claims.wait_queue_id("scp_1", "a")
 

@@ -125,7 +125,7 @@ def changes(driver: Driver) -> int:
 # ---------------------------------------------------------------------- the decision
 
 
-def test_a_second_decision_is_refused(work: Work) -> None:
+def test_second_decision_fails_an_assertion(work: Work) -> None:
     made = work.group()
     driver = work.driver
     driver.do("groups.close", group_id=made["groupId"])
@@ -140,7 +140,7 @@ def test_a_second_decision_is_refused(work: Work) -> None:
     assert not machine.store.changes
 
 
-def test_members_wake_nobody_and_the_decision_wakes_all(work: Work) -> None:
+def test_only_the_decision_wakes_waiters(work: Work) -> None:
     made = work.group("FIRST_ACCEPTED")
     topic = (GROUPS.name, made["groupId"])
     task_id = work.submit(made, "a")
@@ -152,7 +152,7 @@ def test_members_wake_nobody_and_the_decision_wakes_all(work: Work) -> None:
     assert topic in work.driver.applied.touched
 
 
-def test_the_end_of_a_run_above_wakes_who_waits_for_the_decision(work: Work) -> None:
+def test_ended_ancestor_run_wakes_waiters(work: Work) -> None:
     made = work.group()
     topics = set(groups.topics(work.driver.first.view(work.driver.space, work.driver.actor), made["groupId"]))
     work.driver.do("scopes.cancel", scope_id=work.run)
@@ -160,7 +160,7 @@ def test_the_end_of_a_run_above_wakes_who_waits_for_the_decision(work: Work) -> 
     assert work.told(made) == (FINALIZED, FAILED, "scope_cancelled")
 
 
-def test_what_runs_when_the_group_is_decided_ends_as_it_will_and_is_counted_no_more(work: Work) -> None:
+def test_members_running_at_the_decision_finish_uncounted(work: Work) -> None:
     made = work.group("FIRST_ACCEPTED")
     ids = [work.submit(made, key) for key in "abcd"]
     taken = [work.take() for _ in range(4)]
@@ -193,7 +193,7 @@ def test_a_group_has_a_bounded_number_of_members(work: Work, monkeypatch: pytest
 # ---------------------------------------------------------------------- effective state before the sweep
 
 
-def test_the_deadline_decides_for_every_reader_before_the_sweep(many: Work) -> None:
+def test_deadline_decides_the_group_before_the_sweep(many: Work) -> None:
     """More groups are due than one sweep handles. The unswept ones must look the same as the swept ones."""
     driver = many.driver
     made = [many.group("FIRST_ACCEPTED", ms=1_000) for _ in range(SWEPT_MAX + 20)]
@@ -225,7 +225,7 @@ def test_the_deadline_decides_for_every_reader_before_the_sweep(many: Work) -> N
     assert {many.stored(group) for group in made} == {FINALIZED}
 
 
-def test_what_came_first_is_the_reason_however_late_it_is_written_down(many: Work) -> None:
+def test_deadline_during_cleanup_does_not_change_the_cancellation_reason(many: Work) -> None:
     """The group's deadline passes during the long cleanup of its parent run, and changes nothing."""
     driver = many.driver
     big, made = many.group(), many.group("FIRST_ACCEPTED", ms=1_000)
@@ -251,9 +251,7 @@ def test_what_came_first_is_the_reason_however_late_it_is_written_down(many: Wor
         (1_001, ("deadline", "group_finalized")),
     ],
 )
-def test_the_earlier_deadline_is_the_reason_however_they_are_swept(
-    work: Work, run_ms: int, reasons: tuple[str, str]
-) -> None:
+def test_earlier_of_run_and_group_deadline_gives_the_reason(work: Work, run_ms: int, reasons: tuple[str, str]) -> None:
     driver = work.driver
     parent = driver.do("scopes.create", deadline=time_text(driver.wall_ms + run_ms))["id"]
     made = work.group(ms=1_000, parent_scope_id=parent)
@@ -267,7 +265,7 @@ def test_the_earlier_deadline_is_the_reason_however_they_are_swept(
     assert work.reason(task_id) == ("CANCELLED", reasons[1])
 
 
-def test_a_gate_that_its_deadline_ended_before_the_group_was_swept_is_no_defect(work: Work) -> None:
+def test_gate_expiring_before_its_group_causes_no_internal_error(work: Work) -> None:
     """This can follow an internal error, which defers the group's due item until the sweep is over."""
     driver = work.driver
     made = work.group(ms=1_000)
@@ -295,7 +293,7 @@ def test_the_end_of_the_gate_of_a_decided_group_changes_nothing(work: Work) -> N
 # ---------------------------------------------------------------------- bounded work
 
 
-def test_the_cancelled_gate_of_a_large_group_is_right_at_once_and_cleared_up_in_bounded_steps(many: Work) -> None:
+def test_large_group_is_cancelled_at_once_and_cleaned_up_in_bounded_steps(many: Work) -> None:
     driver, count = many.driver, 6 * STEP_RECORDS
     made = many.group("ALL_TERMINAL", expected_members=count)
     many.fill(made, count)
@@ -314,7 +312,7 @@ def test_the_cancelled_gate_of_a_large_group_is_right_at_once_and_cleared_up_in_
     assert [many.look(made)[name] for name in ("members", "accepted", "rejected")] == [count, 0, 0]
 
 
-def test_members_that_end_in_bounded_steps_decide_their_group_at_the_last_one(many: Work) -> None:
+def test_group_is_decided_when_cleanup_cancels_its_last_member(many: Work) -> None:
     driver, count = many.driver, 3 * STEP_RECORDS
     elsewhere = driver.do("scopes.create")["id"]
     made = many.group("ALL_TERMINAL", expected_members=count)
@@ -337,7 +335,7 @@ def test_members_that_end_in_bounded_steps_decide_their_group_at_the_last_one(ma
 
 
 @pytest.mark.parametrize("changes_max", [notifications.CHANGES_MAX, 30])
-def test_the_end_of_a_task_decides_its_groups_at_once_unless_an_entry_changes_too_much(
+def test_task_decides_its_groups_in_one_entry_up_to_the_change_limit(
     many: Work, changes_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notifications, "CHANGES_MAX", changes_max)
@@ -361,7 +359,7 @@ def test_the_end_of_a_task_decides_its_groups_at_once_unless_an_entry_changes_to
     assert driver.do("groups.join", group_id=many.group()["groupId"], task_id=task_id).status == 200, "it has ended"
 
 
-def test_a_group_is_decided_by_its_member_and_not_by_what_ends_right_after(work: Work) -> None:
+def test_decision_stands_if_the_run_ends_later_in_the_entry(work: Work) -> None:
     driver = work.driver
     task_id, above = work.outside("shared"), driver.do("scopes.create")["id"]
     made = [work.group("ALL_TERMINAL", expected_members=1, parent_scope_id=above) for _ in range(3)]
@@ -372,7 +370,7 @@ def test_a_group_is_decided_by_its_member_and_not_by_what_ends_right_after(work:
 
 
 @pytest.mark.parametrize("call", ["groups.join", "groups.submit", "tasks.submit", "messages.send"])
-def test_what_ends_to_make_room_may_end_the_run_that_the_new_one_is_for(driver: Driver, call: str) -> None:
+def test_rejects_new_work_whose_run_ends_while_freeing_backlog(driver: Driver, call: str) -> None:
     """A task of a cancelled run decides a group, which ends the run in which another group was created."""
     box = driver.do("mailboxes.create", name="small", backlog_limit=1)["id"]
     elsewhere = driver.do("scopes.create")["id"]
@@ -391,7 +389,7 @@ def test_what_ends_to_make_room_may_end_the_run_that_the_new_one_is_for(driver: 
     assert driver.apply([cancel, driver.operation(call, **arguments)])[1].code == "SCOPE_CANCELLED"
 
 
-def test_a_task_that_goes_on_can_come_into_a_new_group_after_any_number_of_decided_ones(many: Work) -> None:
+def test_decided_groups_do_not_count_towards_a_tasks_group_limit(many: Work) -> None:
     driver = many.driver
     task_id = many.outside("shared")
     for _ in range(GROUPS_MAX + 2):  # the client gives up and retries
@@ -406,7 +404,7 @@ def test_a_task_that_goes_on_can_come_into_a_new_group_after_any_number_of_decid
     assert many.told(group) == (FINALIZED, FAILED, "scope_cancelled")
 
 
-def test_a_task_that_is_forgotten_before_its_groups_are_told_is_told_of(work: Work) -> None:
+def test_groups_are_notified_of_a_task_purged_as_it_ends(work: Work) -> None:
     driver = work.driver
     elsewhere = driver.do("scopes.create")["id"]
     task = {"scope_id": elsewhere, "mailbox_id": work.box, "task_key": "k", "input": 1}
@@ -425,7 +423,7 @@ def test_a_task_that_is_forgotten_before_its_groups_are_told_is_told_of(work: Wo
 # ---------------------------------------------------------------------- purging
 
 
-def test_a_forgotten_group_takes_its_members_with_it_in_bounded_steps(many: Work) -> None:
+def test_purge_deletes_members_in_bounded_steps(many: Work) -> None:
     driver = many.driver
     made = many.group()
     many.fill(made, 2 * STEP_RECORDS + 10)
@@ -446,7 +444,7 @@ def test_a_forgotten_group_takes_its_members_with_it_in_bounded_steps(many: Work
     assert made["scopeId"] not in driver.first.store.rows(RUNS)
 
 
-def test_nothing_is_left_of_groups_when_their_run_is_forgotten(work: Work) -> None:
+def test_purged_run_removes_its_groups(work: Work) -> None:
     for number in range(3):
         made = work.group(expected_members=2, ms=10_000 if number else None)
         work.submit(made, "a")
@@ -459,7 +457,7 @@ def test_nothing_is_left_of_groups_when_their_run_is_forgotten(work: Work) -> No
     assert (len(store.rows(NOTIFICATIONS)), len(store.rows(MESSAGES))) == (0, 0)
 
 
-def test_nothing_is_left_of_groups_when_their_space_is_deleted(driver: Driver) -> None:
+def test_space_deletion_removes_groups(driver: Driver) -> None:
     space = driver.new_space("gone")
     work = Work(driver, space=space, actor=driver.key("gone", "work", "read", "resource_config", space=space))
     made = [work.group(), work.group("FIRST_ACCEPTED", parent_scope_id=None), work.group(ms=1_000)]
@@ -481,7 +479,7 @@ def test_nothing_is_left_of_groups_when_their_space_is_deleted(driver: Driver) -
     driver.settle_due()
 
 
-def test_the_pure_decision_of_each_condition() -> None:
+def test_decision_matches_the_specification_for_all_small_groups() -> None:
     """Check every combination of counts in a small group against the specification."""
     for condition, threshold in (
         ("FIRST_ACCEPTED", None),

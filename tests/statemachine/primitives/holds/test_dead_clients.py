@@ -18,7 +18,7 @@ NEEDS = {
 
 
 @pytest.mark.parametrize("kind", NEEDS)
-def test_dead_holds_are_found_together(driver: Driver, kind: str) -> None:
+def test_dead_waiting_holds_delay_a_live_one_only_once(driver: Driver, kind: str) -> None:
     run = Money(driver).run
     quota = driver.do("allowances.create", name="rpm", units_limit=1, window_seconds=3_600)["id"]
     driver.do("permits.create", name="slots", units=1)

@@ -26,7 +26,7 @@ def expired_hold(money: Money) -> dict[str, Any]:
     return {"hold_id": hold["holdId"], "token": hold["token"], "budgets": [{"name": "llm", "amount": "0.10"}]}
 
 
-def test_a_refused_hold_leaves_the_queue_of_another_resource(driver: Driver) -> None:
+def test_rejected_hold_leaves_the_queue_of_another_resource(driver: Driver) -> None:
     money = Money(driver)
     pool = driver.do("permits.create", name="slots", units=1)["id"]
     slots = {"pools": [{"name": "slots"}]}

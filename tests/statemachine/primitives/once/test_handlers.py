@@ -35,7 +35,7 @@ def get(driver: Driver, run: str, key: str = KEY) -> Result:
     return driver.ask("once.get", key=key, scope_id=run)
 
 
-def test_the_first_one_runs_it(driver: Driver, run: str) -> None:
+def test_first_caller_acquires_the_key(driver: Driver, run: str) -> None:
     result = acquire(driver, run)
     assert result.status == 200
     assert result.body == {
@@ -47,7 +47,7 @@ def test_the_first_one_runs_it(driver: Driver, run: str) -> None:
     }
 
 
-def test_the_others_learn_that_it_is_held_the_holder_too(driver: Driver, run: str) -> None:
+def test_held_key_returns_held_even_to_its_holder(driver: Driver, run: str) -> None:
     acquire(driver, run, lease_seconds=10)
     for holder in ("bob", "ann"):
         held = acquire(driver, run, holder)
@@ -56,7 +56,7 @@ def test_the_others_learn_that_it_is_held_the_holder_too(driver: Driver, run: st
     assert get(driver, run).body == held.body
 
 
-def test_everybody_gets_the_result(driver: Driver, run: str) -> None:
+def test_later_callers_get_the_result(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     assert complete(driver, run, token, result={"a": [1]}).body == {"state": "DONE"}
     expected = {"state": "DONE", "attempts": 0, "result": {"a": [1]}}
@@ -65,7 +65,7 @@ def test_everybody_gets_the_result(driver: Driver, run: str) -> None:
 
 
 @pytest.mark.parametrize("result", [{}, {"result": None}])
-def test_nothing_is_a_result(driver: Driver, run: str, result: dict[str, Any]) -> None:
+def test_missing_result_is_stored_as_null(driver: Driver, run: str, result: dict[str, Any]) -> None:
     token = acquire(driver, run)["token"]
     complete(driver, run, token, **result)
     assert get(driver, run).body == {"state": "DONE", "attempts": 0, "result": None}
@@ -85,7 +85,7 @@ def test_numbers_of_a_result_keep_their_spelling(driver: Driver, run: str) -> No
 # ---------------------------------------------------------------------- failing
 
 
-def test_a_failed_try_opens_it_again_until_there_were_enough(driver: Driver, run: str) -> None:
+def test_failure_reopens_the_key_until_max_attempts(driver: Driver, run: str) -> None:
     for attempt in (1, 2):
         token = acquire(driver, run, f"w{attempt}")["token"]
         assert fail(driver, run, token, f"error {attempt}").body == {"state": "OPEN", "attempts": attempt}
@@ -97,18 +97,18 @@ def test_a_failed_try_opens_it_again_until_there_were_enough(driver: Driver, run
     assert get(driver, run).body == expected
 
 
-def test_the_one_who_fails_says_how_many_tries_there_are(driver: Driver, run: str) -> None:
+def test_latest_failure_sets_max_attempts(driver: Driver, run: str) -> None:
     assert fail(driver, run, acquire(driver, run)["token"], max_attempts=3)["state"] == "OPEN"
     assert fail(driver, run, acquire(driver, run)["token"], max_attempts=1)["state"] == "FAILED"
 
 
-def test_a_result_after_failed_tries_forgets_their_error(driver: Driver, run: str) -> None:
+def test_result_clears_the_last_error(driver: Driver, run: str) -> None:
     fail(driver, run, acquire(driver, run)["token"])
     complete(driver, run, acquire(driver, run)["token"], result=1)
     assert get(driver, run).body == {"state": "DONE", "attempts": 1, "result": 1}
 
 
-def test_a_long_error_is_cut(driver: Driver, run: str) -> None:
+def test_long_error_is_truncated(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     long = "ü" * (ERROR_LENGTH_MAX + 100)
     assert fail(driver, run, token, long).status == 200
@@ -119,7 +119,7 @@ def test_a_long_error_is_cut(driver: Driver, run: str) -> None:
 # ---------------------------------------------------------------------- retries
 
 
-def test_a_repeated_result_is_answered_for_good(driver: Driver, run: str) -> None:
+def test_complete_stays_idempotent_after_the_lease(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     complete(driver, run, token, result=[1])
     for _ in range(2):
@@ -131,9 +131,7 @@ def test_a_repeated_result_is_answered_for_good(driver: Driver, run: str) -> Non
 
 
 @pytest.mark.parametrize(("max_attempts", "state"), [(1, "FAILED"), (2, "OPEN")])
-def test_a_repeated_failure_is_answered_until_the_next_holder(
-    driver: Driver, run: str, max_attempts: int, state: str
-) -> None:
+def test_fail_is_idempotent_until_the_next_holder(driver: Driver, run: str, max_attempts: int, state: str) -> None:
     token = acquire(driver, run)["token"]
     for _ in range(3):
         assert fail(driver, run, token, max_attempts=max_attempts).body == {"state": state, "attempts": 1}
@@ -146,7 +144,7 @@ def test_a_repeated_failure_is_answered_until_the_next_holder(
         assert fail(driver, run, token, max_attempts=max_attempts).code == "STALE_CLAIM"
 
 
-def test_who_completed_did_not_fail_though_it_says_what_was_said_before(driver: Driver, run: str) -> None:
+def test_fail_after_complete_is_not_mistaken_for_a_retry(driver: Driver, run: str) -> None:
     fail(driver, run, acquire(driver, run)["token"])
     token = acquire(driver, run)["token"]
     complete(driver, run, token, result=1)
@@ -154,7 +152,7 @@ def test_who_completed_did_not_fail_though_it_says_what_was_said_before(driver: 
     assert get(driver, run)["state"] == "DONE"
 
 
-def test_only_the_acquisition_itself_is_kept_for_a_repeat(driver: Driver, run: str) -> None:
+def test_only_an_acquired_response_is_replayed(driver: Driver, run: str) -> None:
     first = acquire(driver, run, idempotency=("one", b"f"))
     held = acquire(driver, run, "bob", idempotency=("two", b"f"))
     assert held["state"] == "HELD"
@@ -167,7 +165,7 @@ def test_only_the_acquisition_itself_is_kept_for_a_repeat(driver: Driver, run: s
 # ---------------------------------------------------------------------- renewing, tokens, ended runs
 
 
-def test_a_renewal_keeps_the_hold(driver: Driver, run: str) -> None:
+def test_renewal_extends_the_lease(driver: Driver, run: str) -> None:
     token = acquire(driver, run, lease_seconds=10)["token"]
     renew = {"key": KEY, "scope_id": run, "token": token}
     assert driver.do("once.renew", **renew, advance_ms=9_999).body == {"leaseExpiresAt": "2026-01-01T00:00:19.999Z"}
@@ -177,7 +175,7 @@ def test_a_renewal_keeps_the_hold(driver: Driver, run: str) -> None:
     assert driver.do("once.renew", **renew).code == "STALE_CLAIM"
 
 
-def test_a_hold_may_not_be_renewed_for_ever(driver: Driver) -> None:
+def test_renewal_fails_after_max_hold_seconds(driver: Driver) -> None:
     driver.space = driver.new_space("short", max_hold_seconds=20)
     driver.actor = driver.key("short", "work", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -187,7 +185,7 @@ def test_a_hold_may_not_be_renewed_for_ever(driver: Driver) -> None:
     assert complete(driver, run, token).status == 200
 
 
-def test_tokens_open_nothing_but_their_own_key(driver: Driver, run: str) -> None:
+def test_token_is_valid_only_for_its_own_key(driver: Driver, run: str) -> None:
     other = acquire(driver, run, key="other")["token"]
     token = acquire(driver, run)["token"]
     for wrong in (other, token[:-1], token + "0", "x"):
@@ -201,7 +199,7 @@ def test_tokens_open_nothing_but_their_own_key(driver: Driver, run: str) -> None
     assert driver.do("claims.release", key=KEY, token=token).code == "STALE_CLAIM"
 
 
-def test_another_space_knows_nothing_of_it(driver: Driver, run: str) -> None:
+def test_keys_are_isolated_by_space(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     space = driver.new_space("other")
     actor = driver.key("elsewhere", "work", "read", space=space)
@@ -213,7 +211,7 @@ def test_another_space_knows_nothing_of_it(driver: Driver, run: str) -> None:
     assert driver.ask("once.get", **there).code == "NOT_FOUND"
 
 
-def test_an_ended_run_takes_results_back_and_begins_nothing(driver: Driver, run: str) -> None:
+def test_ended_run_accepts_outcomes_but_rejects_acquire_and_renew(driver: Driver, run: str) -> None:
     held, tried = acquire(driver, run)["token"], acquire(driver, run, key="tried")["token"]
     driver.do("scopes.cancel", scope_id=run)
     for key in (KEY, "new"):
@@ -237,7 +235,7 @@ def settled(driver: Driver, run: str) -> bool:
     return query.settled(msgspec.json.decode(msgspec.json.encode(get(driver, run).body), type=OnceView))
 
 
-def test_a_poll_waits_while_it_is_held_and_its_run_lives(driver: Driver, run: str) -> None:
+def test_long_poll_waits_only_while_the_key_is_held(driver: Driver, run: str) -> None:
     assert settled(driver, run)
     token = acquire(driver, run, lease_seconds=10)["token"]
     assert not settled(driver, run)
@@ -245,7 +243,7 @@ def test_a_poll_waits_while_it_is_held_and_its_run_lives(driver: Driver, run: st
     assert settled(driver, run)
 
 
-def test_a_poll_is_woken_by_a_result_a_lapse_and_the_end_of_the_run(driver: Driver, run: str) -> None:
+def test_long_poll_wakes_on_result_expiry_and_run_end(driver: Driver, run: str) -> None:
     child = str(driver.do("scopes.create", parent_id=run)["id"])
     query = QUERIES["once.get"]
     assert query.topics is not None
@@ -286,7 +284,7 @@ def test_a_poll_is_woken_by_a_result_a_lapse_and_the_end_of_the_run(driver: Driv
         ("fail", {"max_attempts": None}),
     ],
 )
-def test_what_does_not_fit_is_refused(driver: Driver, run: str, call: str, bad: dict[str, Any]) -> None:
+def test_rejects_invalid_requests(driver: Driver, run: str, call: str, bad: dict[str, Any]) -> None:
     fields: dict[str, Any] = {"key": KEY, "scope_id": run}
     match call:
         case "acquire":

@@ -65,7 +65,7 @@ def lapse(driver: Driver, run: str, holder: str = "ann") -> None:
 # ---------------------------------------------------------------------- lease expiry
 
 
-def test_a_lapse_is_no_failed_try(driver: Driver, run: str) -> None:
+def test_lease_expiry_does_not_count_as_an_attempt(driver: Driver, run: str) -> None:
     lapse(driver, run)
     assert driver.ask("once.get", key=KEY, scope_id=run).body == {"state": "OPEN", "attempts": 0}
     taken = acquire(driver, run, "bob")
@@ -73,7 +73,7 @@ def test_a_lapse_is_no_failed_try(driver: Driver, run: str) -> None:
     assert events(driver)[-1]["previousHolder"] == "ann"
 
 
-def test_as_many_lapses_in_a_row_as_the_space_allows_are_the_end(driver: Driver, run: str) -> None:
+def test_key_fails_after_too_many_consecutive_expiries(driver: Driver, run: str) -> None:
     for number in range(MAX_LAPSES):
         assert driver.ask("once.get", key=KEY, scope_id=run)["state"] == "OPEN"
         lapse(driver, run, f"w{number}")
@@ -85,7 +85,7 @@ def test_as_many_lapses_in_a_row_as_the_space_allows_are_the_end(driver: Driver,
     assert [(event["reason"], event["holder"]) for event in exhausted] == [("lapses", f"w{MAX_LAPSES - 1}")]
 
 
-def test_a_failed_try_starts_the_count_of_lapses_anew(driver: Driver, run: str) -> None:
+def test_failure_resets_the_expiry_count(driver: Driver, run: str) -> None:
     for _ in range(MAX_LAPSES - 1):
         lapse(driver, run)
     token = acquire(driver, run)["token"]
@@ -96,7 +96,7 @@ def test_a_failed_try_starts_the_count_of_lapses_anew(driver: Driver, run: str) 
     assert acquire(driver, run)["state"] == "ACQUIRED"
 
 
-def test_an_error_outlives_a_lapse(driver: Driver, run: str) -> None:
+def test_last_error_survives_lease_expiry(driver: Driver, run: str) -> None:
     token = acquire(driver, run)["token"]
     driver.do("once.fail", key=KEY, scope_id=run, token=token, error="bad", max_attempts=9)
     lapse(driver, run)
@@ -105,7 +105,7 @@ def test_an_error_outlives_a_lapse(driver: Driver, run: str) -> None:
     assert repeated.code == "STALE_CLAIM"  # there was another holder since
 
 
-def test_a_holder_that_lapsed_hands_nothing_back_though_it_says_what_was_said_before(driver: Driver, run: str) -> None:
+def test_fail_after_expiry_is_not_mistaken_for_a_retry(driver: Driver, run: str) -> None:
     bad = {"key": KEY, "scope_id": run, "error": "bad", "max_attempts": 9}
     driver.do("once.fail", **bad, token=acquire(driver, run)["token"])
     token = acquire(driver, run, lease_seconds=1)["token"]
@@ -113,7 +113,7 @@ def test_a_holder_that_lapsed_hands_nothing_back_though_it_says_what_was_said_be
     assert driver.do("once.fail", **bad, token=token).code == "STALE_CLAIM"
 
 
-def test_only_the_holder_whose_hold_lapsed_is_named_to_the_next(driver: Driver, run: str) -> None:
+def test_acquired_event_names_the_previous_holder_only_after_expiry(driver: Driver, run: str) -> None:
     token = acquire(driver, run, "ann")["token"]
     driver.do("once.fail", key=KEY, scope_id=run, token=token, error="bad", max_attempts=9)
     lapse(driver, run, "bob")
@@ -123,7 +123,7 @@ def test_only_the_holder_whose_hold_lapsed_is_named_to_the_next(driver: Driver, 
 
 
 @pytest.mark.usefixtures("unswept")
-def test_reads_and_calls_agree_before_the_sweep(driver: Driver, run: str) -> None:
+def test_expired_lease_is_stale_before_the_sweep(driver: Driver, run: str) -> None:
     token = acquire(driver, run, lease_seconds=10)["token"]
     driver.apply(advance_ms=10_000)
     assert driver.ask("once.get", key=KEY, scope_id=run).body == {"state": "OPEN", "attempts": 0}
@@ -135,7 +135,7 @@ def test_reads_and_calls_agree_before_the_sweep(driver: Driver, run: str) -> Non
 
 
 @pytest.mark.usefixtures("unswept")
-def test_the_last_lapse_counts_before_the_sweep(driver: Driver, run: str) -> None:
+def test_final_expiry_fails_the_key_before_the_sweep(driver: Driver, run: str) -> None:
     for _ in range(MAX_LAPSES):
         lapse(driver, run)
     view = driver.ask("once.get", key=KEY, scope_id=run)
@@ -149,7 +149,7 @@ def test_the_last_lapse_counts_before_the_sweep(driver: Driver, run: str) -> Non
 # ---------------------------------------------------------------------- one result
 
 
-def test_a_result_stands(driver: Driver, run: str) -> None:
+def test_result_cannot_be_overwritten(driver: Driver, run: str) -> None:
     late = acquire(driver, run, lease_seconds=1)["token"]
     driver.advance(1_000)
     token = acquire(driver, run, "bob")["token"]
@@ -161,7 +161,7 @@ def test_a_result_stands(driver: Driver, run: str) -> None:
     assert [event["type"] for event in events(driver)].count("once.completed") == 1
 
 
-def test_a_key_ends_once_by_the_one_function(driver: Driver, run: str) -> None:
+def test_finishing_a_key_twice_fails_an_assertion(driver: Driver, run: str) -> None:
     complete(driver, run, acquire(driver, run)["token"])
     store = driver.first.store
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
@@ -183,7 +183,7 @@ def test_no_event_shows_a_token(driver: Driver, run: str) -> None:
 # ---------------------------------------------------------------------- storage limits
 
 
-def test_the_room_for_a_result_is_reserved_while_it_is_held(driver: Driver, run: str) -> None:
+def test_held_key_reserves_storage_for_its_result(driver: Driver, run: str) -> None:
     usage = driver.first.store.usage[driver.space]
     before = usage.bytes
     token = acquire(driver, run)["token"]
@@ -192,7 +192,7 @@ def test_the_room_for_a_result_is_reserved_while_it_is_held(driver: Driver, run:
     assert before + 1000 < usage.bytes < before + 3000
 
 
-def test_a_full_space_takes_results_back(driver: Driver) -> None:
+def test_full_space_accepts_a_result(driver: Driver) -> None:
     driver.space = driver.new_space("small", max_bytes=40_000)
     driver.actor = driver.key("small", "work", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -205,7 +205,7 @@ def test_a_full_space_takes_results_back(driver: Driver) -> None:
 # ---------------------------------------------------------------------- retention
 
 
-def test_a_result_of_an_endless_run_is_forgotten_a_while_after_its_last_use(driver: Driver, run: str) -> None:
+def test_result_in_a_run_without_a_deadline_is_purged_when_unused(driver: Driver, run: str) -> None:
     complete(driver, run, acquire(driver, run)["token"], 7)
     driver.wall_ms += KEPT_MS - 1
     driver.apply()
@@ -220,7 +220,7 @@ def test_a_result_of_an_endless_run_is_forgotten_a_while_after_its_last_use(driv
     assert acquire(driver, run)["generation"] == 2
 
 
-def test_a_result_that_is_used_is_kept_however_soon_it_would_be_forgotten(driver: Driver, run: str) -> None:
+def test_each_use_extends_even_the_shortest_retention(driver: Driver, run: str) -> None:
     driver.do("spaces.change", space_id=driver.space, settings={"resultDays": 1})
     complete(driver, run, acquire(driver, run)["token"], 7)
     for minutes in (70, 59, 1_440, 30, 1_439):  # every second use is too soon to be recorded
@@ -229,7 +229,7 @@ def test_a_result_that_is_used_is_kept_however_soon_it_would_be_forgotten(driver
         assert acquire(driver, run)["state"] == "DONE"
 
 
-def test_a_use_is_noted_once_an_hour(driver: Driver, run: str) -> None:
+def test_use_is_recorded_once_an_hour(driver: Driver, run: str) -> None:
     complete(driver, run, acquire(driver, run)["token"], 7)
     noted = ("once", (run, KEY))
     driver.wall_ms += HOUR_MS - 1
@@ -242,7 +242,7 @@ def test_a_use_is_noted_once_an_hour(driver: Driver, run: str) -> None:
     assert noted not in driver.applied.touched
 
 
-def test_a_key_is_not_forgotten_while_it_is_held(driver: Driver, run: str) -> None:
+def test_held_key_is_not_purged(driver: Driver, run: str) -> None:
     token = acquire(driver, run, lease_seconds=3600)["token"]
     driver.wall_ms += 31 * DAY_MS
     driver.apply()
@@ -252,7 +252,7 @@ def test_a_key_is_not_forgotten_while_it_is_held(driver: Driver, run: str) -> No
     assert (run, KEY) in driver.first.store.rows(ONCE)
 
 
-def test_open_and_failed_keys_are_forgotten_as_well(driver: Driver, run: str) -> None:
+def test_open_and_failed_keys_are_purged(driver: Driver, run: str) -> None:
     for key, attempts in (("open", 2), ("failed", 1)):
         token = acquire(driver, run, key=key)["token"]
         driver.do("once.fail", key=key, scope_id=run, token=token, error="bad", max_attempts=attempts)
@@ -261,7 +261,7 @@ def test_open_and_failed_keys_are_forgotten_as_well(driver: Driver, run: str) ->
     assert len(driver.first.store.rows(ONCE)) == 0
 
 
-def test_a_longer_time_of_the_space_counts_for_what_is_there(driver: Driver, run: str) -> None:
+def test_longer_retention_applies_to_existing_results(driver: Driver, run: str) -> None:
     complete(driver, run, acquire(driver, run)["token"], 7)
     driver.do("spaces.change", space_id=driver.space, settings={"resultDays": 60})
     driver.wall_ms += KEPT_MS
@@ -273,7 +273,7 @@ def test_a_longer_time_of_the_space_counts_for_what_is_there(driver: Driver, run
 
 
 @pytest.mark.parametrize("above", [False, True])
-def test_in_a_run_with_an_end_results_live_as_long_as_it(driver: Driver, above: bool) -> None:
+def test_result_in_a_run_with_a_deadline_is_kept_until_the_run_is_purged(driver: Driver, above: bool) -> None:
     deadline = time_text(driver.wall_ms + 300 * DAY_MS)
     run = str(driver.do("scopes.create", deadline=deadline)["id"])
     if above:
@@ -291,7 +291,7 @@ def test_in_a_run_with_an_end_results_live_as_long_as_it(driver: Driver, above: 
     assert len(driver.first.store.rows(ONCE)) == 0
 
 
-def test_what_a_run_held_goes_with_it_in_steps(driver: Driver, run: str) -> None:
+def test_purged_run_deletes_its_keys_in_bounded_steps(driver: Driver, run: str) -> None:
     for number in range(5):
         acquire(driver, run, key=f"k{number}")
     store = driver.first.store

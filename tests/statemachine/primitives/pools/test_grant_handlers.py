@@ -29,7 +29,7 @@ def wait(driver: Driver, pool: str, run: str) -> Result:
     return driver.do("permits.wait", permit_id=pool, scope_id=run, units=1, holder="bob")
 
 
-def test_a_repeat_with_its_key_gets_the_first_answer_and_no_second_grant(driver: Driver, run: str, pool: str) -> None:
+def test_retry_returns_the_same_grant(driver: Driver, run: str, pool: str) -> None:
     keyed = ("K", b"fingerprint")
     first = acquire(driver, pool, run, idempotency=keyed)
     again = acquire(driver, pool, run, idempotency=keyed)
@@ -41,7 +41,7 @@ def test_a_repeat_with_its_key_gets_the_first_answer_and_no_second_grant(driver:
     )
 
 
-def test_a_place_of_another_pool_run_or_space_is_no_place(driver: Driver, run: str, pool: str) -> None:
+def test_rejects_a_waiter_of_another_pool_run_or_primitive(driver: Driver, run: str, pool: str) -> None:
     signalled = wait(driver, pool, run)
     assert signalled["state"] == "SIGNALED"
     place = {"waiter_id": signalled["waiterId"]}
@@ -58,20 +58,20 @@ def test_a_place_of_another_pool_run_or_space_is_no_place(driver: Driver, run: s
     assert acquire(driver, pool, run, **place).status == 201
 
 
-def test_the_ended_run_comes_before_the_place(driver: Driver, run: str, pool: str) -> None:
+def test_ended_run_error_precedes_the_waiter_check(driver: Driver, run: str, pool: str) -> None:
     signalled = wait(driver, pool, run)
     driver.do("scopes.complete", scope_id=run)
     assert acquire(driver, pool, run, waiter_id=signalled["waiterId"]).code == "SCOPE_CANCELLED"
 
 
-def test_with_a_place_nobody_waits_any_longer(driver: Driver, run: str, pool: str) -> None:
+def test_acquire_with_a_waiter_id_does_not_wait(driver: Driver, run: str, pool: str) -> None:
     acquire(driver, pool, run, lease_seconds=3600)
     waiting = wait(driver, pool, run)
     refused = acquire(driver, pool, run, waiter_id=waiting["waiterId"], wait_ms=30_000)
     assert refused.code == "CAPACITY_UNAVAILABLE"
 
 
-def test_who_joins_for_one_moment_only_is_gone_after_it(driver: Driver, run: str, pool: str) -> None:
+def test_timed_out_waiter_gets_no_grant(driver: Driver, run: str, pool: str) -> None:
     held = acquire(driver, pool, run, lease_seconds=3600)
     waiting = acquire(driver, pool, run, wait_ms=1)
     driver.apply(advance_ms=1)
@@ -89,7 +89,7 @@ def test_a_wait_is_clamped_to_thirty_seconds(driver: Driver, run: str, pool: str
     assert driver.ask("permits.get", permit_id=pool)["waiting"] == 0
 
 
-def test_a_place_whose_node_is_gone_passes_on(driver: Driver, run: str, pool: str) -> None:
+def test_uncollected_units_pass_to_the_next_waiter(driver: Driver, run: str, pool: str) -> None:
     """The signaled waiter never collects its units, because the node that held its request has died."""
     held = acquire(driver, pool, run, lease_seconds=3600)
     keyed = ("K", b"fingerprint")
@@ -103,7 +103,7 @@ def test_a_place_whose_node_is_gone_passes_on(driver: Driver, run: str, pool: st
     assert (again.status, again.replayed) == (202, False), "its idempotency key can be reused"
 
 
-def test_no_token_is_told_but_to_its_holder(driver: Driver, run: str, pool: str) -> None:
+def test_events_and_lists_show_no_token(driver: Driver, run: str, pool: str) -> None:
     grant = acquire(driver, pool, run)
     wait(driver, pool, run)
     driver.do("grants.release", grant_id=grant["grantId"], token=grant["token"])

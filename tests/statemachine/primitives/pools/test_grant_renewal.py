@@ -25,7 +25,7 @@ def call(driver: Driver, what: str, grant: Result, **more: Any) -> Result:
     return driver.do(f"grants.{what}", **{"grant_id": grant["grantId"], "token": grant["token"], **more})
 
 
-def test_a_token_is_of_its_grant_alone(driver: Driver, run: str) -> None:
+def test_token_is_valid_only_for_its_own_grant(driver: Driver, run: str) -> None:
     one, two = acquire(driver, run, "one"), acquire(driver, run, "two")
     for what in ("renew", "release"):
         assert call(driver, what, one, token=two["token"]).code == "STALE_CLAIM"
@@ -34,7 +34,7 @@ def test_a_token_is_of_its_grant_alone(driver: Driver, run: str) -> None:
     assert call(driver, "renew", one).status == 200
 
 
-def test_a_grant_of_another_space_is_not_known(driver: Driver, run: str) -> None:
+def test_grant_of_another_space_is_stale(driver: Driver, run: str) -> None:
     grant = acquire(driver, run)
     other = driver.new_space("other")
     actor = driver.key("other", "work", space=other)
@@ -42,7 +42,7 @@ def test_a_grant_of_another_space_is_not_known(driver: Driver, run: str) -> None
         assert call(driver, what, grant, space=other, actor=actor).code == "STALE_CLAIM"
 
 
-def test_a_lost_token_comes_before_an_ended_run(driver: Driver, run: str) -> None:
+def test_stale_token_error_precedes_ended_run_error(driver: Driver, run: str) -> None:
     grant = acquire(driver, run, lease_seconds=5)
     driver.do("scopes.cancel", scope_id=run)
     assert call(driver, "renew", grant).code == "SCOPE_CANCELLED"
@@ -51,7 +51,7 @@ def test_a_lost_token_comes_before_an_ended_run(driver: Driver, run: str) -> Non
     assert call(driver, "release", grant).code == "STALE_CLAIM"
 
 
-def test_a_repeated_release_changes_nothing_and_wakes_nobody(driver: Driver, run: str) -> None:
+def test_retried_release_changes_nothing(driver: Driver, run: str) -> None:
     grant = acquire(driver, run)
     wait = {"permit_id": grant["permitId"], "scope_id": run, "units": 1, "holder": "bob"}
     first, second = (driver.do("permits.wait", **wait)["waiterId"] for _ in range(2))
@@ -64,7 +64,7 @@ def test_a_repeated_release_changes_nothing_and_wakes_nobody(driver: Driver, run
 
 
 @pytest.mark.parametrize("over", [False, True])
-def test_the_event_tells_the_observation_or_its_size(driver: Driver, run: str, over: bool) -> None:
+def test_release_event_has_the_observation_or_its_size(driver: Driver, run: str, over: bool) -> None:
     grant = acquire(driver, run)
     text = "x" * (OBSERVATION_EVENT_BYTES_MAX - 2 + over)
     call(driver, "release", grant, observation=text)
@@ -73,7 +73,7 @@ def test_the_event_tells_the_observation_or_its_size(driver: Driver, run: str, o
     assert ("observationBytes" in released.payload.decode()) is over
 
 
-def test_renewals_and_hand_backs_go_on_in_a_full_space(driver: Driver) -> None:
+def test_full_space_accepts_renewal_and_release(driver: Driver) -> None:
     driver.space = driver.new_space("small", max_records=4)  # the key, the run, the pool, the grant
     driver.actor = driver.key("small", "work", "resource_config", "read")
     run = str(driver.do("scopes.create")["id"])

@@ -52,7 +52,7 @@ def signals(driver: Driver) -> int:
 # ---------------------------------------------------------------------- wakeups
 
 
-def test_a_release_wakes_one_of_a_thousand_and_nobody_else() -> None:
+def test_release_wakes_exactly_one_of_many_waiters() -> None:
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
     pool = pool_of(driver, 1)
@@ -70,7 +70,7 @@ def test_a_release_wakes_one_of_a_thousand_and_nobody_else() -> None:
     assert driver.ask("permits.get", permit_id=pool)["waiting"] == 980
 
 
-def test_units_that_suffice_for_very_many_are_set_aside_in_bounded_steps() -> None:
+def test_many_waiters_are_signaled_in_bounded_steps() -> None:
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
     pool = pool_of(driver, 1_000)
@@ -91,7 +91,7 @@ def test_units_that_suffice_for_very_many_are_set_aside_in_bounded_steps() -> No
     assert driver.ask("permits.get", permit_id=pool)["unitsAvailable"] == 0
 
 
-def test_a_lower_total_cancels_very_many_in_bounded_steps() -> None:
+def test_shrinking_cancels_oversized_waiters_in_bounded_steps() -> None:
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
     pool = pool_of(driver, 3)
@@ -107,7 +107,7 @@ def test_a_lower_total_cancels_very_many_in_bounded_steps() -> None:
     assert driver.ask("permit-waiters.get", waiter_id=last["waiterId"])["position"] == 1
 
 
-def test_a_signal_that_a_lower_total_takes_back_is_no_grant_meanwhile() -> None:
+def test_signals_awaiting_withdrawal_cannot_exceed_the_new_size() -> None:
     """Many signals are withdrawn in steps. Those not yet withdrawn cannot exceed the new size."""
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
@@ -125,7 +125,7 @@ def test_a_signal_that_a_lower_total_takes_back_is_no_grant_meanwhile() -> None:
     assert (states[0], states[1], set(states[2:])) == ("WAITING", "ACQUIRED", {"WAITING"})
 
 
-def test_many_who_have_gone_behind_signalled_ones_hold_nobody_up(driver: Driver) -> None:
+def test_many_cancelled_waiters_do_not_block_the_next(driver: Driver) -> None:
     """Many waiters after a signaled one leave, the first of them last. The next waiter must then be signaled."""
     run, other = (str(driver.do("scopes.create")["id"]) for _ in range(2))
     pool = pool_of(driver, 3)
@@ -151,7 +151,7 @@ def test_many_who_have_gone_behind_signalled_ones_hold_nobody_up(driver: Driver)
     assert state(driver, last) == "SIGNALED"
 
 
-def test_spare_units_go_to_a_newcomer_while_nobody_waits_for_any(driver: Driver, run: str) -> None:
+def test_newcomer_gets_spare_units_if_all_waiters_are_signaled(driver: Driver, run: str) -> None:
     pool = pool_of(driver, 3)
     signalled = wait(driver, pool, run, units=2)
     assert state(driver, signalled) == "SIGNALED"
@@ -164,7 +164,7 @@ def test_spare_units_go_to_a_newcomer_while_nobody_waits_for_any(driver: Driver,
     assert acquire(driver, pool, run).code == "CAPACITY_UNAVAILABLE"
 
 
-def test_one_who_wants_all_is_not_starved_by_a_stream_of_those_who_want_one(driver: Driver, run: str) -> None:
+def test_large_request_is_not_starved_by_small_ones(driver: Driver, run: str) -> None:
     pool = pool_of(driver, 4)
     held = [acquire(driver, pool, run, lease_seconds=3600) for _ in range(4)]
     all_ = wait(driver, pool, run, units=4, holder="all")
@@ -177,7 +177,7 @@ def test_one_who_wants_all_is_not_starved_by_a_stream_of_those_who_want_one(driv
     assert signals(driver) == 1
 
 
-def test_a_lapse_wakes_the_next_one_in_the_same_entry(driver: Driver, run: str) -> None:
+def test_expiry_wakes_the_next_waiter_in_the_same_entry(driver: Driver, run: str) -> None:
     pool = pool_of(driver, 1)
     acquire(driver, pool, run, lease_seconds=5)
     waiter = wait(driver, pool, run)
@@ -216,7 +216,7 @@ def lapse_unswept(driver: Driver, pool: str, run: str, count: int, seconds: int)
         driver.apply(made[start : start + 200])
 
 
-def test_units_whose_lease_ran_out_are_free_before_the_sweep_comes_to_them() -> None:
+def test_expired_units_are_free_before_the_sweep() -> None:
     driver = Driver(checked=False, reload_every=5)
     run = str(driver.do("scopes.create")["id"])
     busy, quiet = pool_of(driver, 600, "busy"), pool_of(driver, 2, "quiet")
@@ -235,7 +235,7 @@ def test_units_whose_lease_ran_out_are_free_before_the_sweep_comes_to_them() -> 
     assert len(told(driver, "grant.lapsed")) == 602
 
 
-def test_who_joins_an_empty_line_gets_what_ran_out_unswept() -> None:
+def test_new_waiter_gets_expired_units_before_the_sweep() -> None:
     driver = Driver(checked=False, reload_every=5)
     run = str(driver.do("scopes.create")["id"])
     busy, quiet = pool_of(driver, 600, "busy"), pool_of(driver, 2, "quiet")
@@ -291,7 +291,7 @@ def inside(driver: Driver, run: str) -> Any:
     inside.store.undo(0, 0)
 
 
-def test_another_primitive_holds_units_and_gives_them_back(inside: Inside) -> None:
+def test_another_primitive_can_take_renew_and_release_units(inside: Inside) -> None:
     first, second = inside.take(2), inside.take(2)
     assert first is not None
     assert second is None
@@ -306,14 +306,14 @@ def test_another_primitive_holds_units_and_gives_them_back(inside: Inside) -> No
     assert pools.free_units(inside.context(50_000), inside.pool) == 3
 
 
-def test_what_ran_out_is_lapsed_when_it_is_given_back(inside: Inside) -> None:
+def test_releasing_an_expired_grant_records_its_expiry(inside: Inside) -> None:
     grant = inside.take(1)
     assert grant is not None
     pools.release(inside.context(30_000), grant.id)
     assert inside.store.rows(GRANTS)[grant.id].state == LAPSED
 
 
-def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
+def test_another_primitive_does_not_overtake_waiters(inside: Inside) -> None:
     held = inside.take(3)
     assert held is not None
     context = inside.context()
@@ -326,7 +326,7 @@ def test_another_primitive_does_not_overtake_the_line(inside: Inside) -> None:
     assert inside.take(2) is not None
 
 
-def test_units_set_aside_in_vain_are_taken_over_unswept(inside: Inside) -> None:
+def test_uncollected_units_are_free_before_the_sweep(inside: Inside) -> None:
     place = {"scope_id": inside.run, "holder": "bob", "session": "", "wait_ms": 60_000}
     wait_queue.join(inside.context(), pools.WAIT_QUEUE_KIND, inside.pool_id, units=3, **place)
     pools.signal_waiters(inside.context(), inside.pool_id)
@@ -334,6 +334,6 @@ def test_units_set_aside_in_vain_are_taken_over_unswept(inside: Inside) -> None:
     assert inside.take(3, SIGNAL_MS) is not None
 
 
-def test_a_grant_above_the_total_is_a_defect_not_a_grant(inside: Inside) -> None:
+def test_grant_above_the_pool_size_fails_an_assertion(inside: Inside) -> None:
     with pytest.raises(AssertionError):
         pools.begin(inside.context(), inside.pool, 4, inside.run, "ann", "s1", 30)

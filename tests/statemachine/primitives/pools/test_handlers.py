@@ -8,7 +8,7 @@ from runstate_statemachine.primitives.pools import handlers as pool_handlers
 from tests.statemachine.support.driver import Driver
 
 
-def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
+def test_lookup_needs_only_read_permission_and_no_log_entry(driver: Driver) -> None:
     made = driver.do("permits.create", name="slots", units=2)
     reader = driver.key("reader", "read")
     machine = driver.first
@@ -30,7 +30,7 @@ def test_a_declaration_that_changes_nothing_leaves_no_audit_row(driver: Driver) 
     assert [row["operation"] for row in rows if row["operation"].startswith("permits.")] == ["permits.declare"]
 
 
-def test_a_space_has_so_many_pools_and_no_more(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pools_per_space_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pool_handlers, "POOLS_MAX", 2)
     for name in ("one", "two"):
         driver.do("permits.create", name=name, units=1)
@@ -40,7 +40,9 @@ def test_a_space_has_so_many_pools_and_no_more(driver: Driver, monkeypatch: pyte
     assert len(driver.ask("permits.list")["permits"]) == 2
 
 
-def test_an_answer_shows_so_many_grants_and_counts_all(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_response_lists_a_bounded_number_of_grants_and_counts_all(
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pool_handlers, "GRANTS_SHOWN_MAX", 3)
     run = driver.do("scopes.create")["id"]
     for name in ("one", "two"):

@@ -26,7 +26,7 @@ def acquire(driver: Driver, pool: str, run: str, seconds: int) -> bytes:
 
 
 @pytest.mark.slow
-def test_twenty_thousand_grants_of_one_second_lapse_in_bounded_turns() -> None:
+def test_mass_expiry_of_grants_takes_bounded_entries() -> None:
     driver = Driver(checked=False, reload_every=1_000)
     run = driver.do("scopes.create")["id"]
     pools = [driver.do("permits.create", name=name, units=GRANTED // 2)["id"] for name in ("one", "two")]
@@ -66,7 +66,7 @@ def test_twenty_thousand_grants_of_one_second_lapse_in_bounded_turns() -> None:
     assert set(states) == {"SIGNALED"}
 
 
-def test_ended_grants_are_forgotten_and_their_units_are_not_lost() -> None:
+def test_ended_grants_are_purged_without_losing_units() -> None:
     driver = Driver()
     run = driver.do("scopes.create")["id"]
     pool = driver.do("permits.create", name="slots", units=3)["id"]
@@ -80,7 +80,7 @@ def test_ended_grants_are_forgotten_and_their_units_are_not_lost() -> None:
     assert driver.ask("permits.get", permit_id=pool)["unitsAvailable"] == 3
 
 
-def test_a_deleted_space_takes_its_pools_grants_and_waiters_along() -> None:
+def test_space_deletion_removes_pools_and_grants() -> None:
     driver = Driver()
     space = driver.new_space("doomed")
     actor = driver.key("doomed", "work", "read", "resource_config", space=space)

@@ -35,7 +35,7 @@ def seen(driver: Driver, waiter: Result) -> Result:
     return driver.ask("permit-waiters.get", waiter_id=waiter["waiterId"])
 
 
-def test_a_place_stands_for_an_hour_unless_said_otherwise(driver: Driver, run: str, pool: str) -> None:
+def test_waiter_expires_after_its_ttl(driver: Driver, run: str, pool: str) -> None:
     short, long = wait(driver, pool, run, ttl_seconds=5), wait(driver, pool, run)
     driver.apply(advance_ms=4_999)
     assert (seen(driver, short)["state"], seen(driver, long)["position"]) == ("WAITING", 2)
@@ -47,13 +47,13 @@ def test_a_place_stands_for_an_hour_unless_said_otherwise(driver: Driver, run: s
     assert seen(driver, short)["state"] == "EXPIRED"
 
 
-def test_a_repeat_with_its_key_is_the_same_place(driver: Driver, run: str, pool: str) -> None:
+def test_retry_returns_the_same_waiter(driver: Driver, run: str, pool: str) -> None:
     first, again = (wait(driver, pool, run, idempotency=("K", b"fingerprint")) for _ in range(2))
     assert (again.replayed, again.body) == (True, first.body)
     assert driver.ask("permits.get", permit_id=pool)["waiting"] == 1
 
 
-def test_how_a_place_ended_is_told_for_an_hour(driver: Driver, run: str, pool: str) -> None:
+def test_waiter_outcome_is_kept_for_an_hour(driver: Driver, run: str, pool: str) -> None:
     waiter = wait(driver, pool, run)
     driver.do("permit-waiters.cancel", waiter_id=waiter["waiterId"])
     driver.apply(advance_ms=RETENTION_MS - 1)
@@ -63,7 +63,7 @@ def test_how_a_place_ended_is_told_for_an_hour(driver: Driver, run: str, pool: s
     assert driver.do("permit-waiters.cancel", waiter_id=waiter["waiterId"]).code == "NOT_FOUND"
 
 
-def test_a_place_of_another_space_or_primitive_is_not_found(driver: Driver, run: str, pool: str) -> None:
+def test_waiter_of_another_space_or_primitive_is_not_found(driver: Driver, run: str, pool: str) -> None:
     waiter = wait(driver, pool, run)
     other = driver.new_space("other")
     actor = driver.key("other", "work", space=other)
@@ -76,7 +76,7 @@ def test_a_place_of_another_space_or_primitive_is_not_found(driver: Driver, run:
     assert driver.resume(claim).status == 202, "it is still in its own wait queue"
 
 
-def test_cancelling_goes_on_in_an_ended_run_and_a_full_space(driver: Driver) -> None:
+def test_cancel_works_in_an_ended_run_and_a_full_space(driver: Driver) -> None:
     driver.space = driver.new_space("small", max_records=5)  # the key, the run, the pool, two waiters
     driver.actor = driver.key("small", "work", "resource_config", "read")
     run = str(driver.do("scopes.create")["id"])
@@ -91,7 +91,7 @@ def test_cancelling_goes_on_in_an_ended_run_and_a_full_space(driver: Driver) -> 
     assert driver.ask("permits.get", permit_id=pool)["unitsAvailable"] == 1
 
 
-def test_a_poll_waits_while_it_waits(driver: Driver, run: str, pool: str) -> None:
+def test_long_poll_watches_the_waiter_and_its_run(driver: Driver, run: str, pool: str) -> None:
     declared = QUERIES["permit-waiters.get"]
     waiter = wait(driver, pool, run)
     view = driver.first.view(driver.space, driver.actor)

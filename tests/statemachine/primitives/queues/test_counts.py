@@ -13,7 +13,7 @@ def counts(driver: Driver, box: str) -> tuple[int, ...]:
     return tuple(seen[name] for name in ("ready", "delayed", "leased", "dead"))
 
 
-def test_a_subtree_of_many_messages_is_over_at_once(driver: Driver) -> None:
+def test_counts_exclude_an_ended_subtree_at_once(driver: Driver) -> None:
     driver.first.checked = driver.checked = False
     box = driver.do("mailboxes.create", name="jobs")["id"]
     root = driver.do("scopes.create")["id"]
@@ -34,7 +34,7 @@ def test_a_subtree_of_many_messages_is_over_at_once(driver: Driver) -> None:
     assert counts(driver, box) == (150, 150, 3, 0)
 
 
-def test_behind_many_runs_the_records_count(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counts_use_stored_states_beyond_the_run_limit(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_counts, "RUNS_MAX", 1)
     box = driver.do("mailboxes.create", name="jobs")["id"]
     first, second = (driver.do("scopes.create")["id"] for _ in range(2))

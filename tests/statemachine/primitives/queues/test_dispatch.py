@@ -174,7 +174,7 @@ def looked_at(yard: Yard, monkeypatch: pytest.MonkeyPatch, what: Callable[[], ob
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spread", ["one run", "10,000 runs"])
-def test_very_many_that_cannot_start_cost_as_much_as_one(spread: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dispatch_cost_is_independent_of_blocked_tasks(spread: str, monkeypatch: pytest.MonkeyPatch) -> None:
     few, many = Yard(alone=True), Yard(alone=True)
     gates = [many.gate() for _ in range(10_000)] if spread == "10,000 runs" else [many.root]
     few.put(few.blocked, run=few.gate() if spread == "10,000 runs" else "")
@@ -199,7 +199,7 @@ def test_very_many_that_cannot_start_cost_as_much_as_one(spread: str, monkeypatc
     assert [one and one.message_id for one in admitted] == [one.id for one in wanted]
 
 
-def test_needs_of_an_inbox_that_cannot_start_cost_as_much_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inbox_dispatch_cost_is_independent_of_blocked_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
     few, many = Yard("INBOX", alone=True), Yard("INBOX", alone=True)
     few.put(few.blocked)
     for gate in [many.gate() for _ in range(2_000)]:
@@ -211,7 +211,7 @@ def test_needs_of_an_inbox_that_cannot_start_cost_as_much_as_one(monkeypatch: py
 # ---------------------------------------------------------------------- ended but not yet swept
 
 
-def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tasks_of_an_ended_run_are_skipped_at_constant_cost(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each run has its own lane, so skipping an ended run costs one read however many tasks it has."""
     gate = yard.gate()
     yard.fill(2_000, needs=NO_REQUIREMENTS, run=gate, priority=1)
@@ -223,7 +223,7 @@ def test_what_an_ended_run_has_is_passed_by_at_once(yard: Yard, monkeypatch: pyt
     assert looked_at(yard, monkeypatch, yard.next_up) < 30
 
 
-def test_who_stands_behind_what_is_passed_keeps_its_place(yard: Yard) -> None:
+def test_skipping_ended_runs_preserves_priority_order(yard: Yard) -> None:
     """The heads of both buckets have ended, and the next tasks are in the opposite order."""
     yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"), priority=9)
     after = yard.put(NO_REQUIREMENTS, priority=3)
@@ -236,7 +236,7 @@ def test_who_stands_behind_what_is_passed_keeps_its_place(yard: Yard) -> None:
     assert yard.next_up() == after
 
 
-def test_a_bounded_number_is_passed_in_one_look(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_scan_skips_a_bounded_number_of_ended_runs(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(SKIPPED_MAX):
         yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"))
     behind = yard.put(NO_REQUIREMENTS)
@@ -257,7 +257,7 @@ def test_a_bounded_number_is_passed_in_one_look(yard: Yard, monkeypatch: pytest.
     assert seen.count < 10 * SKIPPED_MAX
 
 
-def test_what_is_out_of_time_keeps_its_line_back_until_it_is_swept(yard: Yard) -> None:
+def test_expired_task_blocks_its_bucket_until_the_sweep(yard: Yard) -> None:
     yard.put(NO_REQUIREMENTS, deadline_ms=yard.driver.wall_ms)
     yard.put(NO_REQUIREMENTS)
     assert yard.next_up() is None
@@ -270,7 +270,7 @@ def test_what_is_out_of_time_keeps_its_line_back_until_it_is_swept(yard: Yard) -
 # ---------------------------------------------------------------------- offers
 
 
-def test_an_offer_counts_as_often_as_what_is_needed_is_there(yard: Yard) -> None:
+def test_offer_counts_only_tasks_that_resources_allow(yard: Yard) -> None:
     yard.fill(5)
     assert yard.offer().count == 5
     yard.driver.do("permits.resize", permit_id=yard.pool, units=5)
@@ -279,12 +279,12 @@ def test_an_offer_counts_as_often_as_what_is_needed_is_there(yard: Yard) -> None
     assert yard.offer(admission=False).count == 14
 
 
-def test_an_offer_counts_up_to_its_bound(yard: Yard) -> None:
+def test_offer_count_is_capped(yard: Yard) -> None:
     yard.fill(OFFERED_MAX + 5)
     assert yard.offer().count == OFFERED_MAX
 
 
-def test_an_offer_of_an_inbox_counts_one_a_run() -> None:
+def test_inbox_offers_one_task_per_run() -> None:
     yard = Yard("INBOX")
     gates = [yard.gate(), yard.gate()]
     for gate in [*gates, *gates]:
@@ -293,7 +293,7 @@ def test_an_offer_of_an_inbox_counts_one_a_run() -> None:
     assert yard.offer(descendants=False).count == 0
 
 
-def test_a_plain_message_is_no_offer_to_who_asks_for_tasks(yard: Yard) -> None:
+def test_plain_message_is_not_offered_for_admission(yard: Yard) -> None:
     yard.put(task=False, key="")
     assert (yard.offer().count, yard.offer(admission=False).count) == (0, 1)
     assert yard.next_up() is None
@@ -303,7 +303,7 @@ def test_a_plain_message_is_no_offer_to_who_asks_for_tasks(yard: Yard) -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"delay_seconds": 60}])
-def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[str, Any]) -> None:
+def test_distinct_requirements_per_run_tree_are_limited(yard: Yard, given: dict[str, Any]) -> None:
     """Delayed tasks count too, because the limit is not checked when they become ready."""
     driver = yard.driver
     driver.do("budgets.create", name="money", currency="USD", scale=2, limit_minor="100000")
@@ -332,7 +332,7 @@ def test_different_needs_are_bounded_in_a_tree_of_runs(yard: Yard, given: dict[s
     assert result.status == 201
 
 
-def test_the_order_is_by_priority_then_by_who_was_ready_first(yard: Yard) -> None:
+def test_dispatch_order_is_by_priority_then_ready_time(yard: Yard) -> None:
     late, urgent, first = yard.put(), yard.put(yard.blocked, priority=9), yard.put(NO_REQUIREMENTS, priority=5)
     assert yard.next_up() == first
     assert yard.next_up(admission=False) == urgent

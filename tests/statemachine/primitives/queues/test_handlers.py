@@ -9,7 +9,7 @@ from runstate_statemachine.primitives.queues import state as queues
 from tests.statemachine.support.driver import Driver
 
 
-def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
+def test_lookup_needs_no_config_permission_and_no_log_entry(driver: Driver) -> None:
     made = driver.do("mailboxes.declare", name="jobs", max_attempts=3)
     machine = driver.first
     for actor in (driver.key("worker", "work"), driver.key("reader", "read")):
@@ -23,7 +23,7 @@ def test_a_look_up_is_no_entry_and_needs_little(driver: Driver) -> None:
         assert machine.look_up("mailboxes.declare", request, driver.space, driver.actor) is None
 
 
-def test_what_changes_nothing_leaves_no_audit_row(driver: Driver) -> None:
+def test_unchanged_settings_leave_no_audit_row(driver: Driver) -> None:
     box = driver.do("mailboxes.declare", name="jobs", max_attempts=3)["id"]
     driver.do("mailboxes.declare", name="jobs", max_attempts=3)
     driver.do("mailboxes.create", name="jobs", max_attempts=3)
@@ -34,7 +34,7 @@ def test_what_changes_nothing_leaves_no_audit_row(driver: Driver) -> None:
     assert [row["operation"] for row in rows if row["operation"].startswith("mailboxes.")] == ["mailboxes.declare"] * 2
 
 
-def test_a_space_has_so_many_mailboxes_and_no_more(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queues_per_space_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queues, "QUEUES_MAX", 2)
     for name in ("one", "two"):
         driver.do("mailboxes.create", name=name)
@@ -45,7 +45,7 @@ def test_a_space_has_so_many_mailboxes_and_no_more(driver: Driver, monkeypatch: 
 
 
 @pytest.mark.parametrize("declared", [{"max_attempts": 1}, {"retry_delay_seconds": 0}, {"dead_letter": False}])
-def test_a_default_is_a_declaration_too_and_stands(driver: Driver, declared: dict[str, object]) -> None:
+def test_declared_default_conflicts_with_a_later_declaration(driver: Driver, declared: dict[str, object]) -> None:
     driver.do("mailboxes.declare", name="jobs")
     first = driver.do("mailboxes.declare", name="jobs", **declared)
     assert first.status == 200

@@ -49,7 +49,7 @@ def left(driver: Driver, space: str) -> list[str]:
     return found
 
 
-def test_a_space_that_is_deleted_leaves_no_message(driver: Driver) -> None:
+def test_space_deletion_removes_messages(driver: Driver) -> None:
     space, actor = driver.space, driver.actor
     driver.space = driver.new_space("other")
     driver.actor = driver.key("worker", "work", "read", "resource_config")
@@ -64,7 +64,7 @@ def test_a_space_that_is_deleted_leaves_no_message(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize("ended", [True, False])
-def test_a_run_that_is_forgotten_leaves_no_message(driver: Driver, ended: bool) -> None:
+def test_purged_run_removes_its_messages(driver: Driver, ended: bool) -> None:
     root = filled(driver)
     if ended:
         driver.do("scopes.cancel", scope_id=root)
@@ -83,7 +83,7 @@ def test_a_run_that_is_forgotten_leaves_no_message(driver: Driver, ended: bool) 
     assert (pool["unitsInUse"], budget["availableMinor"]) == (0, "1000")
 
 
-def test_an_error_that_is_too_long_is_cut(driver: Driver) -> None:
+def test_long_error_is_truncated(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.create", name="jobs")["id"]
     driver.do("messages.send", mailbox_id=box, scope_id=run, payload=1)
@@ -116,7 +116,7 @@ def test_a_page_of_large_dead_messages_is_short(driver: Driver, monkeypatch: pyt
     assert pages == [sent[:2], sent[2:3], sent[3:]]
 
 
-def test_delivery_that_ends_dead_behind_the_sweep_can_be_requeued_at_once(driver: Driver) -> None:
+def test_expired_last_delivery_can_be_requeued_before_the_sweep(driver: Driver) -> None:
     """More deliveries expire than one entry sweeps. A request on any of them still sees it as expired."""
     driver.first.checked = driver.checked = False
     run = driver.do("scopes.create")["id"]
@@ -132,7 +132,7 @@ def test_delivery_that_ends_dead_behind_the_sweep_can_be_requeued_at_once(driver
     assert driver.ask("mailboxes.get", mailbox_id=box)["dead"] == 399
 
 
-def test_the_same_words_at_the_next_delivery_are_another_hand_back(driver: Driver) -> None:
+def test_identical_nack_of_the_next_delivery_is_not_a_retry(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     box = driver.do("mailboxes.create", name="jobs")["id"]
     driver.do("messages.send", mailbox_id=box, scope_id=run, payload=1)

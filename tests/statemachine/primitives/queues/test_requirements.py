@@ -45,7 +45,7 @@ def space() -> Space:
     return Space()
 
 
-def test_the_order_in_which_things_are_named_means_nothing(space: Space) -> None:
+def test_order_of_requirements_is_irrelevant(space: Space) -> None:
     one = {
         "pools": [{"name": "a", "units": 2}, {"name": "b"}],
         "quotas": [{"name": "b", "units": 3}, {"name": "a"}],
@@ -62,7 +62,7 @@ def test_the_order_in_which_things_are_named_means_nothing(space: Space) -> None
     )
 
 
-def test_nothing_and_what_the_mailbox_says_are_different_things(space: Space) -> None:
+def test_empty_requirements_differ_from_the_queue_default(space: Space) -> None:
     assert space.needs({}) == ResourceRequirements()
     assert space.needs(None, "other") is None
 
@@ -113,7 +113,9 @@ def test_nothing_and_what_the_mailbox_says_are_different_things(space: Space) ->
         ({"permits": [{"name": "a"}]}, "VALIDATION_FAILED", "unknown field `permits`"),
     ],
 )
-def test_what_can_never_be_there_is_refused_by_name(space: Space, requirements: Any, code: str, text: str) -> None:
+def test_error_names_the_invalid_or_unsatisfiable_requirement(
+    space: Space, requirements: Any, code: str, text: str
+) -> None:
     refused = space.submit(requirements)
     assert refused.code == code
     assert text in refused.message
@@ -121,6 +123,6 @@ def test_what_can_never_be_there_is_refused_by_name(space: Space, requirements: 
     assert (declared.code, declared.message) == (refused.code, refused.message), "a queue is rejected in the same way"
 
 
-def test_more_money_than_the_budget_has_now_may_be_there_one_day(space: Space) -> None:
+def test_budget_requirement_may_exceed_the_current_limit(space: Space) -> None:
     wanted = {"budgets": [{"name": "a", "reserveMinor": "101"}]}
     assert space.needs(wanted) == ResourceRequirements(budgets=((space.ids["budget a"], 101),))

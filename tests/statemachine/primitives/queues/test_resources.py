@@ -68,12 +68,12 @@ def kinds(found: Iterable[Shortage]) -> list[str]:
     return [shortage.kind for shortage in found]
 
 
-def test_who_needs_nothing_lacks_nothing(resources: Resources) -> None:
+def test_empty_requirements_have_no_shortage(resources: Resources) -> None:
     assert resources.short(queue_resources.NO_REQUIREMENTS) == []
     assert resources.times(queue_resources.NO_REQUIREMENTS, most=7) == 7
 
 
-def test_everything_that_is_short_is_told(resources: Resources) -> None:
+def test_reports_every_shortage(resources: Resources) -> None:
     driver = resources.driver
     wanted = resources.needs(units=2, quota=2, minor=60)
     assert resources.short(wanted, resources.limit) == []
@@ -92,7 +92,7 @@ def test_everything_that_is_short_is_told(resources: Resources) -> None:
     assert resources.times(wanted) == 0
 
 
-def test_how_often_it_is_there(resources: Resources) -> None:
+def test_scarcest_resource_limits_admission_capacity(resources: Resources) -> None:
     assert resources.times(resources.needs(units=1)) == 2
     assert resources.times(resources.needs(units=2)) == 1
     assert resources.times(resources.needs(quota=1)) == 3
@@ -103,7 +103,7 @@ def test_how_often_it_is_there(resources: Resources) -> None:
     assert resources.times(resources.needs(units=1), most=1) == 1
 
 
-def test_more_than_there_is_in_all_is_waited_for_at_no_time(resources: Resources) -> None:
+def test_requirement_above_the_total_has_no_retry_time(resources: Resources) -> None:
     resources.driver.do("permits.resize", permit_id=resources.pool, units=1)
     (pool,) = resources.short(resources.needs(units=2))
     assert pool.message == "the pool 'gpu' has a total size of 1, 2 needed"
@@ -115,7 +115,7 @@ def test_more_than_there_is_in_all_is_waited_for_at_no_time(resources: Resources
 
 
 @pytest.mark.parametrize("mode", ["FIXED", "SLIDING", "TOKEN_BUCKET"])
-def test_units_of_a_quota_are_there_at_the_time_that_is_named_and_not_before(resources: Resources, mode: str) -> None:
+def test_quota_shortage_ends_exactly_at_its_retry_time(resources: Resources, mode: str) -> None:
     driver, wanted = resources.driver, resources.needs(quota=2)
     driver.do("allowances.change", allowance_id=resources.quota, mode=mode)
     driver.advance(7_000)
@@ -128,7 +128,7 @@ def test_units_of_a_quota_are_there_at_the_time_that_is_named_and_not_before(res
     assert resources.short(wanted) == []
 
 
-def test_a_cooldown_is_over_at_the_time_that_is_named(resources: Resources) -> None:
+def test_cooldown_shortage_ends_at_its_retry_time(resources: Resources) -> None:
     driver, wanted = resources.driver, resources.needs(quota=1)
     driver.do("allowances.cool-down", allowance_id=resources.quota, seconds=5)
     (quota,) = resources.short(wanted)
@@ -150,14 +150,14 @@ def wakes(resources: Resources, wanted: ResourceRequirements, limit: str, what: 
     assert resources.touched().intersection(shortage.topics), what
 
 
-def test_units_that_come_free(resources: Resources) -> None:
+def test_pool_release_and_resize_wake_workers(resources: Resources) -> None:
     wanted, grant = resources.needs(units=2), resources.acquire(1)
     wakes(resources, wanted, "", "grants.release", grant_id=grant["grantId"], token=grant["token"])
     resources.driver.do("permits.resize", permit_id=resources.pool, units=1)
     wakes(resources, wanted, "", "permits.resize", permit_id=resources.pool, units=2)
 
 
-def test_units_whose_lease_lapses(resources: Resources) -> None:
+def test_grant_expiry_wakes_workers(resources: Resources) -> None:
     resources.acquire(1)
     shortage = queue_resources.shortage(resources.view(), resources.needs(units=2), "")
     assert shortage is not None
@@ -166,7 +166,7 @@ def test_units_whose_lease_lapses(resources: Resources) -> None:
     assert resources.touched().intersection(shortage.topics)
 
 
-def test_the_first_in_line_who_goes(resources: Resources) -> None:
+def test_departing_pool_waiter_wakes_workers(resources: Resources) -> None:
     wanted, own = resources.needs(units=1), resources.new_run()
     resources.acquire(1)
     waiter = resources.wait(2, own)
@@ -176,7 +176,7 @@ def test_the_first_in_line_who_goes(resources: Resources) -> None:
     wakes(resources, wanted, "", "scopes.cancel", scope_id=own)
 
 
-def test_the_first_in_line_of_a_quota_who_goes(resources: Resources) -> None:
+def test_departing_quota_waiter_wakes_workers(resources: Resources) -> None:
     driver, own = resources.driver, resources.new_run()
     driver.do("allowances.consume", allowance_id=resources.quota, scope_id=resources.run, units=2, holder="ann")
     given = {"allowance_id": resources.quota, "scope_id": own, "units": 2, "holder": "bob", "ttl_seconds": 600}
@@ -186,13 +186,13 @@ def test_the_first_in_line_of_a_quota_who_goes(resources: Resources) -> None:
     wakes(resources, resources.needs(quota=1), "", "scopes.cancel", scope_id=own)
 
 
-def test_a_limit_of_a_quota_that_is_raised(resources: Resources) -> None:
+def test_raised_quota_limit_wakes_workers(resources: Resources) -> None:
     resources.driver.do("allowances.change", allowance_id=resources.quota, units_limit=1)
     wanted = resources.needs(quota=2)
     wakes(resources, wanted, "", "allowances.change", allowance_id=resources.quota, units_limit=2)
 
 
-def test_money_that_comes_free(resources: Resources) -> None:
+def test_voided_reservation_and_raised_budget_wake_workers(resources: Resources) -> None:
     driver, wanted, budget = resources.driver, resources.needs(minor=60), resources.budget
 
     def reserve(minor: str, **given: Any) -> str:
@@ -212,7 +212,7 @@ def test_money_that_comes_free(resources: Resources) -> None:
     wakes(resources, wanted, "", "budgets.change", budget_id=budget, limit_minor="200")
 
 
-def test_money_that_nobody_settles_in_time(resources: Resources) -> None:
+def test_reservation_expiry_wakes_workers(resources: Resources) -> None:
     driver = resources.driver
     given = {"budget_id": resources.budget, "scope_id": resources.run, "holder": "ann", "amount_minor": "50"}
     driver.do("budgets.reserve", settle_by="2026-01-01T00:00:10Z", **given)
@@ -223,7 +223,7 @@ def test_money_that_nobody_settles_in_time(resources: Resources) -> None:
     assert resources.touched().intersection(shortage.topics)
 
 
-def test_a_budget_that_starts_afresh(resources: Resources) -> None:
+def test_budget_reset_wakes_workers(resources: Resources) -> None:
     driver = resources.driver
     driver.do("budgets.change", budget_id=resources.budget, reset_every="DAY")
     given = {"budget_id": resources.budget, "scope_id": resources.run, "holder": "ann", "amount_minor": "50"}
@@ -237,7 +237,7 @@ def test_a_budget_that_starts_afresh(resources: Resources) -> None:
     assert resources.touched().intersection(shortage.topics)
 
 
-def test_a_slot_that_comes_free_and_a_limit_that_is_raised(resources: Resources) -> None:
+def test_freed_slot_and_raised_work_limit_wake_workers(resources: Resources) -> None:
     driver, run = resources.driver, resources.run
     box = driver.do("mailboxes.create", name="jobs")["id"]
     driver.do("tasks.submit", scope_id=run, mailbox_id=box, task_key="a", work_limit="few")
@@ -249,6 +249,6 @@ def test_a_slot_that_comes_free_and_a_limit_that_is_raised(resources: Resources)
     wakes(resources, queue_resources.NO_REQUIREMENTS, resources.limit, "messages.complete", **settle)
 
 
-def test_a_work_limit_that_is_gone_with_its_run(resources: Resources) -> None:
+def test_deleted_work_limit_is_a_permanent_shortage(resources: Resources) -> None:
     (shortage,) = resources.short(queue_resources.NO_REQUIREMENTS, "wlm_unheard")
     assert (shortage.kind, shortage.topics, shortage.again_at_ms) == ("work-limit", (), None)

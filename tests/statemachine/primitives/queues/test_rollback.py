@@ -9,7 +9,7 @@ from tests.statemachine.support.driver import Driver
 
 
 @pytest.mark.parametrize("payload", ["1e999", "-1e400", '{"deep":[1e999]}', '{"token":1,"message":{"id":2}}'])
-def test_what_is_in_a_message_does_not_matter_to_who_withdraws_it(driver: Driver, payload: str) -> None:
+def test_withdrawal_works_with_any_payload(driver: Driver, payload: str) -> None:
     run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.create", name="jobs")["id"]
     raw = f'{{"scopeId":"{run}","mailboxId":"{box}","payload":{payload}}}'.encode()
     sent = driver.do("messages.send", raw=raw)["messageId"]
@@ -18,7 +18,7 @@ def test_what_is_in_a_message_does_not_matter_to_who_withdraws_it(driver: Driver
     assert driver.do("messages.withdraw", idempotency_key="k")["messageId"] == sent
 
 
-def test_withdrawing_does_not_fill_a_space_beyond_its_bound(driver: Driver) -> None:
+def test_withdrawals_respect_the_record_limit(driver: Driver) -> None:
     space = driver.space
     driver.do("spaces.change", space_id=space, settings={"maxRecords": 30})
     for number in range(60):

@@ -126,7 +126,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @seeds(range(30), fast=3)
-def test_what_was_told_to_have_ended_stays_so(seed: int) -> None:
+def test_reported_outcome_never_changes(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(100):
         walk.step()

@@ -56,9 +56,7 @@ def test_no_fixed_window_has_more_than_its_limit(limit: int, window_ms: int, wan
 
 
 @given(limits, windows, asks)
-def test_no_interval_of_a_windows_length_has_more_than_the_limit(
-    limit: int, window_ms: int, wanted: list[tuple[int, int]]
-) -> None:
+def test_no_sliding_window_has_more_than_its_limit(limit: int, window_ms: int, wanted: list[tuple[int, int]]) -> None:
     taken = _taken(Rate(SLIDING, limit, window_ms), wanted)
     for start_ms, _ in taken:  # it suffices to check windows that start at a consumption
         assert sum(units for at_ms, units in taken if start_ms <= at_ms < start_ms + window_ms) <= limit
@@ -82,7 +80,7 @@ def test_a_bucket_is_exact_to_a_fraction_of_a_unit(limit: int, window_ms: int, w
 
 
 @given(modes, limits, windows, asks, st.integers(1, 100))
-def test_units_fit_from_the_moment_that_is_named_and_not_before(
+def test_fits_at_is_the_earliest_time(
     mode: str, limit: int, window_ms: int, wanted: list[tuple[int, int]], share: int
 ) -> None:
     rate, meter, now_ms = Rate(mode, limit, window_ms), Meter(), START_MS
@@ -100,7 +98,7 @@ def test_units_fit_from_the_moment_that_is_named_and_not_before(
 
 
 @given(modes, limits, windows, asks, st.lists(st.integers(1, 100), min_size=1))
-def test_those_in_line_have_theirs_no_later_than_all_their_units_fit(
+def test_fits_at_predicts_when_all_waiters_are_served(
     mode: str, limit: int, window_ms: int, wanted: list[tuple[int, int]], line: list[int]
 ) -> None:
     rate, meter, now_ms = Rate(mode, limit, window_ms), Meter(), START_MS
@@ -127,7 +125,7 @@ def test_a_sliding_window_is_exact_while_its_takes_are_few() -> None:
     assert [left(rate, meter, START_MS + 1_000 + number) for number in range(LOG_MAX)] == list(range(1, LOG_MAX + 1))
 
 
-def test_a_sliding_window_remembers_a_bounded_number_however_many_take() -> None:
+def test_sliding_window_log_is_bounded() -> None:
     rate, meter, now_ms = Rate(SLIDING, 1_000_000, 60_000), Meter(), START_MS
     longest, times = 0, []
     for number in range(20_000):
@@ -141,7 +139,7 @@ def test_a_sliding_window_remembers_a_bounded_number_however_many_take() -> None
     assert real <= counted <= real + 1 + real // SLICES
 
 
-def test_many_takes_of_one_moment_are_remembered_as_few() -> None:
+def test_simultaneous_takes_are_merged_exactly() -> None:
     rate, meter = Rate(SLIDING, 1_000, 1_000), Meter()
     for _ in range(1_000):
         meter = take(rate, meter, 1, START_MS)
@@ -151,7 +149,7 @@ def test_many_takes_of_one_moment_are_remembered_as_few() -> None:
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_the_largest_numbers_are_kept_and_counted(mode: str) -> None:
+def test_largest_values_are_counted_and_serialized(mode: str) -> None:
     rate = Rate(mode, COUNT_MAX, 86_400_000)
     meter = take(rate, Meter(), COUNT_MAX - 1, START_MS)
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(meter), type=Meter) == meter
@@ -162,7 +160,7 @@ def test_the_largest_numbers_are_kept_and_counted(mode: str) -> None:
 
 @pytest.mark.parametrize("old", MODES)
 @pytest.mark.parametrize("new", MODES)
-def test_what_was_taken_counts_on_under_other_settings(old: str, new: str) -> None:
+def test_usage_survives_a_change_of_settings(old: str, new: str) -> None:
     before, after = Rate(old, 10, 60_000), Rate(new, 8, 10_000)
     meter = take(before, Meter(), 6, START_MS + 5_000)
     meter = convert(before, after, meter, START_MS + 5_000)
@@ -177,25 +175,25 @@ def test_what_was_taken_counts_on_under_other_settings(old: str, new: str) -> No
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_other_settings_of_an_unused_quota_change_nothing(mode: str) -> None:
+def test_unused_meter_is_unaffected_by_a_change_of_settings(mode: str) -> None:
     assert convert(Rate(FIXED, 10, 60_000), Rate(mode, 8, 10_000), Meter(), START_MS) == Meter()
 
 
-def test_a_bucket_of_another_size_is_filled_at_the_old_pace_until_then() -> None:
+def test_bucket_refills_at_the_old_rate_until_resized() -> None:
     before, after = Rate(TOKEN_BUCKET, 10, 10_000), Rate(TOKEN_BUCKET, 20, 10_000)
     meter = take(before, Meter(), 10, START_MS)
     meter = convert(before, after, meter, START_MS + 4_500)  # 4.5 units were refilled
     assert [left(after, meter, START_MS + ms) for ms in (4_500, 4_749, 4_750, 7_249, 7_250)] == [14, 14, 15, 19, 20]
 
 
-def test_windows_begin_where_they_are_counted_from() -> None:
+def test_window_start_in_each_mode() -> None:
     assert window_start(Rate(FIXED, 1, 7_000), 20_999) == 14_000
     assert window_start(Rate(SLIDING, 1, 7_000), 20_999) == 13_999
     assert window_start(Rate(TOKEN_BUCKET, 1, 7_000), 5) == 0
 
 
 @pytest.mark.parametrize("old", MODES)
-def test_a_bucket_that_becomes_smaller_than_what_it_lacks_is_empty(old: str) -> None:
+def test_bucket_shrunk_below_its_usage_is_empty(old: str) -> None:
     before, after = Rate(old, COUNT_MAX, 60_000), Rate(TOKEN_BUCKET, 2, 60_000)
     meter = convert(before, after, take(before, Meter(), COUNT_MAX, START_MS), START_MS)
     assert [left(after, meter, START_MS + ms) for ms in (0, 29_999, 30_000, 60_000)] == [0, 0, 1, 2]

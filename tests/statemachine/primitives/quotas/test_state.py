@@ -64,7 +64,7 @@ class QuotaClient:
 # ---------------------------------------------------------------------- effects of time
 
 
-def test_the_entry_that_opens_the_window_serves_the_first_in_line(driver: Driver) -> None:
+def test_new_window_serves_waiters_in_its_first_entry(driver: Driver) -> None:
     quota = QuotaClient(driver)
     quota.consume(3)
     waiters = [quota.wait(units) for units in (2, 1, 1)]
@@ -76,7 +76,7 @@ def test_the_entry_that_opens_the_window_serves_the_first_in_line(driver: Driver
     assert quota.states(waiters) == ["GRANTED", "GRANTED", "WAITING"]
 
 
-def test_who_comes_in_the_entry_that_opens_the_window_does_not_overtake(driver: Driver) -> None:
+def test_newcomer_does_not_overtake_waiters_in_a_new_window(driver: Driver) -> None:
     quota = QuotaClient(driver, limit=2)
     quota.consume(2)
     first = quota.wait(2)
@@ -86,7 +86,7 @@ def test_who_comes_in_the_entry_that_opens_the_window_does_not_overtake(driver: 
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_quota_that_nobody_uses_is_seen_to_be_full_again(driver: Driver, mode: str) -> None:
+def test_idle_quota_replenishes(driver: Driver, mode: str) -> None:
     quota = QuotaClient(driver, mode=mode)
     quota.consume(2)
     assert (quota.look()["consumed"], quota.look()["remaining"]) == (2, 1)
@@ -114,7 +114,7 @@ def test_waiting_writes_nothing_however_many_wait(driver: Driver, mode: str) -> 
     assert len(driver.first.store.rows(WAITERS)) == 999
 
 
-def test_a_window_with_thousands_of_grants_is_served_in_bounded_entries(driver: Driver) -> None:
+def test_many_waiters_are_served_in_bounded_entries(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
     driver.reload_every = 5
     quota = QuotaClient(driver, limit=5_000)
@@ -135,7 +135,7 @@ def test_a_window_with_thousands_of_grants_is_served_in_bounded_entries(driver: 
     assert all(ended.state == "GRANTED" for ended in driver.first.store.rows(OUTCOMES).all())
 
 
-def test_many_who_have_gone_at_once_hold_nobody_up_for_ever(driver: Driver) -> None:
+def test_many_timed_out_waiters_do_not_block_the_next(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
     quota = QuotaClient(driver, limit=1)
     quota.consume()
@@ -149,7 +149,7 @@ def test_many_who_have_gone_at_once_hold_nobody_up_for_ever(driver: Driver) -> N
 
 @pytest.mark.parametrize("hours", [1, -1])
 @pytest.mark.parametrize("mode", MODES)
-def test_wall_time_that_jumps_breaks_no_bound(driver: Driver, mode: str, hours: int) -> None:
+def test_wall_clock_step_does_not_exceed_the_limit(driver: Driver, mode: str, hours: int) -> None:
     quota = QuotaClient(driver, limit=2, mode=mode)
     quota.consume(2)
     waiters = [quota.wait(2) for _ in range(2)]
@@ -166,7 +166,7 @@ def test_wall_time_that_jumps_breaks_no_bound(driver: Driver, mode: str, hours: 
         assert quota.states(waiters) == ["GRANTED", "WAITING"]
 
 
-def test_patience_is_lease_time_and_windows_are_wall_time(driver: Driver) -> None:
+def test_wait_timeout_uses_lease_time_and_windows_use_wall_time(driver: Driver) -> None:
     quota = QuotaClient(driver, limit=1)
     quota.consume()
     waiter = quota.wait(ttl_seconds=5)
@@ -180,7 +180,7 @@ def test_patience_is_lease_time_and_windows_are_wall_time(driver: Driver) -> Non
 # ---------------------------------------------------------------------- settings
 
 
-def test_a_lower_limit_cancels_any_number_of_those_it_can_never_serve(driver: Driver) -> None:
+def test_lowered_limit_cancels_oversized_waiters_in_bounded_steps(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
     quota = QuotaClient(driver, limit=5)
     quota.consume(5)
@@ -198,7 +198,7 @@ def test_a_lower_limit_cancels_any_number_of_those_it_can_never_serve(driver: Dr
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_whatever_happens_before_all_are_cancelled_a_quota_goes_on_at_once(driver: Driver, mode: str) -> None:
+def test_cancelling_oversized_waiters_continues_after_other_changes(driver: Driver, mode: str) -> None:
     """Computed from a waiter that can never be served, the next due time would be in the year 10^15."""
     driver.checked = driver.first.checked = False
     quota = QuotaClient(driver, limit=COUNT_MAX, window_seconds=86_400, mode=mode)
@@ -215,7 +215,7 @@ def test_whatever_happens_before_all_are_cancelled_a_quota_goes_on_at_once(drive
     assert set(quota.states(waiters)) == {"CANCELLED"}
 
 
-def test_the_largest_settings_and_units_make_no_defect(driver: Driver) -> None:
+def test_largest_settings_and_units_cause_no_internal_error(driver: Driver) -> None:
     for mode in MODES:
         settings = {"units_limit": COUNT_MAX, "window_seconds": 86_400, "mode": mode}
         allowance = driver.do("allowances.declare", name=mode, **settings)["id"]
@@ -230,7 +230,7 @@ def test_the_largest_settings_and_units_make_no_defect(driver: Driver) -> None:
         assert driver.do("allowances.consume", **call).code == "ALLOWANCE_EXHAUSTED"
 
 
-def test_a_hint_too_far_away_to_be_written_is_cut(driver: Driver) -> None:
+def test_retry_after_is_capped(driver: Driver) -> None:
     quota = QuotaClient(driver, limit=1, window_seconds=86_400)
     quota.consume()
     driver.do("allowances.change", allowance_id=quota.id, units_limit=COUNT_MAX)
@@ -241,7 +241,7 @@ def test_a_hint_too_far_away_to_be_written_is_cut(driver: Driver) -> None:
     assert (refused.code, refused.retry_after_ms) == ("ALLOWANCE_COOLDOWN", quotas.RETRY_AFTER_MS_MAX)
 
 
-def test_a_space_has_so_many_quotas(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quotas_per_space_are_limited(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota_handlers, "QUOTAS_MAX", 3)
     settings = {"units_limit": 1, "window_seconds": 1}
     made = [driver.do("allowances.declare", name=f"q{number}", **settings) for number in range(4)]
@@ -271,7 +271,7 @@ def test_quotas_of_another_space_are_not_found(driver: Driver) -> None:
     assert driver.do("allowances.declare", name="q", units_limit=7, window_seconds=7).status == 201
 
 
-def test_a_waiter_of_something_else_is_not_found(driver: Driver) -> None:
+def test_waiter_of_another_primitive_is_not_found(driver: Driver) -> None:
     run = driver.do("scopes.create")["id"]
     claim = {"scope_id": run, "key": "k", "holder": "h", "holder_session": "s"}
     driver.do("claims.acquire", **claim)
@@ -281,7 +281,7 @@ def test_a_waiter_of_something_else_is_not_found(driver: Driver) -> None:
     assert wait_queue.find(driver.first.view(driver.space, driver.actor), waiter) is not None
 
 
-def test_a_deleted_space_leaves_nothing_behind(driver: Driver) -> None:
+def test_space_deletion_removes_quotas_and_waiters(driver: Driver) -> None:
     other = driver.new_space("other")
     actor = driver.key("other", "work", "read", "resource_config", space=other)
     mine = {"space": other, "actor": actor}
@@ -305,7 +305,7 @@ def _context(driver: Driver) -> Context:
     return Context(machine.store, driver.space, driver.actor, index, *clocks, position=0, entropy=bytes(16))
 
 
-def test_others_take_units_only_where_a_newcomer_could(driver: Driver) -> None:
+def test_other_primitives_respect_the_limit_waiters_and_cooldown(driver: Driver) -> None:
     quota = QuotaClient(driver)
     context = _context(driver)
     found = quotas.find_by_name(context, "q")
@@ -334,7 +334,7 @@ def test_others_take_units_only_where_a_newcomer_could(driver: Driver) -> None:
     assert cooling.details["availableAt"] == time_text(WALL_START_MS + 10_000)
 
 
-def test_who_waits_in_vain_makes_room_for_a_newcomer(driver: Driver) -> None:
+def test_cancelled_waiter_unblocks_a_newcomer(driver: Driver) -> None:
     quota = QuotaClient(driver)
     quota.consume(2)
     waiter = quota.wait(3)
@@ -344,7 +344,7 @@ def test_who_waits_in_vain_makes_room_for_a_newcomer(driver: Driver) -> None:
     assert wait_queue.length(_context(driver), WAIT_QUEUE_KIND, quota.id) == 0
 
 
-def test_a_dry_run_takes_nothing_and_is_not_remembered(driver: Driver) -> None:
+def test_dry_run_consumes_nothing_and_is_not_replayed(driver: Driver) -> None:
     quota = QuotaClient(driver)
     before = quota.record()
     keyed = {"idempotency": ("i", b"f" * 16)}

@@ -64,7 +64,7 @@ def test_bulk_operations_need_feature_level_2() -> None:
         assert "requires a higher feature level" in result.body["error"]["message"]
 
 
-def test_an_operation_stops_at_its_bound_of_changes(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_operation_stops_at_its_change_limit(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "CHANGES_MAX", 300)
     pools = [{"name": f"pool{number}"} for number in range(4)]
     for pool in pools:

@@ -51,12 +51,12 @@ class Tree:
         return dict(found)
 
 
-def test_nothing_is_told_of_a_run_without_tasks() -> None:
+def test_run_without_tasks_has_zero_counts() -> None:
     tree = Tree()
     assert tree.told(tree.root) == dict.fromkeys(STATES, 0)
 
 
-def test_very_many_are_told_right_at_once_when_their_run_ends() -> None:
+def test_counts_are_correct_as_soon_as_a_large_run_ends() -> None:
     tree = Tree()
     gate = tree.grow(tree.root)
     inner = tree.grow(gate)
@@ -80,7 +80,7 @@ def test_very_many_are_told_right_at_once_when_their_run_ends() -> None:
 
 
 @seeds(range(12))
-def test_whatever_happens_the_sums_are_those_of_what_is_told_of_each(seed: int) -> None:
+def test_counts_match_task_states_in_random_histories(seed: int) -> None:
     random, tree = Random(seed), Tree()
     driver, held = tree.driver, []
     for number in range(90):

@@ -93,7 +93,7 @@ def test_a_bulk_retry_changes_a_bounded_number_of_records(driver, monkeypatch):
     assert (first["changed"], driver.do("tasks.retry-many", cursor=first["nextCursor"])["changed"]) == (2, 1)
 
 
-def test_a_retry_that_is_refused_midway_through_a_batch_is_undone(driver, monkeypatch):
+def test_retry_rejected_midway_through_a_batch_is_undone(driver, monkeypatch):
     jobs = Jobs(driver)
     driver.do("permits.create", name="gpu", units=1)
     jobs.fail("a")

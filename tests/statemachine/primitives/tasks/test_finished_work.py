@@ -41,7 +41,7 @@ def day_of_work(driver: Driver, box: str) -> None:
         driver.settle_due()
 
 
-def test_an_image_after_weeks_of_finished_work_is_as_large_as_after_the_first() -> None:
+def test_finished_work_does_not_grow_the_snapshot() -> None:
     driver = Driver(checked=False, reload_every=1_000)
     box = driver.do("mailboxes.create", name="jobs")["id"]
     records = []
@@ -52,7 +52,7 @@ def test_an_image_after_weeks_of_finished_work_is_as_large_as_after_the_first() 
     assert len(set(records[9:])) == 1, records
 
 
-def test_of_thousands_under_way_only_what_lapsed_comes_back_and_at_once() -> None:
+def test_only_the_expired_delivery_is_redelivered_among_many_live_ones() -> None:
     driver = Driver(checked=False, reload_every=1_000)
     box = driver.do("mailboxes.create", name="jobs")["id"]
     run = driver.do("scopes.create")["id"]

@@ -53,7 +53,7 @@ def desk() -> Desk:
     return Desk()
 
 
-def test_a_poll_is_answered_when_the_task_has_ended_or_started_as_asked(desk: Desk) -> None:
+def test_long_poll_returns_on_end_or_optionally_on_start(desk: Desk) -> None:
     assert not desk.settled()
     assert not desk.settled(started=True)
     assert desk.woken("tasks.admit", scope_id=desk.run, mailbox_id=desk.box, **LEASE)
@@ -64,12 +64,12 @@ def test_a_poll_is_answered_when_the_task_has_ended_or_started_as_asked(desk: De
     assert desk.settled(started=True)
 
 
-def test_a_poll_of_a_pending_task_is_answered_when_a_run_above_it_ends(desk: Desk) -> None:
+def test_long_poll_of_a_pending_task_returns_when_an_ancestor_run_ends(desk: Desk) -> None:
     assert desk.woken("scopes.cancel", scope_id=desk.root)
     assert desk.settled(), "even before the record is updated"
 
 
-def test_a_poll_of_a_running_task_goes_on_when_its_run_ends(desk: Desk) -> None:
+def test_long_poll_of_a_running_task_continues_when_its_run_ends(desk: Desk) -> None:
     held = desk.admit()
     assert desk.woken("scopes.complete", scope_id=desk.run)
     assert not desk.settled()
@@ -77,14 +77,14 @@ def test_a_poll_of_a_running_task_goes_on_when_its_run_ends(desk: Desk) -> None:
     assert desk.settled()
 
 
-def test_other_tasks_and_subscribers_wake_nobody(desk: Desk) -> None:
+def test_other_tasks_and_subscribers_do_not_wake_a_long_poll(desk: Desk) -> None:
     other = desk.submit("b")
     assert not desk.woken("tasks.cancel", task_id=other)
     assert not desk.woken("tasks.join", task_id=desk.task, subscriber_id="s", scope_id=desk.root)
     assert not desk.woken("tasks.detach", task_id=desk.task, subscriber_id="s")
 
 
-def test_who_asks_for_tasks_stands_with_those_who_ask_for_the_same(desk: Desk) -> None:
+def test_admission_polls_for_the_same_work_share_a_group(desk: Desk) -> None:
     park = OPERATIONS["tasks.admit"].park
     assert park is not None
 
@@ -96,7 +96,7 @@ def test_who_asks_for_tasks_stands_with_those_who_ask_for_the_same(desk: Desk) -
     assert len({crowd(), crowd(scope_id=desk.root), crowd(mailbox_id="mbx_x"), crowd(include_descendants=True)}) == 4
 
 
-def test_what_an_offer_refuses_is_what_the_operation_would(desk: Desk) -> None:
+def test_offer_and_admission_both_reject_an_ended_run(desk: Desk) -> None:
     driver = desk.driver
     asked = {"scope_id": desk.run, "mailbox_id": desk.box, **LEASE}
     driver.do("scopes.complete", scope_id=desk.run)
@@ -105,7 +105,7 @@ def test_what_an_offer_refuses_is_what_the_operation_would(desk: Desk) -> None:
     assert driver.do("tasks.admit", **asked).code == "SCOPE_CANCELLED"
 
 
-def test_the_pages_of_a_list_have_each_task_once(desk: Desk) -> None:
+def test_pages_list_every_task_once(desk: Desk) -> None:
     driver = desk.driver
     for number in range(7):
         desk.submit(f"k{number}")

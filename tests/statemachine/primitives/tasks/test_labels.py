@@ -36,7 +36,7 @@ def test_a_given_label_wins_unless_it_is_blank():
 
 
 @pytest.mark.parametrize("length", [LENGTH_MAX, 60_000])
-def test_long_inputs_are_told_apart_by_their_end_and_by_their_middle(length):
+def test_long_inputs_get_distinct_labels(length):
     filler = "x" * length
     ends = [choose(None, f'"https://example.com/{filler}/page/{n}"'.encode()) for n in range(200)]
     assert all(one.startswith("https://example.com/") and one.endswith(f"/page/{n}") for n, one in enumerate(ends))
@@ -45,7 +45,7 @@ def test_long_inputs_are_told_apart_by_their_end_and_by_their_middle(length):
 
 @pytest.mark.parametrize("ensure_ascii", [True, False])
 @pytest.mark.parametrize("padding", [0, WINDOW_BYTES - 25])
-def test_no_character_is_cut_at_the_edge_of_a_window(ensure_ascii, padding):
+def test_no_character_is_split_at_the_edge_of_a_window(ensure_ascii, padding):
     for shift in range(12):
         blanks = " " * (padding + shift)
         label = choose(None, json.dumps(blanks + "😀" * 2_000 + blanks, ensure_ascii=ensure_ascii).encode())

@@ -64,7 +64,7 @@ def runs() -> Runs:
 # ---------------------------------------------------------------------- a subtree that ends
 
 
-def test_very_many_pending_tasks_are_cancelled_at_once_for_every_reader(runs: Runs) -> None:
+def test_readers_see_all_pending_tasks_cancelled_as_their_run_ends(runs: Runs) -> None:
     tasks = runs.submit(MANY)
     beside = runs.submit(1, "beside", scope_id=runs.root, priority=-1)
     runs.driver.do("scopes.cancel", scope_id=runs.run)
@@ -78,7 +78,7 @@ def test_very_many_pending_tasks_are_cancelled_at_once_for_every_reader(runs: Ru
     assert runs.admit()["taskId"] == beside[0], "it skips all of them"
 
 
-def test_the_bookkeeping_of_very_many_goes_in_bounded_steps(runs: Runs) -> None:
+def test_cancellations_are_recorded_in_bounded_steps(runs: Runs) -> None:
     runs.submit(MANY)
     runs.driver.do("scopes.cancel", scope_id=runs.run)
     left = [runs.unswept()]
@@ -97,7 +97,7 @@ def statuses(runs: Runs, tasks: list[str]) -> set[tuple[str, str | None]]:
     return {runs.told(task) for task in tasks}
 
 
-def test_what_was_cancelled_with_its_run_does_not_expire_before_the_bookkeeping(runs: Runs) -> None:
+def test_cancelled_task_does_not_expire_before_the_sweep(runs: Runs) -> None:
     tasks = runs.submit(MANY, deadline=runs.in_seconds(1))
     runs.driver.do("scopes.cancel", scope_id=runs.run)
     cancelled = {("CANCELLED", "scope_cancelled")}
@@ -110,7 +110,7 @@ def test_what_was_cancelled_with_its_run_does_not_expire_before_the_bookkeeping(
     assert {message.state for message in runs.driver.first.store.rows(MESSAGES).all()} == {CANCELLED}
 
 
-def test_what_expired_is_not_cancelled_with_its_run_before_the_bookkeeping(runs: Runs) -> None:
+def test_expired_task_is_not_cancelled_before_the_sweep(runs: Runs) -> None:
     tasks = runs.submit(MANY, deadline=runs.in_seconds(1))
     runs.driver.advance(2 * SECOND)
     runs.driver.do("scopes.cancel", scope_id=runs.run)
@@ -122,7 +122,7 @@ def test_what_expired_is_not_cancelled_with_its_run_before_the_bookkeeping(runs:
     assert {message.state for message in runs.driver.first.store.rows(MESSAGES).all()} == {EXPIRED}
 
 
-def test_of_two_ends_of_one_moment_both_clocks_say_the_same(runs: Runs) -> None:
+def test_simultaneous_lease_and_deadline_expiry_give_one_outcome(runs: Runs) -> None:
     """A lease and a deadline expire in one entry. A reader sees the same outcome before and after the sweep."""
     tasks = runs.submit(MANY, deadline=runs.in_seconds(30))
     for _ in range(MANY // 128):
@@ -137,7 +137,7 @@ def test_of_two_ends_of_one_moment_both_clocks_say_the_same(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("then", ["its run ends", "its deadline passes", "it has another attempt after all"])
-def test_nobody_is_told_of_an_end_by_a_lapse_that_is_not_written_yet(runs: Runs, then: str) -> None:
+def test_outcome_reported_after_mass_lease_expiry_never_changes(runs: Runs, then: str) -> None:
     driver = runs.driver
     driver.do("mailboxes.change", mailbox_id=runs.box, max_attempts=1)
     tasks = runs.submit(MANY, deadline=runs.in_seconds(6))
@@ -163,7 +163,7 @@ def test_nobody_is_told_of_an_end_by_a_lapse_that_is_not_written_yet(runs: Runs,
 # ---------------------------------------------------------------------- backlog capacity
 
 
-def test_what_ended_runs_left_pending_fills_no_mailbox(runs: Runs) -> None:
+def test_pending_tasks_of_an_ended_run_do_not_fill_the_backlog(runs: Runs) -> None:
     driver = runs.driver
     driver.do("mailboxes.change", mailbox_id=runs.box, backlog_limit=SWEPT_MAX + 2)
     live = [runs.new_run(parent_id=runs.root) for _ in range(3)]
@@ -181,7 +181,7 @@ def test_what_ended_runs_left_pending_fills_no_mailbox(runs: Runs) -> None:
     assert states.count(READY) == SWEPT_MAX + 2
 
 
-def test_what_is_worked_on_in_an_ended_run_still_takes_its_room(runs: Runs) -> None:
+def test_running_task_of_an_ended_run_counts_towards_the_backlog(runs: Runs) -> None:
     driver = runs.driver
     driver.do("mailboxes.change", mailbox_id=runs.box, backlog_limit=1)
     runs.submit(1)

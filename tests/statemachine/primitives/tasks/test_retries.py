@@ -30,7 +30,7 @@ def test_a_traceback_keeps_its_last_8_kib_in_whole_characters(driver):
     assert jobs.nack(held, traceback="another").code == "STALE_CLAIM"
 
 
-def test_a_task_can_fail_in_a_full_space_and_what_it_keeps_is_charged(driver):
+def test_task_can_fail_in_a_full_space_and_its_input_counts_as_storage(driver):
     jobs = Jobs(driver)
     before = used_bytes(driver)
     task = jobs.submit("k", input=LARGE)
@@ -63,7 +63,7 @@ def test_a_task_that_fails_without_keeping_its_input_cannot_be_retried(driver):
     assert driver.ask("ops.attention")["attention"] == []
 
 
-def test_a_repeated_admission_does_not_deliver_a_failed_task_again(driver):
+def test_retried_admission_does_not_redeliver_a_failed_task(driver):
     jobs = Jobs(driver)
     jobs.submit("k", input=LARGE)
     jobs.nack(jobs.admit(idempotency=("poll", b"f")))

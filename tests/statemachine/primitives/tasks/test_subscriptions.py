@@ -59,7 +59,7 @@ def desk() -> Desk:
     return Desk()
 
 
-def test_as_many_as_there_may_be(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subscribers_per_task_are_limited(desk: Desk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscriptions, "SUBSCRIBERS_MAX", 3)
     desk.join(3)
     refused = desk.join(1, prefix="one more")
@@ -71,7 +71,7 @@ def test_as_many_as_there_may_be(desk: Desk, monkeypatch: pytest.MonkeyPatch) ->
     assert desk.join(1, prefix="one more")["subscribers"] == 3
 
 
-def test_the_last_run_of_a_subscriber_counts(desk: Desk) -> None:
+def test_subscription_belongs_to_the_run_of_its_latest_join(desk: Desk) -> None:
     first, last = desk.new_run(), desk.new_run()
     desk.join(1, first)
     desk.join(1, last)
@@ -83,7 +83,7 @@ def test_the_last_run_of_a_subscriber_counts(desk: Desk) -> None:
     assert desk.count() == 0
 
 
-def test_very_many_go_with_the_run_of_the_task_in_bounded_steps(desk: Desk) -> None:
+def test_purged_run_removes_all_subscriptions_to_its_task(desk: Desk) -> None:
     other = desk.new_run()
     desk.join(2 * STEP_RECORDS, other)
     desk.driver.do("scopes.cancel", scope_id=desk.run)
@@ -92,7 +92,7 @@ def test_very_many_go_with_the_run_of_the_task_in_bounded_steps(desk: Desk) -> N
     assert desk.driver.ask("tasks.get", task_id=desk.task).code == "NOT_FOUND"
 
 
-def test_very_many_go_with_a_task_that_is_forgotten_before_its_run(desk: Desk) -> None:
+def test_purged_task_removes_all_its_subscriptions(desk: Desk) -> None:
     desk.join(2 * STEP_RECORDS)
     desk.end()
     assert desk.kept() == (2 * STEP_RECORDS, 1)
@@ -106,7 +106,7 @@ def test_very_many_go_with_a_task_that_is_forgotten_before_its_run(desk: Desk) -
     assert desk.kept() == (0, 0)
 
 
-def test_one_who_subscribes_to_what_has_ended_goes_with_it_as_well(desk: Desk) -> None:
+def test_subscription_to_an_ended_task_is_purged_with_it(desk: Desk) -> None:
     desk.end()
     assert desk.kept() == (0, 0)
     desk.join(1)

@@ -39,7 +39,7 @@ def tell(driver: Driver, timer: str, after_ms: int, fire_at_ms: int | None) -> R
     return driver.do("timers.schedule", timer_id=timer, after_ms=after_ms, **more)
 
 
-def test_the_operation_says_what_is_next_and_behind_what(driver: Driver, run: str) -> None:
+def test_schedule_operation_sets_the_next_time_idempotently(driver: Driver, run: str) -> None:
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     at_ms = WALL_START_MS + MINUTE_MS
@@ -51,7 +51,7 @@ def test_the_operation_says_what_is_next_and_behind_what(driver: Driver, run: st
     assert driver.applied.touched == [], "said again"
 
 
-def test_who_waits_for_longest_is_asked_for_first(driver: Driver, run: str) -> None:
+def test_longest_unscheduled_timer_comes_first(driver: Driver, run: str) -> None:
     late = arm(driver, run, first_ms=WALL_START_MS + 2 * MINUTE_MS)
     early = arm(driver, run)
     assert asked(driver) == []
@@ -60,7 +60,7 @@ def test_who_waits_for_longest_is_asked_for_first(driver: Driver, run: str) -> N
     assert asked(driver) == [(early, WALL_START_MS + MINUTE_MS), (late, WALL_START_MS + 2 * MINUTE_MS)]
 
 
-def test_a_leader_that_comes_late_changes_nothing(driver: Driver, run: str) -> None:
+def test_stale_schedule_from_a_leader_changes_nothing(driver: Driver, run: str) -> None:
     """The previous leader already scheduled the occurrence, and the timer has since fired."""
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
@@ -74,7 +74,7 @@ def test_a_leader_that_comes_late_changes_nothing(driver: Driver, run: str) -> N
 
 
 @pytest.mark.parametrize("by_ms", [0, -1, -MINUTE_MS])
-def test_a_next_time_lies_behind(driver: Driver, run: str, by_ms: int) -> None:
+def test_ignores_a_next_time_that_is_not_later(driver: Driver, run: str, by_ms: int) -> None:
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     at_ms = WALL_START_MS + MINUTE_MS
@@ -82,7 +82,7 @@ def test_a_next_time_lies_behind(driver: Driver, run: str, by_ms: int) -> None:
     assert asked(driver) == [(timer, at_ms)]
 
 
-def test_the_timer_of_another_space_is_not_there(driver: Driver, run: str) -> None:
+def test_ignores_a_schedule_from_another_space(driver: Driver, run: str) -> None:
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     at_ms = WALL_START_MS + MINUTE_MS
@@ -94,7 +94,7 @@ def test_the_timer_of_another_space_is_not_there(driver: Driver, run: str) -> No
     assert asked(driver) == [(timer, at_ms + 1)], "it fired"
 
 
-def test_skip_asks_when_its_firing_was_acked_and_for_what_comes_then(driver: Driver, run: str) -> None:
+def test_skip_schedules_from_the_time_of_the_ack(driver: Driver, run: str) -> None:
     timer = arm(driver, run, missed="SKIP")
     driver.apply(advance_ms=MINUTE_MS)
     assert asked(driver) == []
@@ -104,7 +104,7 @@ def test_skip_asks_when_its_firing_was_acked_and_for_what_comes_then(driver: Dri
     assert asked(driver) == [(timer, WALL_START_MS + 91 * MINUTE_MS)]
 
 
-def test_catch_up_asks_until_as_many_wait_as_may(driver: Driver, run: str) -> None:
+def test_catch_up_schedules_until_the_unacked_limit(driver: Driver, run: str) -> None:
     timer = arm(driver, run)
     driver.advance(1_000 * MINUTE_MS)
     driver.apply()
@@ -120,7 +120,7 @@ def test_catch_up_asks_until_as_many_wait_as_may(driver: Driver, run: str) -> No
     assert asked(driver) == [(timer, driver.wall_ms)], "occurrences missed beyond the limit are skipped"
 
 
-def test_one_without_a_further_time_ends_and_what_has_fired_can_be_acked(driver: Driver, run: str) -> None:
+def test_timer_without_a_next_time_ends_and_its_firing_can_be_acked(driver: Driver, run: str) -> None:
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     assert tell(driver, timer, WALL_START_MS + MINUTE_MS, None)["state"] == "CANCELLED"
@@ -133,7 +133,7 @@ def test_one_without_a_further_time_ends_and_what_has_fired_can_be_acked(driver:
     assert driver.ask("timers.get", timer_id=timer).code == "NOT_FOUND"
 
 
-def test_a_cancelled_one_is_not_asked_for(driver: Driver, run: str) -> None:
+def test_cancelled_timer_is_not_scheduled(driver: Driver, run: str) -> None:
     timer = arm(driver, run)
     driver.apply(advance_ms=MINUTE_MS)
     driver.do("timers.cancel", timer_id=timer)

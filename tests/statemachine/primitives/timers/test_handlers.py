@@ -30,7 +30,7 @@ def waits(driver: Driver, name: str, request: GetTimer | PollTimers) -> set[Any]
     return set(declared.topics(driver.first.view(driver.space, driver.actor), request))
 
 
-def test_a_name_is_one_timer_however_often_it_is_asked_for(driver: Driver, run: str) -> None:
+def test_declare_is_idempotent_by_name(driver: Driver, run: str) -> None:
     made = declare(driver, run, after_seconds=60)
     assert made.status == 201
     assert made.body == {
@@ -53,18 +53,18 @@ def test_names_are_any_text(driver: Driver, run: str, name: str) -> None:
 
 
 @pytest.mark.parametrize("seconds", [-1, 315_360_001, 1.0, True, "1", 2**70])
-def test_seconds_have_bounds(driver: Driver, run: str, seconds: Any) -> None:
+def test_rejects_invalid_after_seconds(driver: Driver, run: str, seconds: Any) -> None:
     assert declare(driver, run, after_seconds=seconds).code == "VALIDATION_FAILED"
     assert driver.do("timers.create", scope_id=run, after_seconds=seconds).code == "VALIDATION_FAILED"
 
 
-def test_an_unkeyed_timer_made_with_an_idempotency_key_is_made_once(driver: Driver, run: str) -> None:
+def test_retried_create_returns_the_same_timer(driver: Driver, run: str) -> None:
     call = {"scope_id": run, "after_seconds": 60, "idempotency": ("K", b"f")}
     first, again = driver.do("timers.create", **call), driver.do("timers.create", **call)
     assert (again.replayed, again.body) == (True, first.body)
 
 
-def test_a_repeated_ack_never_hits_what_came_later(driver: Driver, run: str) -> None:
+def test_ack_is_idempotent_and_valid_only_for_its_timer(driver: Driver, run: str) -> None:
     made = declare(driver, run, after_seconds=0)
     acks = [driver.operation("timers.ack", timer_id=made["id"], token=made["token"])] * 3
     assert [result["state"] for result in driver.apply(acks)] == ["ACKED"] * 3
@@ -76,7 +76,7 @@ def test_a_repeated_ack_never_hits_what_came_later(driver: Driver, run: str) -> 
 # ---------------------------------------------------------------------- long polls
 
 
-def test_a_poll_is_woken_by_the_firing_and_by_nothing_else_of_the_run(driver: Driver, run: str) -> None:
+def test_long_poll_wakes_only_on_a_firing_in_its_run(driver: Driver, run: str) -> None:
     declare(driver, run, after_seconds=60)
     other = driver.do("scopes.create")["id"]
     request = PollTimers(scope_id=run, wait_ms=1_000)
@@ -102,7 +102,7 @@ def test_a_poll_ends_with_its_run(driver: Driver, run: str) -> None:
     assert driver.ask("timers.poll", scope_id=child).body == {"timers": [], "scopeState": "COMPLETED"}
 
 
-def test_who_waits_for_one_timer_is_not_woken_by_others(driver: Driver, run: str) -> None:
+def test_long_poll_of_one_timer_ignores_other_timers(driver: Driver, run: str) -> None:
     timer = declare(driver, run, after_seconds=60)["id"]
     request = GetTimer(timer_id=timer, wait_ms=1_000)
     topics = waits(driver, "timers.get", request)
@@ -118,7 +118,7 @@ def test_who_waits_for_one_timer_is_not_woken_by_others(driver: Driver, run: str
 # ---------------------------------------------------------------------- current time
 
 
-def test_a_reader_is_told_the_time_that_the_node_knows(driver: Driver, run: str) -> None:
+def test_response_has_the_nodes_current_time(driver: Driver, run: str) -> None:
     """The last entry may be old. A client that sleeps until `fireAt` counts from `now`."""
     made = declare(driver, run, after_seconds=60)
     machine = driver.first
@@ -137,7 +137,7 @@ def test_a_reader_is_told_the_time_that_the_node_knows(driver: Driver, run: str)
     assert answer.now == "2026-01-01T00:00:00.000Z", "never earlier than the log's time"
 
 
-def test_nobody_sees_the_timers_of_another_space(driver: Driver, run: str) -> None:
+def test_timer_of_another_space_is_not_found(driver: Driver, run: str) -> None:
     made = declare(driver, run, after_seconds=0)
     driver.space = driver.new_space("other")
     driver.actor = driver.key("other", "work", "read")

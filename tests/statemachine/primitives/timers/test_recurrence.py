@@ -30,16 +30,16 @@ DAY_MS = 86_400_000
         (7, 7 + 3_650 * DAY_MS, 10_007 + 3_650 * DAY_MS),
     ],
 )
-def test_the_next_time_is_the_first_of_the_series_behind(at_ms: int, after_ms: int, expected_ms: int) -> None:
+def test_next_occurrence_is_the_first_after_the_given_time(at_ms: int, after_ms: int, expected_ms: int) -> None:
     assert next_occurrence(10, at_ms, after_ms) == expected_ms
 
 
-def test_the_next_time_is_never_asked_for_before_the_last() -> None:
+def test_next_occurrence_before_the_last_fails_an_assertion() -> None:
     with pytest.raises(AssertionError):
         next_occurrence(10, 1, 0)
 
 
-def test_what_a_request_names() -> None:
+def test_from_request_applies_defaults() -> None:
     assert from_request(None, None, None, None) is None
     assert from_request(5, None, None, None) == Recurrence(5, None, None, SKIP)
     assert from_request(5, None, None, CATCH_UP) == Recurrence(5, None, None, CATCH_UP)
@@ -58,7 +58,7 @@ def test_what_a_request_names() -> None:
         ((None, None, None, SKIP), "missed"),
     ],
 )
-def test_what_does_not_fit_together_is_refused_by_name(
+def test_validation_error_names_the_conflicting_field(
     given: tuple[int | None, str | None, str | None, str | None], field: str
 ) -> None:
     with pytest.raises(ApiError) as caught:
@@ -66,7 +66,7 @@ def test_what_does_not_fit_together_is_refused_by_name(
     assert (caught.value.error.code, caught.value.message.partition(":")[0]) == ("VALIDATION_FAILED", field)
 
 
-def test_what_is_told_is_what_was_named() -> None:
+def test_facts_include_only_the_fields_that_are_set() -> None:
     assert facts(None) == {}
     assert facts(Recurrence(5, None, None, SKIP)) == {"everySeconds": 5, "missed": SKIP}
     assert facts(Recurrence(None, "* * * * *", "UTC", CATCH_UP)) == {
@@ -76,6 +76,6 @@ def test_what_is_told_is_what_was_named() -> None:
     }
 
 
-def test_how_many_firings_wait() -> None:
+def test_unacked_limit_depends_on_the_missed_policy() -> None:
     assert Recurrence(5, None, None, SKIP).unacked_max == 1
     assert Recurrence(5, None, None, CATCH_UP).unacked_max == 100

@@ -53,7 +53,7 @@ def polled(driver: Driver, run: str) -> list[dict[str, Any]]:
     return found
 
 
-def test_an_hour_that_nobody_led_is_one_firing_with_skip_and_sixty_with_catch_up(driver: Driver, run: str) -> None:
+def test_hour_long_outage_fires_once_with_skip_and_sixty_times_with_catch_up(driver: Driver, run: str) -> None:
     skips, catches_up = arm(driver, run, "SKIP"), arm(driver, run, "CATCH_UP")
     driver.advance(HOUR_MS)
     driver.settle_due()
@@ -65,7 +65,7 @@ def test_an_hour_that_nobody_led_is_one_firing_with_skip_and_sixty_with_catch_up
     assert {record(driver, timer).fire_at_ms for timer in (skips, catches_up)} == {WALL_START_MS + 61 * 60_000}
 
 
-def test_a_years_absence_of_everybody_is_a_hundred_firings_and_no_more_work(driver: Driver, run: str) -> None:
+def test_catch_up_pauses_at_a_hundred_unacked_firings(driver: Driver, run: str) -> None:
     timer = arm(driver, run, "CATCH_UP", every_seconds=1)
     driver.advance(360 * DAY_MS)
     driver.settle_due(3)
@@ -80,7 +80,7 @@ def test_a_years_absence_of_everybody_is_a_hundred_firings_and_no_more_work(driv
     assert next_fire_ms(record(driver, timer)) is None
 
 
-def test_a_leaders_clock_that_goes_back_or_far_ahead_doubles_nothing(driver: Driver, run: str) -> None:
+def test_clock_steps_cause_no_duplicate_firings(driver: Driver, run: str) -> None:
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)
     driver.apply(wall_ms=WALL_START_MS)
@@ -93,7 +93,7 @@ def test_a_leaders_clock_that_goes_back_or_far_ahead_doubles_nothing(driver: Dri
     assert [row["fireAt"][14:16] for row in polled(driver, run)] == [f"{minute:02}" for minute in range(1, 11)]
 
 
-def test_many_of_one_second_fire_in_bounded_entries(many: Driver) -> None:
+def test_simultaneous_timers_fire_in_bounded_entries(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     made = [many.operation("timers.create", scope_id=run, every_seconds=3_600, missed="CATCH_UP")] * 500
     ids = [result["id"] for result in many.apply(made)]
@@ -108,7 +108,7 @@ def test_many_of_one_second_fire_in_bounded_entries(many: Driver) -> None:
     assert fired(many) == sorted(ids) * 4, "all firings of one hour precede those of the next"
 
 
-def test_an_ended_run_forgets_all_that_they_fired_in_bounded_steps(many: Driver) -> None:
+def test_ended_run_keeps_firings_until_it_is_purged(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     for _ in range(8):
         arm(many, run, "CATCH_UP")
@@ -125,7 +125,7 @@ def test_an_ended_run_forgets_all_that_they_fired_in_bounded_steps(many: Driver)
 
 
 @pytest.mark.parametrize("name", [None, "tick"])
-def test_a_run_that_is_forgotten_first_takes_them_along(many: Driver, name: str | None) -> None:
+def test_space_deletion_removes_timers_and_firings(many: Driver, name: str | None) -> None:
     run = many.do("scopes.create")["id"]
     call = {"scope_id": run, "every_seconds": 60, "missed": "CATCH_UP"}
     many.do("timers.create", **call) if name is None else many.do("timers.declare", name=name, **call)
@@ -138,7 +138,7 @@ def test_a_run_that_is_forgotten_first_takes_them_along(many: Driver, name: str 
     assert many.space not in many.first.store.usage
 
 
-def test_a_cancelled_one_leaves_nothing_to_take(driver: Driver, run: str) -> None:
+def test_cancel_discards_unacked_firings(driver: Driver, run: str) -> None:
     timer = arm(driver, run, "CATCH_UP")
     driver.advance(100 * 60_000)
     driver.settle_due()
@@ -150,7 +150,7 @@ def test_a_cancelled_one_leaves_nothing_to_take(driver: Driver, run: str) -> Non
     assert len(fired(driver)) == 100
 
 
-def test_what_fired_in_a_run_that_ended_can_be_cancelled_as_well(driver: Driver, run: str) -> None:
+def test_fired_timer_of_an_ended_run_can_be_cancelled(driver: Driver, run: str) -> None:
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)
     driver.do("scopes.cancel", scope_id=run)
@@ -160,7 +160,7 @@ def test_what_fired_in_a_run_that_ended_can_be_cancelled_as_well(driver: Driver,
     assert polled(driver, run) == []
 
 
-def test_one_whose_time_is_up_before_that_of_what_it_fired_stays_as_long(driver: Driver, run: str) -> None:
+def test_timer_is_retained_as_long_as_its_firings(driver: Driver, run: str) -> None:
     """A plan may keep ended timers for less time than firings."""
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)
@@ -173,7 +173,7 @@ def test_one_whose_time_is_up_before_that_of_what_it_fired_stays_as_long(driver:
     assert record(driver, timer).forget_at_ms == firing.fired_at_ms + ACK_TIMEOUT_MS + 1
 
 
-def test_the_latest_acks_can_be_repeated_in_any_order(driver: Driver, run: str) -> None:
+def test_recent_acks_can_be_retried_in_any_order(driver: Driver, run: str) -> None:
     timer = arm(driver, run, "CATCH_UP")
     driver.advance((ACKS_KEPT + 1) * 60_000)
     driver.settle_due()
@@ -187,7 +187,7 @@ def test_the_latest_acks_can_be_repeated_in_any_order(driver: Driver, run: str) 
     assert driver.do("timers.ack", timer_id=timer, token=first).code == "CONFLICT", "too old to be recognized"
 
 
-def test_in_a_full_space_one_firing_waits_and_never_none(driver: Driver) -> None:
+def test_full_space_allows_one_unacked_firing(driver: Driver) -> None:
     driver.space = driver.new_space("small", max_records=12)
     driver.actor = driver.key("small", "work", "read")
     run = driver.do("scopes.create")["id"]
@@ -204,7 +204,7 @@ def test_in_a_full_space_one_firing_waits_and_never_none(driver: Driver) -> None
     assert row["fireAt"] == "2026-01-01T00:11:00.000Z"
 
 
-def test_reading_of_an_ended_run_promises_no_next_time(driver: Driver, run: str) -> None:
+def test_timer_of_an_ended_run_has_no_next_time(driver: Driver, run: str) -> None:
     """This holds immediately, before any cleanup step."""
     timer = arm(driver, run, "CATCH_UP")
     driver.apply(advance_ms=60_000)

@@ -61,7 +61,7 @@ def polled(driver: Driver, run: str, **more: Any) -> list[dict[str, Any]]:
 # ---------------------------------------------------------------------- firing times
 
 
-def test_the_entry_that_reaches_the_time_fires(driver: Driver, run: str) -> None:
+def test_fires_in_the_first_entry_at_its_time(driver: Driver, run: str) -> None:
     timer = arm(driver, run, after_seconds=60)["id"]
     assert driver.first.due_wall_ms == WALL_START_MS + 60_000
     driver.apply(advance_ms=59_999)
@@ -72,7 +72,7 @@ def test_the_entry_that_reaches_the_time_fires(driver: Driver, run: str) -> None
     assert record(driver, timer).fired_at_ms == WALL_START_MS + 60_000
 
 
-def test_a_timer_is_wall_time_and_no_lease(driver: Driver, run: str) -> None:
+def test_uses_wall_time_instead_of_lease_time(driver: Driver, run: str) -> None:
     timer = arm(driver, run, after_seconds=60)["id"]
     driver.lease_ms += 3_600_000
     driver.apply()
@@ -82,7 +82,7 @@ def test_a_timer_is_wall_time_and_no_lease(driver: Driver, run: str) -> None:
     assert record(driver, timer).state == "FIRED"
 
 
-def test_a_leaders_clock_that_goes_back_fires_nothing_twice(driver: Driver, run: str) -> None:
+def test_backward_clock_step_causes_no_second_firing(driver: Driver, run: str) -> None:
     timer = arm(driver, run, after_seconds=60)["id"]
     driver.apply(advance_ms=60_000)
     token = driver.ask("timers.get", timer_id=timer)["token"]
@@ -93,7 +93,7 @@ def test_a_leaders_clock_that_goes_back_fires_nothing_twice(driver: Driver, run:
     assert events(driver, "timer.fired") == [timer]
 
 
-def test_ten_years_are_not_too_long(driver: Driver, run: str) -> None:
+def test_fires_exactly_after_ten_years(driver: Driver, run: str) -> None:
     timer = arm(driver, run, after_seconds=3_650 * 86_400)
     assert timer["fireAt"] == "2035-12-30T00:00:00.000Z"
     driver.apply(advance_ms=3_650 * DAY_MS - 1)
@@ -102,11 +102,11 @@ def test_ten_years_are_not_too_long(driver: Driver, run: str) -> None:
     assert record(driver, timer["id"]).state == "FIRED"
 
 
-def test_a_time_past_all_calendars_is_the_last_one(driver: Driver, run: str) -> None:
+def test_time_after_year_9999_is_clamped(driver: Driver, run: str) -> None:
     assert arm(driver, run, at="9999-12-31T23:59:59-23:59")["fireAt"] == "9999-12-31T23:59:59.999Z"
 
 
-def test_an_offset_is_only_another_way_to_write_a_time(driver: Driver, run: str) -> None:
+def test_time_with_an_offset_is_converted_to_utc(driver: Driver, run: str) -> None:
     assert arm(driver, run, at="2026-01-01T09:00:00.5+09:00")["fireAt"] == "2026-01-01T00:00:00.500Z"
 
 
@@ -114,7 +114,7 @@ def test_an_offset_is_only_another_way_to_write_a_time(driver: Driver, run: str)
 
 
 @pytest.mark.slow
-def test_twenty_thousand_of_one_second_fire_in_bounded_entries(many: Driver) -> None:
+def test_simultaneous_timers_fire_in_bounded_entries(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     ids = arm_many(many, run, 20_000, after_seconds=60)
     many.do("timers.create", scope_id=run, after_seconds=61)
@@ -131,7 +131,7 @@ def test_twenty_thousand_of_one_second_fire_in_bounded_entries(many: Driver) -> 
     assert many.first.due_wall_ms == WALL_START_MS + 61_000
 
 
-def test_behind_many_that_are_due_a_caller_is_not_fooled(many: Driver) -> None:
+def test_due_timer_can_be_cancelled_before_the_sweep(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     ids = arm_many(many, run, 2 * SWEPT_MAX, after_seconds=60)
     many.advance(60_000)
@@ -142,7 +142,7 @@ def test_behind_many_that_are_due_a_caller_is_not_fooled(many: Driver) -> None:
     assert sorted(events(many, "timer.fired")) == sorted(ids)[:-1]
 
 
-def test_a_poll_gives_the_oldest_and_the_rest_as_those_are_acked(many: Driver) -> None:
+def test_poll_returns_the_oldest_unacked_firings(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     ids = arm_many(many, run, 600, after_seconds=1)
     many.advance(1_000)
@@ -155,7 +155,7 @@ def test_a_poll_gives_the_oldest_and_the_rest_as_those_are_acked(many: Driver) -
     assert seen == ids
 
 
-def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None:
+def test_ended_run_cancels_and_purges_timers_in_bounded_steps(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     arm_many(many, run, 300, after_seconds=0)
     armed = arm_many(many, run, 600, after_seconds=3_600)
@@ -175,7 +175,7 @@ def test_an_ended_run_cancels_and_forgets_in_bounded_steps(many: Driver) -> None
     assert (len(many.first.store.rows(TIMERS)), len(many.first.store.rows(FIRINGS))) == (0, 0)
 
 
-def test_a_run_is_forgotten_with_what_nobody_acked(many: Driver) -> None:
+def test_purged_run_removes_unacked_firings(many: Driver) -> None:
     """If the run is purged before its firings expire, they are purged with it."""
     run = many.do("scopes.create")["id"]
     timer = many.do("timers.declare", scope_id=run, name="nap", after_seconds=60)["id"]
@@ -187,7 +187,7 @@ def test_a_run_is_forgotten_with_what_nobody_acked(many: Driver) -> None:
     assert (len(many.first.store.rows(TIMERS)), len(many.first.store.rows(FIRINGS))) == (0, 0)
 
 
-def test_a_deleted_space_keeps_nothing_of_its_timers(many: Driver) -> None:
+def test_space_deletion_removes_timers(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     arm_many(many, run, 300, after_seconds=0)
     arm_many(many, run, 300, after_seconds=60)
@@ -201,7 +201,7 @@ def test_a_deleted_space_keeps_nothing_of_its_timers(many: Driver) -> None:
 # ---------------------------------------------------------------------- effective state before the sweep
 
 
-def test_what_has_expired_is_not_shown_before_the_sweep_comes_by(many: Driver) -> None:
+def test_expired_firing_is_hidden_before_the_sweep(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
     ids = arm_many(many, run, 3 * SWEPT_MAX, after_seconds=0)
     fresh = many.do("timers.create", scope_id=run, at="2026-01-05T00:00:00Z")["id"]
@@ -224,7 +224,7 @@ def test_what_has_expired_is_not_shown_before_the_sweep_comes_by(many: Driver) -
     assert sorted(events(many, "timer.expired")) == sorted(ids)
 
 
-def test_each_transition_insists_on_where_it_begins(driver: Driver, run: str) -> None:
+def test_invalid_transitions_fail_an_assertion(driver: Driver, run: str) -> None:
     made = arm(driver, run, after_seconds=0)
     machine = driver.first
     context = Context(

@@ -24,7 +24,7 @@ def test_creations_and_changes_are_audited(driver: Driver, run: str) -> None:
     ]
 
 
-def test_one_that_exists_makes_no_change(driver: Driver, run: str) -> None:
+def test_creating_an_existing_limit_changes_nothing(driver: Driver, run: str) -> None:
     driver.do("work-limits.create", name="pipeline", scope_id=run, max_outstanding=3)
     found = driver.do("work-limits.create", name="pipeline", scope_id=run, max_outstanding=3)
     assert found.status == 200
@@ -39,7 +39,7 @@ def test_a_keyed_creation_is_replayed(driver: Driver, run: str) -> None:
 
 
 @pytest.mark.parametrize("bad", [0, -1, 2**53, 2**70, True, "3", None, 1.5])
-def test_a_number_out_of_bounds_is_refused_by_name(driver: Driver, run: str, bad: object) -> None:
+def test_rejects_invalid_max_outstanding(driver: Driver, run: str, bad: object) -> None:
     refused = driver.do("work-limits.create", name="pipeline", scope_id=run, max_outstanding=bad)
     assert refused.code == "VALIDATION_FAILED"
     assert "maxOutstanding" in refused.message

@@ -70,7 +70,7 @@ def work() -> Work:
 # ---------------------------------------------------------------------- slots
 
 
-def test_so_many_are_let_in(work: Work) -> None:
+def test_admits_up_to_max_outstanding(work: Work) -> None:
     work.take("tsk_1", "tsk_2")
     assert work.told() == (2, 2)
     assert not work.has_room("tsk_3")
@@ -89,20 +89,20 @@ def test_a_task_keeps_its_slot_over_redeliveries(work: Work) -> None:
     assert work.told() == (2, 2)
 
 
-def test_freeing_what_is_free_changes_nothing(work: Work) -> None:
+def test_freeing_a_slot_is_idempotent(work: Work) -> None:
     work.take("tsk_1")
     work.free("tsk_1")
     assert work.free("tsk_1", "tsk_unheard") == []
     assert work.told() == (2, 0)
 
 
-def test_taking_and_freeing_is_told_to_those_who_wait_for_the_limit(work: Work) -> None:
+def test_taking_and_freeing_a_slot_wakes_waiters(work: Work) -> None:
     topic = work_limits.topic(work.id)
     assert topic in work.take("tsk_1")
     assert topic in work.free("tsk_1")
 
 
-def test_a_task_has_a_slot_of_one_limit(work: Work) -> None:
+def test_slot_in_a_second_limit_fails_an_assertion(work: Work) -> None:
     work.take("tsk_1")
     other = work.driver.first.store.rows(LIMITS)[work.make(5, name="other")]
     with pytest.raises(AssertionError):
@@ -110,7 +110,7 @@ def test_a_task_has_a_slot_of_one_limit(work: Work) -> None:
     work.driver.second.store.undo(0, 0)
 
 
-def test_a_lowered_limit_lets_nobody_in_until_it_fits(work: Work) -> None:
+def test_lowered_limit_admits_nothing_until_use_fits(work: Work) -> None:
     work.take("tsk_1", "tsk_2")
     work.driver.do("work-limits.change", work_limit_id=work.id, max_outstanding=1)
     assert work.told() == (1, 2)
@@ -125,7 +125,7 @@ def test_a_lowered_limit_lets_nobody_in_until_it_fits(work: Work) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_outstanding_is_what_a_list_of_tasks_says(seed: int) -> None:
+def test_outstanding_matches_a_set_of_tasks(seed: int) -> None:
     random, work, outstanding = Random(seed), Work(3), set[str]()
     for _ in range(200):
         task = f"tsk_{random.randrange(8)}"
@@ -145,7 +145,7 @@ def test_outstanding_is_what_a_list_of_tasks_says(seed: int) -> None:
 # ---------------------------------------------------------------------- name resolution
 
 
-def test_a_name_means_the_nearest_limit_upward(work: Work) -> None:
+def test_name_resolves_to_the_nearest_ancestors_limit(work: Work) -> None:
     driver = work.driver
     child = driver.do("scopes.create", parent_id=work.run)["id"]
     grandchild = driver.do("scopes.create", parent_id=child)["id"]
@@ -164,7 +164,7 @@ def test_a_name_means_the_nearest_limit_upward(work: Work) -> None:
 # ---------------------------------------------------------------------- ended runs
 
 
-def test_the_end_of_a_run_takes_its_limits_and_leaves_slots_to_their_tasks(work: Work) -> None:
+def test_ended_run_deletes_its_limits_but_not_held_slots(work: Work) -> None:
     driver = work.driver
     child = driver.do("scopes.create", parent_id=work.run)["id"]
     work.make(1, child)
@@ -177,7 +177,7 @@ def test_the_end_of_a_run_takes_its_limits_and_leaves_slots_to_their_tasks(work:
     assert len(store.rows(SLOTS)) == 0
 
 
-def test_a_forgotten_run_leaves_nothing(work: Work) -> None:
+def test_purged_run_removes_limits_and_slots(work: Work) -> None:
     work.take("tsk_1", "tsk_2")
     work.driver.do("scopes.complete", scope_id=work.run)
     work.driver.wall_ms += RETENTION_MS
@@ -187,7 +187,7 @@ def test_a_forgotten_run_leaves_nothing(work: Work) -> None:
     assert (len(store.rows(LIMITS)), len(store.rows(SLOTS))) == (0, 0)
 
 
-def test_a_deleted_space_leaves_nothing() -> None:
+def test_space_deletion_removes_limits() -> None:
     driver = Driver()
     gone = driver.new_space("gone")
     actor = driver.key("boss", "work", "resource_config", space=gone)
@@ -203,7 +203,7 @@ def test_a_deleted_space_leaves_nothing() -> None:
 # ---------------------------------------------------------------------- maximum number of limits
 
 
-def test_a_space_has_so_many_in_active_runs(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_per_space_are_capped(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work_limits, "LIMITS_MAX", 2)
     driver, given = work.driver, {"scope_id": work.run, "max_outstanding": 1}
     assert driver.do("work-limits.create", name="b", **given).status == 201
@@ -211,7 +211,7 @@ def test_a_space_has_so_many_in_active_runs(work: Work, monkeypatch: pytest.Monk
     assert driver.do("work-limits.create", name="b", **given).status == 200
 
 
-def test_those_of_ended_runs_do_not_count_in_the_very_entry(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits_of_an_ended_run_stop_counting_in_the_same_entry(work: Work, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work_limits, "LIMITS_MAX", 3)
     driver = work.driver
     child = driver.do("scopes.create", parent_id=work.run)["id"]
