@@ -58,14 +58,16 @@ def test_workers_at_all_nodes_go_on_together_also_over_a_leaders_death(
     assert len(set(names)) == len(names), "each barrier must open once"
 
 
-def test_how_a_meeting_ends(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
+def test_together_timeout_conflict_and_late_arrival(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
+) -> None:
     node = shared_cluster.nodes[2]
     with ClientProgram("0.3.0", "together_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN=run) as program:
         assert program.finish() == {"timeout": "TimeoutError", "differs": "CONFLICT", "latecomer": "went on"}
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_the_life_of_a_barrier(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_barrier_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     with ClientProgram(version, "barrier_life.py", shared_space, first, tmp_path, first.url, second.url) as program:
         seen = program.finish()

@@ -102,7 +102,7 @@ def test_workers_that_spend_the_last_of_a_budget_at_once(
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_the_life_of_a_budget(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_budget_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     first, second, third = shared_cluster.nodes
     space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
     with ClientProgram(version, "money_life.py", space, first, tmp_path, first.url, second.url) as program:
@@ -132,7 +132,7 @@ def test_the_life_of_a_budget(shared_cluster: Cluster, tmp_path: Path, version: 
     assert _books(space, third, "geld/ü").charged == 100
 
 
-def test_what_calls_cost(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_budget_decorator_charges_and_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     node = shared_cluster.nodes[2]
     with ClientProgram(
         "0.3.0", "budget_life.py", shared_space, node, tmp_path, RUNSTATE_RUN="what calls cost"
@@ -161,7 +161,7 @@ def test_what_calls_cost(shared_cluster: Cluster, shared_space: Space, tmp_path:
     assert charged == [15, 25, 5, 10, 45]
 
 
-def test_a_call_whose_reservation_was_ended_meanwhile_is_charged_late(
+def test_call_is_charged_after_its_reservation_was_voided(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes

@@ -13,7 +13,7 @@ one_version = pytest.mark.parametrize("version", ["0.2.0"])
 
 
 @versions
-def test_the_life_of_a_claim(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_claim_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     with ClientProgram(version, "claim_life.py", shared_space, first, tmp_path, first.url, second.url) as program:
         seen = program.finish()
@@ -54,7 +54,7 @@ def test_a_killed_holders_claim_is_taken_over(
 
 
 @one_version
-def test_a_holder_that_slept_past_its_lease_hears_that_it_is_lost(
+def test_paused_holder_detects_its_lost_claim(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
 ) -> None:
     scope = shared_space.do(shared_cluster.nodes[0], "POST", "/scopes", {})["id"]
@@ -83,7 +83,7 @@ def test_a_worker_hears_that_its_run_was_cancelled(
 
 
 @versions
-def test_a_tree_of_runs(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_run_tree_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     _, second, third = shared_cluster.nodes
     with ClientProgram(version, "run_tree.py", shared_space, second, tmp_path, second.url, third.url) as program:
         seen = program.finish()
@@ -127,7 +127,7 @@ def test_events_are_watched_and_listed(
 
 
 @versions
-def test_the_blocking_client(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_blocking_client(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     with ClientProgram(version, "blocking_life.py", shared_space, first, tmp_path, second.url) as program:
         seen = program.finish()

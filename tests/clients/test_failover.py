@@ -12,7 +12,7 @@ ROUNDS = 3
 
 
 @pytest.mark.timeout(600)
-def test_once_sees_no_error(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_once_survives_a_leader_kill(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     executions = tmp_path / "executions"
     executions.touch()
 
@@ -29,7 +29,7 @@ def test_once_sees_no_error(shared_cluster: Cluster, shared_space: Space, tmp_pa
 
 
 @pytest.mark.timeout(600)
-def test_a_claim_renewed_by_its_client_is_kept(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
+def test_claims_survive_a_leader_kill(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
     with WorkerGroup(shared_space, tmp_path) as crowd:
         for version, node in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
             crowd.start(version, "claim_on_and_on.py", node, node.id)

@@ -41,7 +41,7 @@ def _ends(found: Lives) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("plain", [True, False], ids=["blocking", "async"])
-def test_enough_is_gathered(
+def test_gather_returns_the_needed_results(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, plain: bool
 ) -> None:
     """Gather all results, the first one, or a number of accepted ones, with failing and surplus jobs."""
@@ -153,7 +153,7 @@ def test_a_gather_that_takes_too_long_leaves_nothing_behind(
     assert _ends(lives(shared_space, third, name))[4:] == [("succeeded", ""), *late_ends, ("succeeded", "")]
 
 
-def test_a_stopped_child_run_does_not_stop_the_workers_of_its_parent(
+def test_parent_worker_outlives_a_stopped_child_run(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes

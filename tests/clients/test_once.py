@@ -54,7 +54,7 @@ def test_each_piece_of_work_runs_once(shared_cluster: Cluster, shared_space: Spa
 
 
 @pytest.mark.parametrize(("attempts", "first_good"), [(3, 99), (1, 99), (4, 3)])
-def test_a_failing_piece_is_tried_as_often_as_allowed(
+def test_failing_call_is_retried_up_to_its_attempt_limit(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, attempts: int, first_good: int
 ) -> None:
     tries = tmp_path / "tries"
@@ -118,7 +118,7 @@ def test_a_killed_workers_piece_is_taken_over(
     assert _lines(executions) == [str(began), str(heir.program.pid)]
 
 
-def test_a_worker_that_slept_past_its_lease_does_not_give_the_result(
+def test_paused_holder_loses_its_key_to_a_waiter(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     executions = tmp_path / "executions"
@@ -154,7 +154,7 @@ def test_a_new_run_starts_fresh(
     assert seen["stopped"]
 
 
-def test_running_work_hears_that_its_run_was_stopped_elsewhere(
+def test_running_call_is_signalled_when_its_run_stops(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     with ClientProgram(
@@ -169,7 +169,7 @@ def test_running_work_hears_that_its_run_was_stopped_elsewhere(
         assert worker.finish() == {"began": "piece", "ended": "result", "next": "StoppedError"}
 
 
-def test_a_run_is_watched(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
+def test_events_stream_has_no_gaps(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
     first, second, _ = shared_cluster.nodes
     with ClientProgram(VERSION, "run_events.py", shared_space, first, tmp_path, RUNSTATE_RUN=run) as watcher:
         scope = watcher.wait_for("run")

@@ -27,7 +27,7 @@ def run() -> str:
 
 
 @pytest.mark.parametrize("end", ["cancel", "complete"])
-def test_the_status_of_a_run_with_workers_at_all_nodes(
+def test_status_shows_workers_waiters_and_final_state(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, end: str
 ) -> None:
     first, second, third = shared_cluster.nodes
@@ -64,9 +64,7 @@ def test_the_status_of_a_run_with_workers_at_all_nodes(
         assert _last(watcher)["waiting"] == [], "an ended run must have no waiters"
 
 
-def test_the_status_of_a_run_whose_time_is_up(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
-) -> None:
+def test_status_shows_an_expired_run(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
     node = shared_cluster.nodes[0]
     with ClientProgram("0.3.0", "status_on_and_on.py", shared_space, node, tmp_path, run, "2s") as watcher:
         assert watcher.finish()["done"]
@@ -75,9 +73,7 @@ def test_the_status_of_a_run_whose_time_is_up(
     assert states[-1] == [True, run, "expired", True]
 
 
-def test_who_may_not_read_sees_the_state_of_a_run_and_no_workers(
-    shared_cluster: Cluster, tmp_path: Path, run: str
-) -> None:
+def test_status_omits_workers_without_read_permission(shared_cluster: Cluster, tmp_path: Path, run: str) -> None:
     space = shared_cluster.space(permissions=("work",))
     first, second, _ = shared_cluster.nodes
     held = {"key": "k", "holder": "h", "holderSession": "s"}
@@ -192,7 +188,7 @@ def test_many_set_up_the_same_at_once(shared_cluster: Cluster, tmp_path: Path) -
         assert settings.items() <= found.items()
 
 
-def test_who_may_not_configure_checks_what_others_have_set_up(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_setup_only_verifies_without_config_permission(shared_cluster: Cluster, tmp_path: Path) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space(permissions=("work", "resource_config", "read"))
     with ClientProgram("0.3.0", "setup_all.py", space, first, tmp_path, name="owner") as owner:

@@ -23,7 +23,7 @@ def planned(cluster: Cluster, **plan: int) -> tuple[Space, str]:
         ("0.2.0", "RateLimitError", "AuthenticationError"),
     ],
 )
-def test_an_agent_waits_for_room_and_hears_of_the_end(
+def test_plan_limits_and_suspension_raise_typed_errors(
     shared_cluster: Cluster, tmp_path: Path, version: str, limited: str, refused: str
 ) -> None:
     first, second, third = shared_cluster.nodes
@@ -36,7 +36,7 @@ def test_an_agent_waits_for_room_and_hears_of_the_end(
         assert program.finish()["suspended"] == [refused, "SPACE_SUSPENDED"]
 
 
-def test_work_that_runs_once_waits_for_room_and_ends_with_the_plan(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_once_waits_at_agent_limit_and_fails_at_operation_limit(shared_cluster: Cluster, tmp_path: Path) -> None:
     node = shared_cluster.nodes[0]
     space, _ = planned(shared_cluster, agentsAtOnce=1, operationsPerMonth=20)
     run = space.do(node, "POST", "/scopes", {})["id"]

@@ -173,7 +173,7 @@ def test_a_place_in_line_whose_worker_was_killed_passes_on(
 
 
 @pytest.mark.timeout(600)
-def test_a_worker_that_slept_past_its_lease_hears_it_and_takes_nothing_from_the_next(
+def test_paused_holder_loses_its_slot_to_a_waiter(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, pool: str
 ) -> None:
     first, second, third = shared_cluster.nodes
@@ -196,9 +196,7 @@ def test_a_worker_that_slept_past_its_lease_hears_it_and_takes_nothing_from_the_
 # ---------------------------------------------------------------------- reported results and errors
 
 
-def test_what_slots_say_when_units_do_not_come(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
-) -> None:
+def test_slots_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("0.3.0", "slots_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN=run) as program:
         seen = program.finish()
@@ -219,7 +217,7 @@ def test_what_slots_say_when_units_do_not_come(
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0", OURS])
-def test_the_life_of_a_pool(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_pool_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
     with ClientProgram(version, "pool_life.py", space, first, tmp_path, first.url, second.url) as program:

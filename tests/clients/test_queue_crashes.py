@@ -290,7 +290,7 @@ def test_a_late_completion_is_refused_and_changes_nothing(cluster: Cluster, spac
     assert late["messages.complete"] >= 2, late
 
 
-def test_a_job_that_ends_every_worker_fails_in_the_end(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_job_that_crashes_its_worker_exhausts_its_attempts(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     """The job is delivered no more often than its attempt limit allows, and the other jobs complete."""
     name = "poison/ü"
     node = cluster.nodes[1]

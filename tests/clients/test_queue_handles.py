@@ -35,7 +35,7 @@ def _life(cluster: Cluster, tmp_path: Path, version: str, script: str) -> tuple[
 
 
 @versions
-def test_the_life_of_messages(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_message_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     space, seen = _life(shared_cluster, tmp_path, version, "mailbox_life.py")
     assert seen == {
         "same": True,
@@ -65,7 +65,7 @@ def test_the_life_of_messages(shared_cluster: Cluster, tmp_path: Path, version: 
 
 
 @versions
-def test_the_lives_of_tasks(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_task_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     _, seen = _life(shared_cluster, tmp_path, version, "task_life.py")
     nothing: dict[str, list[str]] = {"grants": [], "consumptions": []}
     if version == "0.2.0":
@@ -110,7 +110,7 @@ def test_the_lives_of_tasks(shared_cluster: Cluster, tmp_path: Path, version: st
 
 
 @versions
-def test_the_lives_of_groups(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_group_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     _, seen = _life(shared_cluster, tmp_path, version, "group_life.py")
     accepted = {"outcome": "SUCCEEDED", "outcomeReason": "accepted"}
     assert seen == {

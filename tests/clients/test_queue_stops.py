@@ -51,7 +51,7 @@ def _crowd_that_waits(
 
 
 @pytest.mark.parametrize("end", ["cancel", "complete", "deadline"])
-def test_the_end_of_a_run_ends_those_who_wait_in_it(
+def test_idle_worker_exits_when_its_run_ends(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, end: str
 ) -> None:
     nodes = shared_cluster.nodes
@@ -70,7 +70,7 @@ def test_the_end_of_a_run_ends_those_who_wait_in_it(
     )
 
 
-def test_what_runs_at_the_end_of_its_run_is_still_recorded(
+def test_running_job_is_recorded_after_its_run_ends(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes
@@ -131,7 +131,7 @@ def test_a_worker_that_is_gone_takes_no_job(
 
 
 @pytest.mark.parametrize("version", ["0.3.0", OURS])
-def test_a_worker_that_is_told_to_end_finishes_what_it_has(
+def test_worker_finishes_its_jobs_on_sigterm(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, version: str
 ) -> None:
     first, second, _ = shared_cluster.nodes

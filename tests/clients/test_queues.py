@@ -54,7 +54,7 @@ def _outcomes(program: ClientProgram) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("versions", [("0.3.0", OURS), (OURS, "0.3.0")], ids=" and ".join)
-def test_each_job_is_done_once_whoever_sends_it_and_however_often(
+def test_released_and_current_sdk_share_jobs(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, versions: tuple[str, ...]
 ) -> None:
     """Producers and workers that use the released client and this SDK share one queue."""
@@ -91,7 +91,7 @@ def test_each_job_is_done_once_whoever_sends_it_and_however_often(
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
-def test_a_failing_job_is_tried_as_often_as_allowed(
+def test_failing_job_is_retried_up_to_its_attempt_limit(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, kind: str
 ) -> None:
     jobs = [{"number": number, "good": good} for number, good in enumerate((1, 2, 3, 4, 99))]
@@ -112,7 +112,9 @@ def test_a_failing_job_is_tried_as_often_as_allowed(
     require_told_truly(found, workers)
 
 
-def test_a_result_has_its_bound(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
+def test_oversized_result_fails_without_a_retry(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+) -> None:
     first, second, _ = shared_cluster.nodes
     jobs = [{"number": size, "bytes": size} for size in (65_536, 65_537, 200_000)]
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
@@ -124,7 +126,9 @@ def test_a_result_has_its_bound(shared_cluster: Cluster, shared_space: Space, tm
     assert [line["attempt"] for line in said([worker], "began")] == [1, 1, 1], "the job must not be retried"
 
 
-def test_jobs_of_one_key_are_one(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
+def test_jobs_with_the_same_key_are_deduplicated(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+) -> None:
     first, second, third = shared_cluster.nodes
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         # The job is sent before a worker exists. The first client to use the queue creates it.
@@ -141,7 +145,7 @@ def test_jobs_of_one_key_are_one(shared_cluster: Cluster, shared_space: Space, t
     assert began["key"] == f"{name}:größe"
 
 
-def test_workers_must_agree_on_what_a_queue_is(
+def test_worker_with_conflicting_settings_is_rejected(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes
@@ -165,7 +169,7 @@ def test_workers_must_agree_on_what_a_queue_is(
         crowd.terminate()
 
 
-def test_what_jobs_need_is_never_exceeded(
+def test_jobs_acquire_and_release_their_resources(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     """Covers slots, quota units and budgets, declared by the workers or by individual jobs."""
@@ -227,9 +231,7 @@ def test_a_job_keeps_what_it_needs_for_as_long_as_it_takes(
     assert peak_units(all_holds(workers)) == 1
 
 
-def test_what_a_job_says_that_does_not_end_well(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
-) -> None:
+def test_job_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("0.3.0", "queue_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN=name) as program:
         seen = program.finish()

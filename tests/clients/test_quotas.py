@@ -99,9 +99,7 @@ def test_a_limit_is_shared_by_processes_at_all_nodes(
     assert row(shared_space, shared_cluster.nodes[0], "allowances", "größe/1 %")["waiting"] == 0
 
 
-def test_what_a_limit_says_when_units_do_not_come(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
-) -> None:
+def test_limit_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("0.3.0", "quota_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN=run) as program:
         seen = program.finish()
@@ -125,7 +123,7 @@ def test_what_a_limit_says_when_units_do_not_come(
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_the_life_of_a_quota(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_quota_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
     with ClientProgram(version, "quota_life.py", space, first, tmp_path, first.url, second.url) as program:

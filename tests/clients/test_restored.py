@@ -22,7 +22,7 @@ def begin(space: Space, node: Node, scope_id: str, key: str) -> dict[str, str]:
     }
 
 
-def test_readers_of_events_go_on_or_are_told(tmp_path: Path) -> None:
+def test_watchers_resume_or_report_an_expired_cursor_after_restore(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", count=1) as cluster:
         (node,) = cluster.start().nodes
         space = cluster.space()

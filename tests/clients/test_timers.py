@@ -43,7 +43,7 @@ def _fires_at(timer: dict[str, Any]) -> float:
 # ---------------------------------------------------------------------- sleep
 
 
-def test_what_a_sleep_does(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
+def test_sleep_durations_and_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
     node = shared_cluster.nodes[1]
     with ClientProgram("0.3.0", "sleep_life.py", shared_space, node, tmp_path, RUNSTATE_RUN=run) as program:
         seen = program.finish()
@@ -99,7 +99,7 @@ def test_a_stopped_run_wakes_its_sleepers(
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_the_life_of_timers(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
+def test_timer_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str) -> None:
     first, second, _ = shared_cluster.nodes
     with ClientProgram(version, "timer_life.py", shared_space, first, tmp_path, first.url, second.url) as program:
         seen = program.finish()
@@ -128,7 +128,7 @@ def test_timers_fire_on_over_a_leaders_death(shared_cluster: Cluster, shared_spa
 
 
 @pytest.mark.timeout(600)
-def test_a_timer_that_recurs_wakes_clients_that_know_nothing_of_it(
+def test_older_clients_receive_recurring_firings(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
     """Each firing is consumed once, even across a leader crash. A cron timer in the run does not interfere."""

@@ -9,7 +9,7 @@ from tests.clients.program import ClientProgram
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-def test_the_life_of_a_work_limit(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
+def test_work_limit_lifecycle(shared_cluster: Cluster, tmp_path: Path, version: str) -> None:
     first, second, third = shared_cluster.nodes
     space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
     with ClientProgram(version, "work_limits.py", space, first, tmp_path, first.url, second.url) as program:
