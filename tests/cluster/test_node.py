@@ -11,7 +11,7 @@ from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.harness.single_node import SingleNode, alone
 
 
-def test_status_says_who_leads_and_how_far_everybody_is() -> None:
+def test_status_reports_the_leader_and_member_progress() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.write(leader.id, b"x")
@@ -34,7 +34,7 @@ def test_status_says_who_leads_and_how_far_everybody_is() -> None:
     simulate(scenario)
 
 
-def test_every_node_tells_whose_clock_is_wrong_and_by_how_much() -> None:
+def test_every_node_reports_member_clock_offsets() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         wrong = next(node for node in cluster.nodes.values() if node is not leader)
@@ -51,7 +51,7 @@ def test_every_node_tells_whose_clock_is_wrong_and_by_how_much() -> None:
     simulate(scenario)
 
 
-def test_incarnations_are_those_of_the_present_connections() -> None:
+def test_incarnations_come_from_current_connections() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         replica = cluster["n1"].running
@@ -67,7 +67,7 @@ def test_incarnations_are_those_of_the_present_connections() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_has_not_started_has_a_status_and_holds_its_callers() -> None:
+def test_unstarted_node_has_a_status_and_holds_requests() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         replica = Replica(cluster.config("n1"))
         assert not replica.ready
@@ -85,7 +85,7 @@ def test_a_node_that_has_not_started_has_a_status_and_holds_its_callers() -> Non
     simulate(scenario, start=False)
 
 
-def test_callers_from_before_the_start_are_served() -> None:
+def test_requests_made_before_startup_are_served() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = cluster["n1"]
         starting = asyncio.ensure_future(cluster.start())
@@ -96,7 +96,7 @@ def test_callers_from_before_the_start_are_served() -> None:
     simulate(scenario, start=False)
 
 
-def test_ready_means_a_leader_and_what_was_committed_before() -> None:
+def test_ready_requires_a_leader_and_the_committed_entries() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         assert not any(node.running.ready for node in cluster.nodes.values())
         leader = await cluster.elected()
@@ -154,7 +154,7 @@ def test_a_restart_replays_the_log_to_the_same_state() -> None:
     simulate(scenario)
 
 
-def test_lease_time_is_known_everywhere_and_goes_on_over_a_change_of_leader() -> None:
+def test_lease_time_agrees_on_all_nodes_and_survives_a_leader_change() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await asyncio.sleep(6)
@@ -190,7 +190,7 @@ def test_wall_time_in_the_log_follows_the_majority_over_changes_of_leader() -> N
     simulate(scenario)
 
 
-def test_readers_are_told_the_time_at_every_node_also_when_nothing_was_written_for_long() -> None:
+def test_read_time_advances_on_every_node_without_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster["n2"].clocks.skew_ms = -3_600_000
         leader = await cluster.elected()
@@ -217,7 +217,7 @@ def test_every_node_stops_in_bounded_time_also_without_a_majority() -> None:
     simulate(scenario)
 
 
-def test_a_stopped_node_refuses_at_once() -> None:
+def test_stopped_node_rejects_requests_immediately() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.replica.stop(0.0)
         assert not node.replica.ready

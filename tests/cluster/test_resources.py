@@ -53,7 +53,7 @@ async def write(replica: Replica, name: bytes) -> int:
 
 
 @pytest.mark.parametrize("loop_factory", LOOPS)
-def test_a_single_node_keeps_what_it_acknowledged(loop_factory: LoopFactory, tmp_path: Path) -> None:
+def test_single_node_keeps_acknowledged_writes_across_a_restart(loop_factory: LoopFactory, tmp_path: Path) -> None:
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
         replica = Replica(config)
@@ -88,7 +88,7 @@ def test_three_nodes_write_and_read_through_each_other(loop_factory: LoopFactory
     run(loop_factory, work())
 
 
-def test_an_archive_gets_what_is_in_the_log(tmp_path: Path) -> None:
+def test_archive_matches_the_log(tmp_path: Path) -> None:
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
         replica = Replica(msgspec.structs.replace(config, journal_archive=tmp_path / "archive"))
@@ -103,7 +103,7 @@ def test_an_archive_gets_what_is_in_the_log(tmp_path: Path) -> None:
     run(AsyncioLoop, work())
 
 
-def test_a_directory_has_one_node(tmp_path: Path) -> None:
+def test_running_node_locks_its_directory(tmp_path: Path) -> None:
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
         replica = Replica(config)
@@ -115,7 +115,7 @@ def test_a_directory_has_one_node(tmp_path: Path) -> None:
     run(AsyncioLoop, work())
 
 
-def test_a_start_that_is_given_up_gives_up_the_directory(tmp_path: Path) -> None:
+def test_cancelled_start_releases_the_directory(tmp_path: Path) -> None:
     async def work() -> None:
         (config,) = configs(tmp_path, 1)
         starting = asyncio.ensure_future(open_resources(config))
@@ -130,7 +130,7 @@ def test_a_start_that_is_given_up_gives_up_the_directory(tmp_path: Path) -> None
     run(AsyncioLoop, work())
 
 
-def test_a_disk_that_hangs_in_a_flush_ends_a_node_that_stops(tmp_path: Path) -> None:
+def test_watchdog_detects_a_hung_sync_during_shutdown(tmp_path: Path) -> None:
     reasons: list[str] = []
     hangs = threading.Event()
 

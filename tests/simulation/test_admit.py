@@ -31,7 +31,7 @@ def counts_everywhere(cluster: SimulatedCluster, node: SimulatedNode) -> bool:
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_disks_are_lost_one_after_the_other_and_nothing_with_them(seed: int) -> None:
+def test_replacing_disks_one_at_a_time_loses_no_writes(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(6):
             await cluster.elected()

@@ -55,7 +55,7 @@ def follower(cluster: SimulatedCluster) -> SimulatedNode:
 
 
 @seeds(range(1, 6))
-def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> None:
+def test_lagging_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         late = follower(cluster)
@@ -75,7 +75,7 @@ def test_a_node_that_was_away_for_long_is_caught_up_under_load(seed: int) -> Non
 
 
 @seeds(range(1, 4))
-def test_an_empty_node_is_caught_up_under_load(seed: int) -> None:
+def test_empty_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         load = Load(cluster, cluster.ids)
@@ -95,7 +95,7 @@ def test_an_empty_node_is_caught_up_under_load(seed: int) -> None:
 
 
 @seeds(range(1, 4))
-def test_all_nodes_restart_from_their_images(seed: int) -> None:
+def test_all_nodes_restart_from_their_snapshots(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for _ in range(3):
             await cluster.elected()
@@ -113,7 +113,7 @@ def test_all_nodes_restart_from_their_images(seed: int) -> None:
     simulate(scenario, seed=seed, limits=EARLY)
 
 
-def test_a_follower_that_is_cut_off_and_comes_back_gets_an_image_while_it_serves() -> None:
+def test_partitioned_follower_installs_a_snapshot_without_a_restart() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         late = follower(cluster)
@@ -188,7 +188,7 @@ def kill_while_it_catches_up(at: int) -> str | None:
     return simulate(scenario, limits=EARLY)
 
 
-def test_killed_at_every_step_of_an_install_a_node_catches_up_and_loses_nothing() -> None:
+def test_kill_at_every_step_of_an_install_loses_nothing() -> None:
     met = []
     for at in range(1, 200):
         where = kill_while_it_catches_up(at)
@@ -201,7 +201,7 @@ def test_killed_at_every_step_of_an_install_a_node_catches_up_and_loses_nothing(
 
 
 @pytest.mark.slow
-def test_killed_at_every_step_of_a_save_a_node_goes_on_from_the_one_before_or_the_new_one() -> None:
+def test_kill_at_every_step_of_a_snapshot_write_loses_nothing() -> None:
     async def scenario(cluster: SimulatedCluster, at: int) -> str | None:
         await cluster.elected()
         load = Load(cluster, cluster.ids, 0.1)

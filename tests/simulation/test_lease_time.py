@@ -106,9 +106,7 @@ async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outa
 
 @pytest.mark.parametrize("busy", [True, False], ids=["busy", "quiet"])
 @seeds(range(1, 9))
-def test_over_many_failovers_an_unrenewed_lease_ends_in_time_and_a_renewed_one_is_never_lost(
-    seed: int, busy: bool
-) -> None:
+def test_only_unrenewed_leases_expire_across_many_failovers(seed: int, busy: bool) -> None:
     """With `busy`, another lease is renewed continuously. An idle cluster rarely logs the lease time."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -5,7 +5,7 @@ import asyncio
 from tests.simulation.harness.cluster import SimulatedCluster, simulate
 
 
-def test_a_process_that_stands_still_while_it_stops_goes_on_to_its_end_and_can_be_started_again() -> None:
+def test_paused_process_finishes_stopping_after_it_resumes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
@@ -21,7 +21,7 @@ def test_a_process_that_stands_still_while_it_stops_goes_on_to_its_end_and_can_b
     simulate(scenario)
 
 
-def test_a_thread_of_a_suspended_machine_does_nothing_until_it_wakes() -> None:
+def test_suspended_machine_runs_no_thread_jobs() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
         done: list[float] = []
@@ -35,7 +35,7 @@ def test_a_thread_of_a_suspended_machine_does_nothing_until_it_wakes() -> None:
     simulate(scenario)
 
 
-def test_a_suspended_machine_that_loses_its_power_comes_back_with_a_clock_that_runs() -> None:
+def test_clock_runs_after_a_crash_during_suspension() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
         node.sleep(2.0, suspended=True)
@@ -52,7 +52,7 @@ def test_a_suspended_machine_that_loses_its_power_comes_back_with_a_clock_that_r
     simulate(scenario)
 
 
-def test_a_node_whose_last_image_fails_while_it_stops_stops_all_the_same() -> None:
+def test_closing_the_thread_stops_at_a_failed_job() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
         assert node.thread is not None

@@ -90,7 +90,7 @@ async def in_groups(works: list[Any]) -> None:
         await asyncio.gather(*works[start : start + AT_ONCE])
 
 
-def test_thousands_of_leases_lapse_in_a_second_and_as_many_live_on() -> None:
+def test_mass_expiry_does_not_delay_renewals() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         loop = cluster.loop
         leader = await cluster.elected()

@@ -24,31 +24,31 @@ from tests.simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
 
 NOTICED_BY: dict[str, Callable[[], None]] = {
-    "any-disk-votes": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
-    "duplicate-votes-count": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
+    "any-disk-votes": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,
+    "duplicate-votes-count": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,
     "leads-at-once": test_consensus.test_a_sole_voter_wins_only_after_its_term_is_durable,
     "wins-before-the-sync": test_consensus.test_a_sole_voter_wins_only_after_its_term_is_durable,
     "removed-members-elect": test_consensus.test_a_membership_change_voids_the_election,
-    "any-candidate-raises-the-term": test_election.test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term,
-    "repeated-vote-request-refused": test_consensus.test_refusing_a_repeated_request_does_not_free_the_vote,
-    "late-entries-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
-    "late-heartbeats-truncate": test_faults.test_f5_a_late_frame_cuts_nothing_off,
-    "compacted-entries-mismatch": test_follower.test_a_frame_before_the_first_entry_agrees_and_proves_nothing,
-    "commits-an-unverified-tail": test_follower.test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls,
+    "any-candidate-raises-the-term": test_election.test_follower_with_a_live_leader_denies_votes_and_keeps_its_term,
+    "repeated-vote-request-refused": test_consensus.test_rejecting_a_duplicate_request_does_not_free_the_vote,
+    "late-entries-truncate": test_faults.test_f5_late_append_does_not_truncate_the_log,
+    "late-heartbeats-truncate": test_faults.test_f5_late_append_does_not_truncate_the_log,
+    "compacted-entries-mismatch": test_follower.test_append_before_the_first_entry_matches_but_commits_nothing,
+    "commits-an-unverified-tail": test_follower.test_commit_index_covers_only_verified_entries_and_never_decreases,
     "reads-the-whole-tail": test_consensus.test_matching_an_old_entry_does_not_read_the_rest_of_the_log,
     "stale-acknowledgements-count": (
         test_faults.test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_nothing
     ),
-    "match-survives-a-lost-disk": test_replication.test_a_node_that_came_back_with_another_disk_starts_anew,
+    "match-survives-a-lost-disk": test_replication.test_new_incarnation_resets_follower_progress,
     "any-disk-acknowledges": test_consensus.test_elections_and_commits_need_a_majority_of_admitted_disks,
     "removed-node-counts-itself": test_consensus.test_elections_and_commits_need_a_majority_of_admitted_disks,
     "library-checks-the-quorum": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
     "library-applies-entries": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
-    "unlisted-disks-count": test_faults.test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none,
-    "stands-before-it-has-applied": test_election.test_a_request_to_lead_is_forgotten_with_its_term,
-    "no-sticky-leader": test_one_way.test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody,
-    "no-check-quorum": test_election.test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout,
-    "hands-over-to-one-that-lags": test_leadership_transfer.test_the_target_is_asked_once_it_has_everything,
+    "unlisted-disks-count": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,
+    "stands-before-it-has-applied": test_election.test_pending_timeout_now_is_dropped_in_a_new_term,
+    "no-sticky-leader": test_one_way.test_follower_cut_off_from_the_leader_causes_no_election,
+    "no-check-quorum": test_election.test_leader_without_a_quorum_steps_down_within_an_election_timeout,
+    "hands-over-to-one-that-lags": test_leadership_transfer.test_timeout_now_is_sent_only_after_the_target_catches_up,
     "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
     "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
     "requests-go-before-the-current-change": partial(
@@ -56,7 +56,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     ),
     "a-lagging-learner-is-promoted": test_changes.test_a_lagging_learner_is_promoted_only_when_it_keeps_up,
     "removal-in-one-step": test_changes.test_a_removed_leader_votes_for_the_follower_that_missed_the_commit,
-    "a-leaving-node-never-campaigns": test_changes.test_a_removed_leader_with_the_longest_log_is_elected_and_hands_over,
+    "a-leaving-node-never-campaigns": test_changes.test_a_removed_leader_with_the_longest_log_is_elected_and_transfers_leadership,
     "a-learner-keeps-leading": test_changes.test_a_leader_that_is_added_again_after_its_own_drop_is_promoted,
     "no-member-exchange": test_changes.test_a_member_that_knows_no_current_member_is_needed_for_an_election,
     "no-joined-index": test_changes.test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_removed,
@@ -64,27 +64,21 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
         test_changes.test_a_removed_disk_exits_after_its_id_was_added_with_another_one
     ),
     "commits-entries-of-earlier-terms": (
-        test_replication.test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term
+        test_replication.test_earlier_terms_commit_only_with_an_entry_of_the_current_term
     ),
-    "leader-counts-what-it-has-not-synced": test_replication.test_commit_needs_a_majority_and_the_own_disk,
-    "late-refusals-move-back": test_faults.test_f4_a_late_refusal_below_match_is_ignored,
-    "late-refusals-expel": test_faults.test_f4_a_late_refusal_below_match_is_ignored,
-    "match-falls": test_replication.test_a_late_acknowledgement_takes_nothing_back,
-    "installs-below-what-is-committed": (
-        test_installer.test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has
-    ),
+    "leader-counts-what-it-has-not-synced": test_replication.test_commit_needs_a_majority_and_the_leaders_own_sync,
+    "late-refusals-move-back": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
+    "late-refusals-expel": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
+    "match-falls": test_replication.test_late_acknowledgement_does_not_lower_the_match_index,
+    "installs-below-what-is-committed": (test_installer.test_skips_a_snapshot_at_or_below_the_commit_index),
     "an-install-clears-a-log-that-holds-its-entry": (
-        test_installer.test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything
+        test_installer.test_skips_a_snapshot_whose_last_entry_is_in_the_log
     ),
-    "rounds-of-another-term-count": (
-        test_follower.test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one
-    ),
-    "numbers-of-reads-begin-at-zero": test_read_index.test_the_answer_to_a_process_that_has_ended_is_none_for_the_next,
-    "lease-time-begins-at-zero": (
-        test_clocks.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second
-    ),
-    "no-standstill": test_clocks.test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second,
-    "lease-time-runs-while-the-leader-sleeps": test_leadership.test_no_lease_runs_out_while_all_nodes_stand_still,
+    "rounds-of-another-term-count": (test_follower.test_response_to_a_stale_term_does_not_echo_its_round),
+    "numbers-of-reads-begin-at-zero": test_read_index.test_ignores_a_response_to_a_request_from_before_a_restart,
+    "lease-time-begins-at-zero": (test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period),
+    "no-standstill": test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period,
+    "lease-time-runs-while-the-leader-sleeps": test_leadership.test_lease_time_stops_while_all_nodes_are_paused,
 }
 # The Raft loop tolerates these: rounds, sequence numbers and terms identify stale frames on any connection.
 HARMLESS = {"a-replaced-connection-is-heard"}
@@ -99,7 +93,7 @@ def test_each_guard_around_pysyncobj_has_a_mutant():
 
 
 @pytest.mark.parametrize("name", NOTICED_BY)
-def test_a_rule_that_is_broken_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mutant_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTANTS[name](monkeypatch)
     with pytest.raises((AssertionError, InvariantViolation)):
         NOTICED_BY[name]()

@@ -17,7 +17,7 @@ TERMS = 3  # allows for split votes
 
 @pytest.mark.parametrize("hears", [False, True], ids=["hears nobody", "is heard by nobody"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-def test_one_way_alone_is_cut_for_a_minute(leads: bool, hears: bool) -> None:
+def test_majority_keeps_serving_during_a_one_way_partition(leads: bool, hears: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         victim = leader.id if leads else next(node_id for node_id in cluster.ids if node_id != leader.id)
@@ -43,7 +43,7 @@ def test_one_way_alone_is_cut_for_a_minute(leads: bool, hears: bool) -> None:
     simulate(scenario)
 
 
-def test_a_follower_that_the_leader_alone_does_not_reach_disturbs_nobody() -> None:
+def test_follower_cut_off_from_the_leader_causes_no_election() -> None:
     """The follower keeps requesting pre-votes, which the third node denies because it has a leader."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -10,7 +10,7 @@ __all__ = ["EARLY"]
 
 
 @seeds(range(1, 10), fast=3)
-def test_nothing_is_lost_doubled_or_refused_wrongly_in_trouble(seed: int) -> None:
+def test_invariants_hold_under_random_faults(seed: int) -> None:
     assert run(seed).seen["acknowledged"] >= 3
 
 

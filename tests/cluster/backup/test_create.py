@@ -44,7 +44,7 @@ def machine_of(backup: bytes) -> Machine:
 
 
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_nothing_is_missing_that_was_acknowledged_and_nothing_is_half_there(seed: int) -> None:
+def test_backup_under_load_is_consistent_and_has_all_acknowledged_writes(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         load = Load(cluster, cluster.ids, 0.02)
@@ -60,7 +60,7 @@ def test_nothing_is_missing_that_was_acknowledged_and_nothing_is_half_there(seed
     simulate(scenario, seed=seed, limits=SMALL)
 
 
-def test_a_node_without_a_leader_gives_none() -> None:
+def test_backup_is_unavailable_without_a_leader() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         left = follower(cluster)
@@ -74,7 +74,7 @@ def test_a_node_without_a_leader_gives_none() -> None:
     simulate(scenario)
 
 
-def test_who_waits_for_an_image_that_does_not_come_is_told() -> None:
+def test_backup_times_out_when_the_snapshot_does_not_catch_up() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
         node.core.snapshots.writer.pause()
@@ -87,7 +87,7 @@ def test_who_waits_for_an_image_that_does_not_come_is_told() -> None:
     simulate(scenario)
 
 
-def test_a_reader_that_creeps_does_not_have_the_image_grow_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_is_aborted_when_its_reader_is_too_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup_create, "MAX_DURATION_S", 5.0)
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -99,7 +99,7 @@ def test_a_reader_that_creeps_does_not_have_the_image_grow_for_ever(monkeypatch:
     simulate(scenario, limits=SnapshotSettings(chunk_bytes=100))
 
 
-def test_a_disk_that_fails_while_it_is_read_ends_the_backup_and_not_the_node() -> None:
+def test_read_error_fails_the_backup_but_not_the_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         node = await cluster.elected()
         assert node.running._resources is not None

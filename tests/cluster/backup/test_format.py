@@ -35,7 +35,7 @@ def refusal(data: bytes) -> str:
     return str(refused.value)
 
 
-def test_what_was_backed_up_is_read_again(machine: Machine, backup: bytes) -> None:
+def test_backup_round_trips(machine: Machine, backup: bytes) -> None:
     copy, loader = io.BytesIO(), Loader()
     reader = Reader(io.BytesIO(backup), copy)
     for name, data in reader:
@@ -49,12 +49,12 @@ def test_what_was_backed_up_is_read_again(machine: Machine, backup: bytes) -> No
     assert reader.tables.total() == reader.head.records
 
 
-def test_the_first_line_is_for_people(machine: Machine, backup: bytes) -> None:
+def test_header_is_readable_json(machine: Machine, backup: bytes) -> None:
     head = json.loads(backup.partition(b"\n")[0])
     assert (head["runstateBackup"], head["clusterId"], head["node"]) == (1, machine.cluster_id, "n1")
 
 
-def test_no_bit_can_flip(backup: bytes) -> None:
+def test_detects_a_flipped_bit(backup: bytes) -> None:
     random = Random(7)
     places = {*range(0, 400, 7), *(random.randrange(len(backup)) for _ in range(300)), len(backup) - 1}
     for place in places:
@@ -63,7 +63,7 @@ def test_no_bit_can_flip(backup: bytes) -> None:
         assert refusal(bytes(changed))
 
 
-def test_nothing_can_be_cut_off_or_added(backup: bytes) -> None:
+def test_detects_truncation_and_trailing_data(backup: bytes) -> None:
     for length in (0, 1, 100, len(backup) // 2, len(backup) - 21, len(backup) - 20, len(backup) - 1):
         assert refusal(backup[:length])
     assert "is truncated after" in refusal(backup[:-20])
@@ -71,11 +71,11 @@ def test_nothing_can_be_cut_off_or_added(backup: bytes) -> None:
 
 
 @pytest.mark.parametrize("other", [b"\x7fELF", b"{}\n", b"PK\x03\x04" * 9, b"SQLite format 3\x00"])
-def test_another_file_is_no_backup(other: bytes) -> None:
+def test_rejects_other_file_formats(other: bytes) -> None:
     assert refusal(other) == "the data is not a runstate backup"
 
 
-def test_that_of_a_newer_release_says_so(backup: bytes) -> None:
+def test_rejects_a_backup_of_a_newer_release(backup: bytes) -> None:
     line, _, rest = backup.partition(b"\n")
     head = json.loads(line)
     for changes, said in (
@@ -85,18 +85,18 @@ def test_that_of_a_newer_release_says_so(backup: bytes) -> None:
         assert said in refusal(json.dumps(head | changes, separators=(",", ":")).encode() + b"\n" + rest)
 
 
-def test_a_first_line_that_never_ends_nesting_is_damaged() -> None:
+def test_rejects_a_deeply_nested_header() -> None:
     assert "the backup header is corrupt" in refusal(b'{"runstateBackup":' + b"[" * 60_000 + b"\n")
 
 
-def test_what_unpacks_to_more_than_any_part_takes_no_memory(machine: Machine) -> None:
+def test_rejects_a_decompression_bomb(machine: Machine) -> None:
     writer = Writer(make_header(machine.values, ContentDigest(), 1, 1, "n1", 0))
     bomb = [seal(b"x\x00", bytes(FRAME_BYTES_MAX + 1))]
     data = writer.begin() + writer.add([(b"x\x00", bomb[0][1])])
     assert "more than the maximum size" in refusal(data)
 
 
-def test_a_node_gives_no_record_that_its_disk_has_damaged(machine: Machine) -> None:
+def test_writer_rejects_corrupt_records(machine: Machine) -> None:
     writer = Writer(make_header(machine.values, content_of(machine.store), 1, 1, "n1", 0))
     writer.begin()
     _, stored = seal(b"runs\x00a", b"content")
@@ -107,6 +107,6 @@ def test_a_node_gives_no_record_that_its_disk_has_damaged(machine: Machine) -> N
         writer.end()
 
 
-def test_a_head_has_every_value_of_the_machine(machine: Machine) -> None:
+def test_header_keeps_all_snapshot_values(machine: Machine) -> None:
     head = make_header(machine.values, ContentDigest(), 9, 3, "n1", 0)
     assert msgspec.json.decode(msgspec.json.encode(head), type=type(head)).values == machine.values

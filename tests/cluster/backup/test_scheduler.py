@@ -77,7 +77,7 @@ def written(folder: Path) -> list[str]:
     return [file.name.split("-")[2] for file in sorted(folder.glob("*.backup"))]
 
 
-def test_the_first_that_follows_writes_and_the_others_see_it(tmp_path: Path) -> None:
+def test_only_the_first_follower_writes_to_a_shared_directory(tmp_path: Path) -> None:
     n1, n2, n3 = (Node(tmp_path, name) for name in ("n1", "n2", "n3"))
     assert (n1.look(), n3.look(), n2.look()) == ([], [], ["n2"])
     for after_s in (STAGGER_S, 2 * STAGGER_S, HOUR_S - 4 * STAGGER_S):
@@ -90,14 +90,14 @@ def test_the_first_that_follows_writes_and_the_others_see_it(tmp_path: Path) -> 
         assert verify_backup(Reader(file)).head.records == content_of(Node.machine.store).records
 
 
-def test_when_it_is_gone_the_next_one_does(tmp_path: Path) -> None:
+def test_next_follower_takes_over_when_the_first_is_down(tmp_path: Path) -> None:
     n1, n3 = Node(tmp_path, "n1"), Node(tmp_path, "n3")
     assert (n1.look(), n3.look()) == ([], [])
     assert (n1.look(STAGGER_S), n3.look(STAGGER_S)) == ([], ["n3"])
     assert n1.look(STAGGER_S) == ["n3"]
 
 
-def test_nobody_begins_while_another_one_writes(tmp_path: Path) -> None:
+def test_waits_while_another_node_writes_a_backup(tmp_path: Path) -> None:
     draft = tmp_path / "runstate-20270115T080000Z-n3-0123abcd.unfinished"
     draft.touch()
     node = Node(tmp_path)
@@ -106,7 +106,7 @@ def test_nobody_begins_while_another_one_writes(tmp_path: Path) -> None:
     assert node.look() == ["n2"]
 
 
-def test_the_newest_are_kept_and_nothing_else_is_touched(tmp_path: Path) -> None:
+def test_retention_deletes_only_the_oldest_backups(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").touch()
     node = Node(tmp_path)
     for _ in range(5):
@@ -115,7 +115,7 @@ def test_the_newest_are_kept_and_nothing_else_is_touched(tmp_path: Path) -> None
     assert (tmp_path / "notes.txt").exists()
 
 
-def test_what_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
+def test_failed_backup_leaves_the_directory_unchanged(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.look()
     node.parts = 1
@@ -125,14 +125,14 @@ def test_what_breaks_off_leaves_what_was_there(tmp_path: Path) -> None:
     assert node.metrics.backup_seconds == T0
 
 
-def test_it_never_takes_the_room_that_the_node_needs(tmp_path: Path) -> None:
+def test_fails_below_the_low_disk_threshold(tmp_path: Path) -> None:
     node = Node(tmp_path, disk_low_mib=1 << 30)
     with pytest.raises(BackupError, match="MiB are free"):
         node.look()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_disk_that_they_fill_gets_room_by_those_that_go_anyway(tmp_path: Path) -> None:
+def test_full_disk_deletes_only_backups_due_for_rotation(tmp_path: Path) -> None:
     node = Node(tmp_path)
     for _ in range(3):
         node.look(HOUR_S)
@@ -150,7 +150,7 @@ def test_a_disk_that_they_fill_gets_room_by_those_that_go_anyway(tmp_path: Path)
 
 
 @needs_root
-def test_no_more_of_them_go_than_the_next_one_takes(tmp_path: Path) -> None:
+def test_deletes_only_enough_backups_to_fit_the_next(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 5 * MIB) as folder:
         for day in range(1, 5):
             (folder / f"runstate-2026010{day}T000000Z-n3-0123abcd.backup").write_bytes(bytes(MIB))
@@ -165,7 +165,7 @@ def test_no_more_of_them_go_than_the_next_one_takes(tmp_path: Path) -> None:
         assert free_bytes(folder) > MIB
 
 
-def test_a_directory_that_hangs_holds_up_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_directory_times_out_and_blocks_one_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node, answers = Node(tmp_path), threading.Event()
     monkeypatch.setattr(backup_scheduler, "STALLED_S", 0.05)
     monkeypatch.setattr(node.backups, "_scan", answers.wait)
@@ -176,7 +176,7 @@ def test_a_directory_that_hangs_holds_up_nothing(tmp_path: Path, monkeypatch: py
     answers.set()
 
 
-def test_trouble_is_logged_and_the_node_goes_on(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_scheduler_logs_a_failed_backup(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     node = Node(tmp_path / "not mounted")
 
     async def scenario() -> None:
@@ -190,7 +190,7 @@ def test_trouble_is_logged_and_the_node_goes_on(tmp_path: Path, caplog: pytest.L
     assert "failed to write a backup to" in caplog.text
 
 
-def test_what_a_wrong_clock_has_dated_into_the_future_keeps_nobody_from_writing(tmp_path: Path) -> None:
+def test_future_dated_backups_do_not_block_new_ones(tmp_path: Path) -> None:
     for day in range(1, 4):
         (tmp_path / f"runstate-2090010{day}T000000Z-n3-0123abcd.backup").touch()
     node = Node(tmp_path)
@@ -198,7 +198,7 @@ def test_what_a_wrong_clock_has_dated_into_the_future_keeps_nobody_from_writing(
     assert node.look(HOUR_S) == ["n2", "n2", "n3"]
 
 
-def test_clusters_that_share_a_directory_leave_each_other_alone(tmp_path: Path) -> None:
+def test_clusters_sharing_a_directory_keep_separate_backups(tmp_path: Path) -> None:
     one, other = Node(tmp_path), Node(tmp_path)
     other.cluster_id = "4567cdef" * 4
     one.look()

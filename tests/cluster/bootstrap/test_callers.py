@@ -131,7 +131,7 @@ def test_bootstrap_proceeds_after_the_quiet_period(tmp_path):
 
 @any_call
 @with_and_without_tls
-def test_restore_hears_a_survivor_on_the_peer_port(tmp_path, call, tls):
+def test_restore_detects_a_survivor_on_the_peer_port(tmp_path, call, tls):
     authority = Authority(tmp_path / "certificates")
     files = dict(zip(("tls_certificate", "tls_key"), authority.sign("n1"), strict=True), tls_ca=authority.certificate)
 

@@ -122,7 +122,7 @@ def is_the_last_copy(node: Node, made: ReplicaSummary, first_index: int) -> None
 
 
 @pytest.mark.parametrize("index", [0, 30, 60])
-def test_all_that_it_has_goes_on_also_what_it_did_not_know_to_be_committed(node: Node, index: int) -> None:
+def test_recovery_keeps_entries_not_known_to_be_committed(node: Node, index: int) -> None:
     if index:
         imaged(node, index)
     is_the_last_copy(node, recovered(node), first_index=index or 1)
@@ -131,7 +131,7 @@ def test_all_that_it_has_goes_on_also_what_it_did_not_know_to_be_committed(node:
 @pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("index", [0, 30])
-def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: Node, step: str, index: int) -> None:
+def test_interrupted_recovery_blocks_startup_and_resumes(node: Node, step: str, index: int) -> None:
     if index:
         imaged(node, index)
     assert f"failpoint {step}" in refusal(node, f"{step}=fail")
@@ -148,14 +148,14 @@ def test_broken_off_at_any_step_no_node_starts_and_the_next_call_ends_it(node: N
     is_the_last_copy(node, asyncio.run(inspect_replica(node.path, ME)), first_index=index or 1)
 
 
-def test_an_install_that_was_under_way_is_ended_first(node: Node) -> None:
+def test_recovery_clears_an_unfinished_snapshot_install(node: Node) -> None:
     imaged(node)
     mark = InstallMark(59, TERM, b"\x20" + LOG[58][1], bytes(16), "image-2")
     node.change(lambda journal: journal.set_mark(mark))
     is_the_last_copy(node, recovered(node), first_index=30)
 
 
-def test_a_look_changes_nothing(node: Node) -> None:
+def test_inspection_changes_nothing(node: Node) -> None:
     imaged(node)
     before = (node.path / "identity.json").read_bytes()
     found = asyncio.run(inspect_replica(node.path, ME))
@@ -166,7 +166,7 @@ def test_a_look_changes_nothing(node: Node) -> None:
     journal.close()
 
 
-def test_it_can_be_done_again_to_a_cluster_that_grew_again(node: Node) -> None:
+def test_recovered_cluster_can_be_recovered_again_after_growing(node: Node) -> None:
     first = recovered(node)
     joined = first.others[0]
     operation = promote_operation(joined, 77)
@@ -180,7 +180,7 @@ def test_it_can_be_done_again_to_a_cluster_that_grew_again(node: Node) -> None:
     assert second.cluster_id not in (first.cluster_id, OWNER.cluster_id)
 
 
-def test_an_uncommitted_removal_of_the_other_voter_does_not_prevent_it(tmp_path: Path) -> None:
+def test_uncommitted_removal_of_the_other_voter_does_not_prevent_recovery(tmp_path: Path) -> None:
     """The node cannot commit the removal alone, so starting it would not help."""
     directory = open_data_directory(tmp_path, "n1")
     members = {"n1": directory.incarnation, "n2": 77}
@@ -198,7 +198,7 @@ def test_an_uncommitted_removal_of_the_other_voter_does_not_prevent_it(tmp_path:
     assert (made.last_index, list(made.members), made.others) == (3, ["n1"], [])
 
 
-def test_a_damaged_copy_is_refused_and_left_as_it_is(node: Node) -> None:
+def test_rejects_a_corrupt_replica_without_changing_it(node: Node) -> None:
     imaged(node)
     node.change(lambda journal: journal.deleteEntriesTo(25))  # removes the snapshot's last entry from the log
     identity = (node.path / "identity.json").read_bytes()
@@ -206,7 +206,7 @@ def test_a_damaged_copy_is_refused_and_left_as_it_is(node: Node) -> None:
     assert (node.path / "identity.json").read_bytes() == identity
 
 
-def test_a_copy_that_never_counted_says_so(tmp_path: Path, node: Node) -> None:
+def test_inspection_reports_a_replica_that_was_never_a_voter(tmp_path: Path, node: Node) -> None:
     identity = json.loads((node.path / "identity.json").read_text())
     directory = tmp_path / "joining"
     directory.mkdir()
@@ -217,7 +217,7 @@ def test_a_copy_that_never_counted_says_so(tmp_path: Path, node: Node) -> None:
     assert not asyncio.run(inspect_replica(directory, ME)).counted
 
 
-def test_an_older_copy_says_so(node: Node) -> None:
+def test_recovery_reports_and_clears_the_rollback_marker(node: Node) -> None:
     """A rolled-back directory can still be the surviving replica. Recovery reports and clears the marker."""
     directory = open_data_directory(node.path, ME)
     directory.condemn("n2 said: it is older")

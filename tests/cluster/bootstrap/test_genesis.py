@@ -122,7 +122,7 @@ def nodes(loop_factory: LoopFactory, folder: Path, work: Callable[[Nodes], Any],
 
 @both_loops
 @pytest.mark.parametrize("count", [1, 3, 5])
-def test_all_nodes_begin_with_one_genesis(loop: LoopFactory, tmp_path: Path, count: int) -> None:
+def test_all_nodes_get_the_same_genesis(loop: LoopFactory, tmp_path: Path, count: int) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         cluster_id = await bootstrap(three.peers)
@@ -154,7 +154,7 @@ def test_nodes_may_start_after_the_bootstrap(loop: LoopFactory, tmp_path: Path) 
 
 
 @both_loops
-def test_the_port_is_free_when_the_wait_is_over(loop: LoopFactory, tmp_path: Path) -> None:
+def test_peer_port_is_released_after_genesis(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(one: Nodes) -> None:
         one.wait()
         await bootstrap(one.peers)
@@ -184,7 +184,7 @@ def test_two_clusters_have_different_ids(tmp_path: Path) -> None:
 
 @both_loops
 @pytest.mark.parametrize("reached", [1, 2])
-def test_a_half_done_one_is_finished_with_the_same_genesis(loop: LoopFactory, tmp_path: Path, reached: int) -> None:
+def test_interrupted_bootstrap_resumes_with_the_same_genesis(loop: LoopFactory, tmp_path: Path, reached: int) -> None:
     async def work(three: Nodes) -> None:
         names = list(three.peers)
         begun, empty = names[:reached], names[reached:]
@@ -207,7 +207,7 @@ def test_a_half_done_one_is_finished_with_the_same_genesis(loop: LoopFactory, tm
 
 
 @both_loops
-def test_a_finished_one_has_nothing_left_to_do(loop: LoopFactory, tmp_path: Path) -> None:
+def test_bootstrap_is_idempotent(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(one: Nodes) -> None:
         one.wait()
         cluster_id = await bootstrap(one.peers)
@@ -219,7 +219,7 @@ def test_a_finished_one_has_nothing_left_to_do(loop: LoopFactory, tmp_path: Path
 
 
 @both_loops
-def test_a_node_that_was_missed_takes_its_genesis_from_another(loop: LoopFactory, tmp_path: Path) -> None:
+def test_missed_node_fetches_genesis_from_a_peer(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         entry = three.entry()
         three.directory("n1").write_genesis(entry)
@@ -232,7 +232,7 @@ def test_a_node_that_was_missed_takes_its_genesis_from_another(loop: LoopFactory
 
 
 @both_loops
-def test_a_repeated_delivery_is_no_mistake(loop: LoopFactory, tmp_path: Path) -> None:
+def test_genesis_delivery_is_idempotent(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         entry = three.entry()
         three.directory("n1").write_genesis(entry)
@@ -245,7 +245,7 @@ def test_a_repeated_delivery_is_no_mistake(loop: LoopFactory, tmp_path: Path) ->
 
 
 @both_loops
-def test_two_bootstraps_at_once_make_one_cluster(loop: LoopFactory, tmp_path: Path) -> None:
+def test_concurrent_bootstraps_create_one_cluster(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         ended = asyncio.Event()
 
@@ -296,7 +296,7 @@ def test_a_node_that_lost_its_disk_follows_as_a_new_incarnation(
     assert "cannot vote until it is admitted with `runstate node admit n3`" in caplog.text
 
 
-def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bootstrap_rejects_a_member_that_lost_its_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bootstrap_module, "_DISCOVERY_SECONDS", 100.0)
 
     async def work(three: Nodes) -> None:
@@ -313,7 +313,7 @@ def test_a_bootstrap_does_not_list_a_lost_disk_anew(tmp_path: Path, monkeypatch:
     nodes(AsyncioLoop, tmp_path, work)
 
 
-def test_a_node_whose_peers_predate_the_other_members_rejoins_and_starts_no_second_cluster(tmp_path: Path) -> None:
+def test_wiped_node_with_outdated_peers_rejoins_instead_of_bootstrapping(tmp_path: Path) -> None:
     async def work(two: Nodes) -> None:
         alone = {"n1": two.peers["n1"]}
         entry = genesis_entry("cluster-a", {"n1": two.directory("n1").incarnation}, 1000, b"e" * 16)
@@ -338,7 +338,7 @@ def test_a_node_whose_peers_predate_the_other_members_rejoins_and_starts_no_seco
 
 
 @both_loops
-def test_a_node_that_is_not_there_is_named(loop: LoopFactory, tmp_path: Path) -> None:
+def test_error_names_an_unreachable_node(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.wait("n1", "n3")
         with pytest.raises(BootstrapError, match=r"n2 at 127\.0\.0\.1:\d+: connection refused\. Start all nodes first"):
@@ -391,7 +391,7 @@ def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path
 
 
 @both_loops
-def test_swapped_addresses_are_found(loop: LoopFactory, tmp_path: Path) -> None:
+def test_detects_swapped_addresses(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         swapped = {**three.peers, "n1": three.peers["n2"], "n2": three.peers["n1"]}
@@ -402,9 +402,7 @@ def test_swapped_addresses_are_found(loop: LoopFactory, tmp_path: Path) -> None:
 
 
 @both_loops
-def test_a_journal_that_cannot_be_written_is_told(
-    loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_reports_a_wal_write_failure(loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(one: Nodes) -> None:
         def full(*_: object) -> None:
             raise WalError("the disk is full")
@@ -419,7 +417,7 @@ def test_a_journal_that_cannot_be_written_is_told(
 
 
 @both_loops
-def test_something_else_on_the_port_is_told(loop: LoopFactory, tmp_path: Path) -> None:
+def test_reports_another_service_on_the_peer_port(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(one: Nodes) -> None:
         async def http(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -486,7 +484,7 @@ def test_a_disk_that_the_old_genesis_lists_does_not_join(
 
 
 @both_loops
-def test_old_and_recovered_cluster_are_different_ones(loop: LoopFactory, tmp_path: Path) -> None:
+def test_rejects_a_mix_of_the_old_and_the_recovered_cluster(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.directory("n1").write_genesis(three.entry())
         cluster_id = await recovered(three, "n2")
@@ -517,7 +515,7 @@ def test_old_and_recovered_cluster_are_different_ones(loop: LoopFactory, tmp_pat
     ],
     ids=lambda value: repr(value)[:30],
 )
-def test_a_waiting_node_answers_only_bootstrap_frames(
+def test_waiting_node_accepts_only_bootstrap_requests(
     loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture, data: bytes, reason: str
 ) -> None:
     async def work(one: Nodes) -> None:

@@ -20,7 +20,7 @@ from runstate_statemachine.schema.log_entry import genesis_entry
 from tests.cluster.support.loops import AsyncioLoop, run
 
 
-def test_answers_are_none_to_what_they_do_not_know(tmp_path: Path) -> None:
+def test_responder_handles_only_bootstrap_requests(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n1")
     answers = BootstrapResponder(directory, {"n1"})
     for frame in (None, 7, [], ["bootstrap"], ["bootstrap?", 1], ["genesis", b"", 1], {"genesis": b""}):
@@ -71,7 +71,7 @@ def _answered(answer: bytes) -> list[RequestError]:
     ],
     ids=repr,
 )
-def test_another_answer_is_final(frame: object, reason: str) -> None:
+def test_unexpected_response_is_not_retryable(frame: object, reason: str) -> None:
     asked, delivered = _answered(encode_frame(frame))
     for error in (asked, delivered):
         assert isinstance(error, RequestRefused)
@@ -89,19 +89,19 @@ def test_another_answer_is_final(frame: object, reason: str) -> None:
     ],
     ids=repr,
 )
-def test_a_standing_that_cannot_be_is_final(standing: list[object], reason: str) -> None:
+def test_invalid_status_is_not_retryable(standing: list[object], reason: str) -> None:
     asked, _ = _answered(encode_frame(["bootstrap", PROTOCOL, *standing]))
     assert isinstance(asked, RequestRefused)
     assert reason in str(asked)
 
 
 @pytest.mark.parametrize("answer", [b"", b"\x00\x00", encode_frame(["bootstrap", 1])[:-1]], ids=repr)
-def test_a_broken_answer_may_be_asked_for_again(answer: bytes) -> None:
+def test_truncated_response_is_retryable(answer: bytes) -> None:
     for error in _answered(answer):
         assert not isinstance(error, RequestRefused)
 
 
-def test_nobody_there_may_be_asked_again() -> None:
+def test_refused_connection_is_retryable_but_an_invalid_address_is_not() -> None:
     async def work() -> None:
         (address,) = free_addresses(1)
         with pytest.raises(RequestError) as caught:

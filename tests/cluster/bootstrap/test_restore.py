@@ -68,7 +68,7 @@ def started(path: Path) -> Machine:
     return machine
 
 
-def test_the_new_cluster_has_the_state_behind_one_entry_more(machine: Machine, backup: bytes, tmp_path: Path) -> None:
+def test_restored_state_is_the_backup_plus_one_entry(machine: Machine, backup: bytes, tmp_path: Path) -> None:
     made = restored(backup, tmp_path / "data", archive=tmp_path / "archive")
     assert (made.last_index, made.others, made.counted) == (machine.index + 1, ["b", "c"], True)
     assert made.cluster_id != machine.cluster_id
@@ -83,7 +83,7 @@ def test_the_new_cluster_has_the_state_behind_one_entry_more(machine: Machine, b
 
 
 @pytest.mark.parametrize("step", [LOADED, WRITTEN, SNAPSHOT_IN_PLACE])
-def test_interrupted_at_any_step_it_is_done_again(backup: bytes, tmp_path: Path, step: str) -> None:
+def test_interrupted_restore_can_be_rerun(backup: bytes, tmp_path: Path, step: str) -> None:
     path = tmp_path / "data"
     with pytest.raises(BackupError, match=f"failpoint {step}"):
         restored(backup, path, f"{step}=fail")
@@ -94,7 +94,7 @@ def test_interrupted_at_any_step_it_is_done_again(backup: bytes, tmp_path: Path,
     assert started(path).cluster_id == made.cluster_id
 
 
-def test_a_directory_of_a_node_is_left_as_it_is(backup: bytes, tmp_path: Path) -> None:
+def test_rejects_a_directory_that_holds_a_node(backup: bytes, tmp_path: Path) -> None:
     made = restored(backup, tmp_path / "data")
     with pytest.raises(BackupError, match=f"already holds a of cluster {made.cluster_id}. A restore needs an empty"):
         restored(backup, tmp_path / "data")
@@ -118,7 +118,7 @@ def test_finished_records_are_not_loaded_into_memory(tmp_path: Path) -> None:
     assert len(list(started(tmp_path / "data").store.rows(MESSAGES).all())) == 1000
 
 
-def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> None:
+def test_truncated_backup_creates_no_wal(backup: bytes, tmp_path: Path) -> None:
     with pytest.raises(BackupError, match="is truncated after"):
         restored(backup[:-1], tmp_path / "data")
     directory = open_data_directory(tmp_path / "data", "a")
@@ -126,13 +126,13 @@ def test_of_a_damaged_backup_nothing_is_made(backup: bytes, tmp_path: Path) -> N
     directory.close()
 
 
-def test_a_full_disk_leaves_nothing_that_starts(backup: bytes, tmp_path: Path) -> None:
+def test_restore_can_be_rerun_after_a_full_disk(backup: bytes, tmp_path: Path) -> None:
     with pytest.raises(BackupError, match=r"failed to write to .*Free some space and run the restore again"):
         restored(backup, tmp_path / "data", f"{WRITTEN}=full")
     assert restored(backup, tmp_path / "data").last_index
 
 
-def test_a_clock_that_is_behind_the_backup_is_told_and_gives_no_number_twice(
+def test_clock_earlier_than_the_backup_warns_and_reuses_no_generation(
     machine: Machine, backup: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """This is only a warning, because the cluster's clocks may have been the wrong ones."""

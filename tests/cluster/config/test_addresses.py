@@ -42,12 +42,12 @@ def test_parses_and_formats(text: str, parsed: tuple[str, int]) -> None:
         "é" * 60 + ":1",
     ],
 )
-def test_refuses_what_is_no_address(text: str) -> None:
+def test_rejects_invalid_addresses(text: str) -> None:
     assert parse_address(text) is None
 
 
 @pytest.mark.parametrize("text", ["a b:1", "http://host:1", "user@host:1", "[::1]", "[]:1", "host:7070/"])
-def test_refuses_what_is_more_than_an_address(text: str) -> None:
+def test_rejects_addresses_with_url_syntax_or_spaces(text: str) -> None:
     assert parse_address(text) is None
 
 
@@ -64,7 +64,7 @@ def test_refuses_what_is_more_than_an_address(text: str) -> None:
         ("localhost.example", False, False),
     ],
 )
-def test_tells_loopback_and_wildcard(host: str, loopback: bool, wildcard: bool) -> None:
+def test_classifies_loopback_and_wildcard_hosts(host: str, loopback: bool, wildcard: bool) -> None:
     assert (is_loopback(host), is_wildcard(host)) == (loopback, wildcard)
 
 
@@ -73,7 +73,7 @@ def test_tells_loopback_and_wildcard(host: str, loopback: bool, wildcard: bool) 
     ["", "host", "ftp://host", "http://", "http://:1", "http://[::1", "http://host:99999", "http://host:0",
      "http://host:x", "http://a b", "http://a\r\nX-Header: b:1", "http://host/\n", "http://" + "h" * 300],
 )  # fmt: skip
-def test_refuses_what_is_no_url(text: str) -> None:
+def test_rejects_invalid_urls(text: str) -> None:
     assert parse_url(text) is None
 
 

@@ -49,7 +49,7 @@ def test_reads_a_file(file: Path) -> None:
     )
 
 
-def test_a_flag_wins_over_the_environment_and_that_over_the_file(file: Path) -> None:
+def test_precedence_is_flag_then_environment_then_file(file: Path) -> None:
     environ = {"RUNSTATE_NODE_HEARTBEAT_MS": "30", "RUNSTATE_NODE_LOG_LEVEL": "debug"}
     assert load(file, {}, {}).heartbeat_ms == 20
     assert load(file, environ, {}).heartbeat_ms == 30
@@ -57,7 +57,7 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(file: Path) -> 
     assert load(file, environ, {"heartbeat_ms": "40", "log_level": None}).log_level == "debug"
 
 
-def test_everything_can_be_said_in_the_environment_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_option_can_be_set_in_the_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for name in ("ca", "certificate", "key", "operator", "metrics"):
         (tmp_path / name).write_text("x")
@@ -142,7 +142,7 @@ def test_everything_can_be_said_in_the_environment_alone(tmp_path: Path, monkeyp
     )
 
 
-def test_paths_belong_to_the_file_that_names_them_and_else_to_the_working_directory(
+def test_paths_are_relative_to_the_file_or_the_working_directory(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elsewhere = tmp_path / "elsewhere"
@@ -160,7 +160,7 @@ def test_an_empty_variable_is_unset(file: Path) -> None:
     assert load(file, {"RUNSTATE_NODE_TLS_CA": "", "RUNSTATE_NODE_ID": ""}, {}).id == "n1"
 
 
-def test_a_file_that_is_not_there_or_not_toml_is_named(tmp_path: Path) -> None:
+def test_reports_a_missing_or_invalid_file(tmp_path: Path) -> None:
     missing = tmp_path / "missing.toml"
     assert refusal(missing, {}) == [
         f"config = '{missing}': cannot be read: No such file or directory; specify a readable TOML file"
@@ -170,7 +170,7 @@ def test_a_file_that_is_not_there_or_not_toml_is_named(tmp_path: Path) -> None:
     assert refusal(broken, {})[0].startswith(f"config = '{broken}': is not valid TOML: Invalid value")
 
 
-def test_a_file_that_would_use_up_the_stack_or_the_memory_is_named(tmp_path: Path) -> None:
+def test_rejects_an_oversized_or_deeply_nested_file(tmp_path: Path) -> None:
     deep = tmp_path / "deep.toml"
     deep.write_text("id = " + "[" * 50_000 + "]" * 50_000)
     assert refusal(deep, {}) == [f"config = '{deep}': is nested too deeply"]
@@ -183,7 +183,7 @@ def test_a_file_that_would_use_up_the_stack_or_the_memory_is_named(tmp_path: Pat
 
 @pytest.mark.parametrize("name", ["data", "tls_ca", "operator_key_file"])
 @pytest.mark.parametrize("text", ["d" * 5_000, "a\x00b", "~nobody-of-this-name/data", "loop"])
-def test_a_text_that_is_no_path_is_told_with_its_origin(
+def test_reports_an_unusable_path_with_its_origin(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, text: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -192,7 +192,7 @@ def test_a_text_that_is_no_path_is_told_with_its_origin(
     assert line.startswith(f"{name} = {text!r:.200} (--{name.replace('_', '-')}): is not a usable path: ")
 
 
-def test_what_is_missing_is_said_with_every_way_to_give_it() -> None:
+def test_missing_option_error_lists_every_way_to_set_it() -> None:
     lines = refusal(None, {})
     assert [line.split(" ")[0] for line in lines] == ["id", "listen", "peers", "data"]
     assert lines[0] == (
@@ -201,7 +201,7 @@ def test_what_is_missing_is_said_with_every_way_to_give_it() -> None:
     )
 
 
-def test_unknown_options_are_refused_with_the_likely_one(file: Path) -> None:
+def test_unknown_option_error_suggests_the_closest_name(file: Path) -> None:
     file.write_text("lisen = '127.0.0.1:1'\n" + FILE)
     assert refusal(file, {"RUNSTATE_NODE_HARTBEAT_MS": "1"}) == [
         f"lisen (file {file}): unknown option; did you mean listen?",
@@ -209,7 +209,7 @@ def test_unknown_options_are_refused_with_the_likely_one(file: Path) -> None:
     ]
 
 
-def test_variables_that_kubernetes_sets_for_a_service_of_that_name_are_not_ours(file: Path) -> None:
+def test_ignores_kubernetes_service_variables(file: Path) -> None:
     foreign = {
         "RUNSTATE_NODE_SERVICE_HOST": "10.0.0.1",
         "RUNSTATE_NODE_SERVICE_PORT": "7070",
@@ -234,7 +234,7 @@ def test_variables_that_kubernetes_sets_for_a_service_of_that_name_are_not_ours(
         ),
     ],
 )
-def test_values_of_the_wrong_kind_are_named_with_their_origin(file: Path, variable: str, value: str, said: str) -> None:
+def test_reports_a_wrong_type_with_its_origin(file: Path, variable: str, value: str, said: str) -> None:
     (line,) = refusal(file, {"RUNSTATE_NODE_" + variable: value})
     assert line.startswith(said)
 
@@ -251,7 +251,7 @@ def test_values_of_the_wrong_kind_are_named_with_their_origin(file: Path, variab
         ("advertise = false", "advertise = False"),
     ],
 )
-def test_a_file_has_types_of_its_own(file: Path, line: str, said: str) -> None:
+def test_file_values_are_not_coerced(file: Path, line: str, said: str) -> None:
     name = line.split(" ")[0]
     kept = [old for old in FILE.split("\n") if not old.startswith(name + " ")]
     file.write_text("\n".join([line, *kept]))
@@ -259,11 +259,11 @@ def test_a_file_has_types_of_its_own(file: Path, line: str, said: str) -> None:
     assert problem.startswith(f"{said} (file {file}): expected ")
 
 
-def test_all_problems_are_told_at_once(file: Path) -> None:
+def test_reports_all_errors_at_once(file: Path) -> None:
     assert len(refusal(file, {"RUNSTATE_NODE_LOCAL": "x"}, {"heartbeat_ms": "y", "log_level": "z"})) == 3
 
 
-def test_a_broken_rule_is_told_with_the_origin_of_the_value(file: Path) -> None:
+def test_reports_a_rule_violation_with_its_origin(file: Path) -> None:
     (line,) = refusal(file, {}, {"id": "n4"})
     assert line.startswith("peers = {'n1': ")
     assert line.endswith(f" (file {file}): must list this node, 'n4', as well as the others; it lists n1, n2, n3")

@@ -25,7 +25,7 @@ def config(tmp_path: Path, **changes: Any) -> NodeConfig:
     return msgspec.structs.replace(good, **changes)
 
 
-def test_a_good_one_breaks_none(tmp_path: Path) -> None:
+def test_valid_config_has_no_violations(tmp_path: Path) -> None:
     assert find_violations(config(tmp_path)) == []
 
 
@@ -63,14 +63,14 @@ def test_a_good_one_breaks_none(tmp_path: Path) -> None:
         ({"peer_listen": "0.0.0.0:7073"}, "peer_listen", "the address 0.0.0.0:7073 is not loopback"),
     ],
 )
-def test_a_broken_rule_names_the_option_and_what_is_right(
+def test_violation_names_the_option_and_the_rule(
     tmp_path: Path, changes: dict[str, Any], option: str, said: str
 ) -> None:
     broken = find_violations(config(tmp_path, **changes))
     assert any(name == option and said in rule for name, rule in broken), broken
 
 
-def test_members_elsewhere_need_tls_or_the_express_wish(tmp_path: Path) -> None:
+def test_remote_peers_need_tls_or_allow_plaintext(tmp_path: Path) -> None:
     remote = config(tmp_path, peers=REMOTE, peer_listen="10.0.0.1:7080")
     assert find_violations(msgspec.structs.replace(remote, allow_plaintext_peers=True)) == []
     files = {name: tmp_path / name for name in ("tls_ca", "tls_certificate", "tls_key")}
@@ -81,7 +81,7 @@ def test_members_elsewhere_need_tls_or_the_express_wish(tmp_path: Path) -> None:
     assert [name for name, _ in find_violations(msgspec.structs.replace(remote, **files))] == ["tls_key"]
 
 
-def test_named_files_must_be_there(tmp_path: Path) -> None:
+def test_named_files_must_exist(tmp_path: Path) -> None:
     assert find_violations(config(tmp_path, operator_key_file=tmp_path / "none")) == [
         ("operator_key_file", "no such file")
     ]

@@ -81,7 +81,7 @@ for _ in range(3):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("kind", ["rlimit", "resident"])
 @pytest.mark.parametrize("size", [60, 60_000])
-def test_freed_memory_ends_the_pressure_although_the_heap_is_fragmented(size: int, kind: str) -> None:
+def test_freeing_memory_ends_pressure_despite_fragmentation(size: int, kind: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FRAGMENT, str(size), kind], capture_output=True, text=True, check=False
     )

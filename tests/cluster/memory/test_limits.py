@@ -67,7 +67,7 @@ def test_an_unreadable_cgroup_is_no_limit(tmp_path: Path, cgroup: str) -> None:
     assert cgroup_limits(tmp_path, cgroup, f"2 1 0:2 / {tmp_path}/fs rw - cgroup2 cgroup2 rw") == []
 
 
-def test_the_machine_offers_what_is_available_or_else_all_its_memory(tmp_path: Path) -> None:
+def test_physical_limit_is_available_memory_or_else_total_memory(tmp_path: Path) -> None:
     assert read_limits(OWN, tmp_path)[0].bytes > 256 * MIB
     write(tmp_path, {"meminfo": "MemTotal: 16777216 kB\nMemFree: 1024 kB\nMemAvailable: 1048576 kB"})
     assert read_limits(OWN, tmp_path)[0] == Limit("physical memory", 1124 * MIB)

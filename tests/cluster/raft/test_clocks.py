@@ -12,7 +12,7 @@ DAY_MS = 86_400_000
 START_MS = 1_700_000_000_000
 
 
-def test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_second() -> None:
+def test_new_leader_resumes_the_latest_lease_time_after_a_grace_period() -> None:
     for logged_ms, heard_ms in ((5_000, 7_000), (7_000, 5_000)):
         clock = LeaseClock(0.6)
         clock.on_heartbeat(heard_ms, 10.0)
@@ -26,7 +26,7 @@ def test_a_new_leader_starts_at_the_larger_of_log_and_heartbeat_and_waits_a_seco
         ]
 
 
-def test_lease_time_does_not_run_while_nobody_leads() -> None:
+def test_lease_time_stops_without_a_leader() -> None:
     clock = LeaseClock(0.6)
     clock.on_heartbeat(1_000, 10.0)
     assert clock.now_ms(10.25) == 1_250  # a follower's estimate
@@ -35,7 +35,7 @@ def test_lease_time_does_not_run_while_nobody_leads() -> None:
     assert clock.now_ms(3_600.0) == 1_000
 
 
-def test_lease_time_goes_on_from_what_this_leader_stamped_last() -> None:
+def test_reelected_leader_resumes_from_its_last_stamp() -> None:
     clock = LeaseClock(0.6)
     clock.start_leading(1_000, 0.0)
     assert clock.stamp(5.0) == 5_000
@@ -47,7 +47,7 @@ def test_lease_time_goes_on_from_what_this_leader_stamped_last() -> None:
         LeaseClock(0.6).stamp(0.0)
 
 
-def test_lease_time_does_not_run_while_the_leader_stands_still() -> None:
+def test_lease_time_stops_while_the_leader_is_stalled() -> None:
     clock = LeaseClock(0.6)
     clock.start_leading(0, 0.0)
     for tenth in range(31):
@@ -61,7 +61,7 @@ def test_lease_time_does_not_run_while_the_leader_stands_still() -> None:
     assert clock.now_ms(100.0) == 3_000
 
 
-def test_a_leader_knows_when_lease_time_will_be_reached() -> None:
+def test_reaches_at_converts_lease_time_to_monotonic_time() -> None:
     clock = LeaseClock(0.6)
     assert clock.reaches_at(1) == float("inf")
     clock.start_leading(1_000, 10.0)
@@ -99,13 +99,13 @@ class Clocks:
         return self.clock.stamp(self.now) - (START_MS + self.now * 1000)
 
 
-def test_a_cold_start_steps_to_what_a_majority_says() -> None:
+def test_cold_start_steps_to_the_majority_time() -> None:
     assert abs(Clocks(START_MS - DAY_MS, n2=0, n3=0).run(0.1)) < 5
 
 
 @pytest.mark.parametrize("bad_ms", [3_600_000, -3_600_000, 75 * 365 * DAY_MS])
 @pytest.mark.parametrize("bad", ["n1", "n2"])
-def test_one_bad_clock_moves_nothing(bad: str, bad_ms: int) -> None:
+def test_one_wrong_clock_does_not_affect_wall_time(bad: str, bad_ms: int) -> None:
     clocks = Clocks(n2=0, n3=0)
     clocks.skew_ms[bad] = bad_ms
     assert abs(clocks.run(60.0)) < 5
@@ -113,13 +113,13 @@ def test_one_bad_clock_moves_nothing(bad: str, bad_ms: int) -> None:
 
 
 @pytest.mark.parametrize("bad_ms", [3_600_000, -3_600_000])
-def test_without_a_majority_that_agrees_time_runs_on_and_alarm_is_raised(bad_ms: int) -> None:
+def test_wall_time_continues_with_an_alarm_when_no_majority_agrees(bad_ms: int) -> None:
     clocks = Clocks(n2=bad_ms)  # n3 is down
     assert abs(clocks.run(60.0)) < 5
     assert clocks.clock.alarm
 
 
-def test_the_clock_of_a_leader_that_is_not_a_voter_moves_nothing() -> None:
+def test_non_voting_leaders_clock_does_not_affect_wall_time() -> None:
     clock = WallClock(Quorum(lambda: {"n2": 2, "n3": 3}, "n1", 1))
     clock.record_sample("n2", 9_000_000, 0.0)
     clock.start_leading(1000, 9_000_000, 0.0)
@@ -128,7 +128,7 @@ def test_the_clock_of_a_leader_that_is_not_a_voter_moves_nothing() -> None:
     assert (clock.now_ms(60.0), clock.alarm) == (61_000, True)
 
 
-def test_how_far_ahead_each_clock_is_that_was_heard_lately() -> None:
+def test_offsets_cover_only_recently_sampled_clocks() -> None:
     clocks = Clocks(n2=-3_600_000)  # n3 is down
     clocks.run(1.0)
     assert clocks.clock.offsets_ms(clocks.own_ms(), clocks.now) == {
@@ -146,7 +146,7 @@ def test_steering_is_bounded_both_ways() -> None:
     assert behind.run(1.0) == pytest.approx(-900 + 1000 * (MAX_RATE - 1), abs=5)
 
 
-def test_a_node_knows_that_its_own_clock_is_off() -> None:
+def test_node_detects_its_own_clock_skew() -> None:
     clock = WallClock(Quorum(lambda: {"n1": 1}, "n1", 1))
     assert not clock.is_skewed(0, 5.0)  # it has nothing to compare with
     clock.on_heartbeat(START_MS, 10.0)
@@ -161,7 +161,7 @@ def test_a_node_knows_that_its_own_clock_is_off() -> None:
         max_size=40,
     )
 )
-def test_wall_time_never_falls(steps: list[tuple[float, int, int, bool]]) -> None:
+def test_wall_time_never_decreases(steps: list[tuple[float, int, int, bool]]) -> None:
     clocks = Clocks(n2=0, n3=0)
     logged_ms = 0
     for seconds, own_ms, other_ms, again in steps:

@@ -53,7 +53,7 @@ def test_votes_count_only_in_their_own_term():
     assert engine.consensus.has_won()
 
 
-def test_refusing_a_repeated_request_does_not_free_the_vote():
+def test_rejecting_a_duplicate_request_does_not_free_the_vote():
     engine = make_engine(5)
     engine.adopt_term(2)
     requests = [("n2", 5), ("n2", 4), ("n3", 5), ("n2", 5)]

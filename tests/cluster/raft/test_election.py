@@ -47,7 +47,7 @@ def test_a_pre_vote_changes_no_state() -> None:
         (support(4, incarnation=4711), True),  # an unlisted disk may be in a later member list
     ],
 )
-def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> None:
+def test_pre_vote_follows_the_voting_rules(frame: PreVote, granted: bool) -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n3", node.append(3, (1, 1), [(3, command("x"))]))
         node.core.election._heard_at = float("-inf")
@@ -56,7 +56,7 @@ def test_support_is_given_as_a_vote_would_be(frame: PreVote, granted: bool) -> N
     alone(scenario)
 
 
-def test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term() -> None:
+def test_follower_with_a_live_leader_denies_votes_and_keeps_its_term() -> None:
     """F10: no stickiness of followers."""
 
     async def scenario(node: SingleNode) -> None:
@@ -71,7 +71,7 @@ def test_a_follower_that_hears_its_leader_refuses_and_keeps_its_term() -> None:
     alone(scenario)
 
 
-def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
+def test_leader_with_a_quorum_denies_votes_and_keeps_its_term() -> None:
     """F10: no stickiness of the leader."""
 
     async def scenario(node: SingleNode) -> None:
@@ -85,7 +85,7 @@ def test_a_leader_that_a_majority_answers_refuses_and_keeps_its_term() -> None:
     alone(scenario)
 
 
-def test_answers_to_an_earlier_attempt_count_for_nothing() -> None:
+def test_ignores_responses_to_an_earlier_pre_vote() -> None:
     async def scenario(node: SingleNode) -> None:
         election = node.core.election
         while not election._pre_vote_nonce:
@@ -99,7 +99,7 @@ def test_answers_to_an_earlier_attempt_count_for_nothing() -> None:
     alone(scenario)
 
 
-def test_a_node_that_was_cut_off_disturbs_nobody_when_it_returns() -> None:
+def test_rejoining_node_does_not_depose_the_leader() -> None:
     """F10: no pre-vote: a node that comes back unseats the leader."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -118,7 +118,7 @@ def test_a_node_that_was_cut_off_disturbs_nobody_when_it_returns() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_sees_the_leader_only_through_others_disturbs_nobody() -> None:
+def test_partial_partition_does_not_depose_the_leader() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         away = next(node for node in cluster.nodes.values() if node is not leader)
@@ -136,7 +136,7 @@ def test_a_node_that_sees_the_leader_only_through_others_disturbs_nobody() -> No
 # ---------------------------------------------------------------------- votes and leaders
 
 
-def test_a_vote_goes_to_one_candidate_a_term() -> None:
+def test_votes_for_one_candidate_per_term() -> None:
     async def scenario(node: SingleNode) -> None:
         assert (await node.answer("n2", request(5), Vote)).granted
         assert (await node.answer("n2", request(5), Vote)).granted
@@ -146,7 +146,7 @@ def test_a_vote_goes_to_one_candidate_a_term() -> None:
     alone(scenario)
 
 
-def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
+def test_node_votes_before_it_learns_of_its_promotion() -> None:
     """Otherwise a newly admitted node and one other, a majority of three, could not elect a leader."""
 
     async def scenario(node: SingleNode) -> None:
@@ -157,7 +157,7 @@ def test_who_has_not_heard_yet_that_it_counts_votes() -> None:
     alone(scenario)
 
 
-def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
+def test_requests_votes_only_after_its_own_vote_is_durable() -> None:
     async def scenario(node: SingleNode) -> None:
         while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
@@ -174,7 +174,7 @@ def test_a_request_for_votes_leaves_after_the_own_vote_is_durable() -> None:
     alone(scenario)
 
 
-def test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout() -> None:
+def test_leader_without_a_quorum_steps_down_within_an_election_timeout() -> None:
     """F10: a deposed leader believes for 30 s."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -189,7 +189,7 @@ def test_a_leader_that_no_majority_answers_steps_down_in_one_election_timeout() 
     simulate(scenario)
 
 
-def test_a_leader_goes_on_with_one_of_two_followers() -> None:
+def test_leader_continues_with_one_of_two_followers() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         next(node for node in cluster.nodes.values() if node is not leader).crash()
@@ -211,7 +211,7 @@ def test_a_single_node_elects_itself_at_once() -> None:
     simulate(scenario, size=1)
 
 
-def test_a_node_whose_disk_is_not_listed_follows_and_counts_for_nothing() -> None:
+def test_unlisted_disk_replicates_but_does_not_count_for_quorum() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster["n3"].crash()
         cluster["n3"].incarnation = 4711
@@ -233,7 +233,7 @@ def test_a_node_whose_disk_is_not_listed_follows_and_counts_for_nothing() -> Non
 # ---------------------------------------------------------------------- wall clocks
 
 
-def test_a_node_with_a_bad_clock_lets_the_others_stand_first() -> None:
+def test_node_with_a_skewed_clock_campaigns_last() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         off, good = (node for node in cluster.nodes.values() if node is not leader)
@@ -253,7 +253,7 @@ def test_a_node_with_a_bad_clock_lets_the_others_stand_first() -> None:
 # ---------------------------------------------------------------------- transfer, at the target
 
 
-def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> None:
+def test_timeout_now_is_accepted_once_and_only_from_the_current_leader() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         for sender, frame in [
@@ -270,7 +270,7 @@ def test_only_the_leader_of_the_term_can_ask_for_an_election_and_only_once() -> 
     alone(scenario)
 
 
-def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_once_it_has() -> None:
+def test_transfer_target_campaigns_after_applying_committed_entries() -> None:
     """Under load, the request usually arrives with a new commit index. Dropping it would abort the transfer."""
 
     async def scenario(node: SingleNode) -> None:
@@ -286,7 +286,7 @@ def test_who_is_asked_to_lead_before_it_has_applied_what_is_committed_stands_onc
     alone(scenario)
 
 
-def test_a_request_to_lead_is_forgotten_with_its_term() -> None:
+def test_pending_timeout_now_is_dropped_in_a_new_term() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command("x"))]))
         node.give("n2", node.append(3, (2, 3), [(3, command("y"))], commit=3, round=2))
@@ -299,7 +299,7 @@ def test_a_request_to_lead_is_forgotten_with_its_term() -> None:
     alone(scenario)
 
 
-def test_a_higher_term_in_an_answer_ends_a_candidacy() -> None:
+def test_higher_term_in_a_response_ends_a_candidacy() -> None:
     async def scenario(node: SingleNode) -> None:
         while not node.core.election._pre_vote_nonce:
             await asyncio.sleep(0.01)
@@ -315,7 +315,7 @@ def test_a_higher_term_in_an_answer_ends_a_candidacy() -> None:
     alone(scenario)
 
 
-def test_votes_that_come_late_make_a_leader_whom_its_own_next_attempt_does_not_unseat() -> None:
+def test_leader_elected_by_late_votes_ignores_its_pending_pre_vote() -> None:
     """The votes arrive after the candidate has started a new pre-vote, and the pre-vote responses arrive last.
 
     If the new leader campaigned again, its queued proposals would be both appended and resent, and so applied twice.

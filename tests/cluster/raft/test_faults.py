@@ -28,7 +28,7 @@ from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone
 # ---------------------------------------------------------------------- F1: nothing is ever synced
 
 
-def test_f1_an_acknowledgement_says_only_what_a_power_loss_leaves() -> None:
+def test_f1_acknowledges_only_durable_entries() -> None:
     async def scenario(node: SingleNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(3)]
         node.give("n2", node.append(3, (1, 1), entries))
@@ -56,7 +56,7 @@ def test_f1_a_vote_survives_a_power_loss() -> None:
     alone(scenario)
 
 
-def test_f1_one_sync_a_turn_however_much_arrived() -> None:
+def test_f1_syncs_once_per_iteration() -> None:
     async def scenario(node: SingleNode) -> None:
         before = node.disk.syncs
         for number in range(10):
@@ -69,7 +69,7 @@ def test_f1_one_sync_a_turn_however_much_arrived() -> None:
     alone(scenario)
 
 
-def test_f1_a_failed_sync_ends_the_node_before_anything_leaves() -> None:
+def test_f1_failed_sync_stops_the_node_before_it_responds() -> None:
     def broken() -> None:
         raise OSError("no space left on device")
 
@@ -83,7 +83,7 @@ def test_f1_a_failed_sync_ends_the_node_before_anything_leaves() -> None:
     alone(scenario, may_end=True)
 
 
-def test_f1_what_was_acknowledged_survives_the_loss_of_power_everywhere() -> None:
+def test_f1_acknowledged_writes_survive_power_loss_on_all_nodes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         for number in range(20):
@@ -101,7 +101,7 @@ def test_f1_what_was_acknowledged_survives_the_loss_of_power_everywhere() -> Non
 # ---------------------------------------------------------------------- F4: false success, late resets
 
 
-def test_f4_a_deposed_leader_reports_no_success_for_what_never_committed() -> None:
+def test_f4_deposed_leader_never_acknowledges_uncommitted_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         others = [node_id for node_id in cluster.ids if node_id != old.id]
@@ -123,7 +123,7 @@ def test_f4_a_deposed_leader_reports_no_success_for_what_never_committed() -> No
     simulate(scenario)
 
 
-def test_f4_a_late_refusal_below_match_is_ignored() -> None:
+def test_f4_stale_rejection_below_the_match_index_is_ignored() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         last = node.core.state.last_index
@@ -165,7 +165,7 @@ def test_f4_a_snapshot_drops_no_acknowledged_tail(snapshot: dict[str, Any]) -> N
 # ---------------------------------------------------------------------- F5: any append-entries truncates what follows
 
 
-def test_f5_a_late_frame_cuts_nothing_off() -> None:
+def test_f5_late_append_does_not_truncate_the_log() -> None:
     async def scenario(node: SingleNode) -> None:
         entries = [(3, command(f"o{number}")) for number in range(9)]
         await node.tell("n2", node.append(3, (1, 1), entries, round=5))
@@ -179,7 +179,7 @@ def test_f5_a_late_frame_cuts_nothing_off() -> None:
     alone(scenario)
 
 
-def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
+def test_f5_conflicting_entries_are_replaced() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=4))
         refused = await node.answer("n3", node.append(5, (12, 5), []), AppendResponse)
@@ -193,7 +193,7 @@ def test_f5_a_real_conflict_is_cut_off_and_replaced() -> None:
     alone(scenario)
 
 
-def test_f5_a_conflict_with_what_is_committed_ends_the_node() -> None:
+def test_f5_conflict_with_a_committed_entry_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=8))
         assert await node.tell("n3", node.append(5, (4, 3), [(5, command("x"))])) == []
@@ -221,7 +221,7 @@ def test_f5_an_acknowledged_write_survives_late_frames_of_a_replaced_connection(
 # ---------------------------------------------------------------------- F6: responses carry no term, votes no voter
 
 
-def test_f6_a_lower_term_is_answered_with_the_own_one() -> None:
+def test_f6_response_to_a_stale_term_carries_the_current_term() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(9, (1, 1), []))
         answer = await node.answer("n3", node.append(4, (1, 1), []), AppendResponse)
@@ -246,7 +246,7 @@ def test_f6_a_leader_that_sees_a_higher_term_steps_down() -> None:
     alone(scenario)
 
 
-def test_f6_one_voter_is_one_vote_and_an_unlisted_disk_none() -> None:
+def test_f6_duplicate_votes_and_unlisted_disks_do_not_count() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         """One of five nodes responds for all, with duplicates and with another incarnation."""
         node = cluster["n1"]
@@ -298,7 +298,7 @@ def test_f6_an_acknowledgement_of_an_earlier_term_or_an_unlisted_disk_commits_no
     alone(scenario)
 
 
-def test_f6_a_node_with_a_higher_term_comes_back_in() -> None:
+def test_f6_node_with_a_higher_term_rejoins() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         late = next(node for node in cluster.nodes.values() if not node.core.is_active_leader())
@@ -333,7 +333,7 @@ async def _dies_and_recovers(cluster: SimulatedCluster, leader: SimulatedNode) -
     cluster.check_log()
 
 
-def test_f7_an_exception_out_of_apply_ends_the_node_and_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_f7_exception_in_apply_stops_the_node_without_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         tries = 0
@@ -356,7 +356,7 @@ def test_f7_an_exception_out_of_apply_ends_the_node_and_is_not_retried(monkeypat
     simulate(scenario)
 
 
-def test_f7_an_exception_out_of_a_subscriber_ends_the_node_and_nothing_is_applied_twice() -> None:
+def test_f7_exception_in_a_subscriber_stops_the_node_without_applying_twice() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
 
@@ -374,7 +374,7 @@ def test_f7_an_exception_out_of_a_subscriber_ends_the_node_and_nothing_is_applie
 # ---------------------------------------------------------------------- F8: command ids are positions in a sorted list
 
 
-def test_f8_the_log_has_one_command_type_of_ours_and_an_unknown_one_ends_the_node() -> None:
+def test_f8_unknown_command_type_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         entries = [(3, bytes((NO_OP,))), (3, command("x"))]
         await node.tell("n2", node.append(3, (1, 1), entries, commit=3))
@@ -395,7 +395,7 @@ async def propose(node: SingleNode, seconds: float) -> Outcome:
     return await node.replica.propose(SimulatedCluster.operation(b"x"), urgent=False, deadline=deadline)
 
 
-def test_f11_every_call_ends_by_its_deadline_whatever_happens() -> None:
+def test_f11_calls_on_an_isolated_leader_end_by_their_deadline() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         cluster.network.isolate(old.id)
@@ -412,7 +412,7 @@ def test_f11_every_call_ends_by_its_deadline_whatever_happens() -> None:
     simulate(scenario)
 
 
-def test_f11_a_call_that_waits_over_a_change_of_leader_is_settled_by_it() -> None:
+def test_f11_pending_writes_complete_after_a_leader_change() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         others = [node_id for node_id in cluster.ids if node_id != old.id]
@@ -427,7 +427,7 @@ def test_f11_a_call_that_waits_over_a_change_of_leader_is_settled_by_it() -> Non
     simulate(scenario)
 
 
-def test_f11_the_library_s_own_queue_and_forwarding_are_closed() -> None:
+def test_f11_library_queue_and_forwarding_are_disabled() -> None:
     async def scenario(node: SingleNode) -> None:
         raft = node.core.state._raft
         with pytest.raises(RuntimeError):
@@ -444,7 +444,7 @@ def test_f11_the_library_s_own_queue_and_forwarding_are_closed() -> None:
 # ---------------------------------------------------------------------- F12: reads are local
 
 
-def test_f12_a_leader_that_was_cut_off_answers_no_read() -> None:
+def test_f12_isolated_leader_serves_no_reads() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         others = [node_id for node_id in cluster.ids if node_id != old.id]
@@ -465,7 +465,7 @@ def test_f12_a_leader_that_was_cut_off_answers_no_read() -> None:
     simulate(scenario)
 
 
-def test_f12_a_new_leader_answers_no_read_before_its_own_entry_is_applied() -> None:
+def test_f12_new_leader_serves_reads_only_after_applying_its_no_op() -> None:
     async def behind(node: SingleNode) -> None:
         engine = node.core.state
         await node.tell("n3", node.append(4, (1, 1), [(4, command("committed, as far as n3 knew"))], commit=1))
@@ -489,7 +489,7 @@ def test_f12_a_new_leader_answers_no_read_before_its_own_entry_is_applied() -> N
     alone(behind)
 
 
-def test_f12_reads_of_one_moment_share_a_round() -> None:
+def test_f12_concurrent_reads_share_a_round() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         follower = next(node for node in cluster.nodes.values() if node is not leader)

@@ -10,7 +10,7 @@ from runstate_cluster.raft.messages import AppendResponse
 from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
-def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> None:
+def test_commit_index_covers_only_verified_entries_and_never_decreases() -> None:
     async def scenario(node: SingleNode) -> None:
         engine = node.core.state
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=1))
@@ -24,7 +24,7 @@ def test_the_commit_index_rises_to_what_the_frame_proved_and_never_falls() -> No
     alone(scenario)
 
 
-def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> None:
+def test_response_to_a_stale_term_does_not_echo_its_round() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(5, (1, 1), []))
         answer = await node.answer("n3", node.append(4, (1, 1), [], round=1000), AppendResponse)
@@ -33,7 +33,7 @@ def test_the_answer_to_an_earlier_term_counts_for_no_round_of_a_later_one() -> N
     alone(scenario)
 
 
-def test_a_frame_before_the_first_entry_agrees_and_proves_nothing() -> None:
+def test_append_before_the_first_entry_matches_but_commits_nothing() -> None:
     async def scenario(node: SingleNode) -> None:
         answer = await node.answer("n2", node.append(3, (0, 0), [], commit=9), AppendResponse)
         assert (answer.success, answer.match_index) == (True, 0)
@@ -42,7 +42,7 @@ def test_a_frame_before_the_first_entry_agrees_and_proves_nothing() -> None:
     alone(scenario)
 
 
-def test_a_quiet_frame_is_answered_only_when_it_does_not_fit() -> None:
+def test_quiet_append_gets_a_response_only_on_mismatch() -> None:
     async def scenario(node: SingleNode) -> None:
         def quiet(previous: tuple[int, int]) -> dict[str, object]:
             frame = node.append(3, previous, [], commit=2)
@@ -62,7 +62,7 @@ def _dict(frame: object) -> dict[str, object]:
     return messages.encode(frame)  # type: ignore[arg-type]
 
 
-def test_two_leaders_of_one_term_end_the_node() -> None:
+def test_two_leaders_in_one_term_stop_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), []))
         await node.tell("n3", node.append(3, (1, 1), []))
@@ -71,7 +71,7 @@ def test_two_leaders_of_one_term_end_the_node() -> None:
     alone(scenario, may_end=True)
 
 
-def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
+def test_mismatch_at_a_committed_entry_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)], commit=8))
         await node.tell("n3", node.append(4, (6, 2), []))
@@ -80,7 +80,7 @@ def test_a_leader_that_differs_in_what_is_committed_ends_the_node() -> None:
     alone(scenario, may_end=True)
 
 
-def test_a_log_that_got_shorter_than_what_was_acknowledged_ends_the_node() -> None:
+def test_losing_acknowledged_entries_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(3, (1, 1), [(3, command(f"o{n}")) for n in range(9)]))
         node.wal.deleteEntriesFrom(7)
@@ -110,7 +110,7 @@ STRAYS = [3, 5]  # terms whose leaders committed nothing
     strays=st.lists(st.sampled_from(STRAYS), max_size=6).map(sorted),
     given_frames=st.lists(st.builds(_Frame, st.integers(1, 10), st.integers(0, 9), st.integers(1, 10)), max_size=12),
 )
-def test_whatever_arrives_in_whatever_order_the_log_becomes_the_leaders(
+def test_log_converges_to_the_leaders_in_any_message_order(
     held: int, strays: list[int], given_frames: list[_Frame]
 ) -> None:
     """The node has some of the leader's log, then entries that were never committed. All frames are of term 7."""
@@ -145,7 +145,7 @@ def test_whatever_arrives_in_whatever_order_the_log_becomes_the_leaders(
 
 
 @pytest.mark.parametrize("lease_now_ms", [5_000])
-def test_clocks_are_heard(lease_now_ms: int) -> None:
+def test_follower_takes_lease_time_from_heartbeats(lease_now_ms: int) -> None:
     async def scenario(node: SingleNode) -> None:
         frame = {**_dict(node.append(3, (1, 1), [])), "lease_now_ms": lease_now_ms}
         await node.tell("n2", frame)

@@ -7,7 +7,7 @@ from tests.simulation.harness.cluster import ELECTION_TIMEOUT_MS, SimulatedClust
 from tests.simulation.harness.single_node import SingleNode, alone
 
 
-def test_a_leader_that_stops_hands_over_first() -> None:
+def test_stopping_leader_transfers_leadership_first() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(10):
             leader = await cluster.elected()
@@ -28,7 +28,7 @@ def test_a_leader_that_stops_hands_over_first() -> None:
     simulate(scenario)
 
 
-def test_writes_at_the_leader_itself_survive_its_stop() -> None:
+def test_pending_writes_on_the_leader_complete_when_it_stops() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         writes = [asyncio.ensure_future(cluster.write(leader.id, b"%d" % number)) for number in range(2000)]
@@ -42,7 +42,7 @@ def test_writes_at_the_leader_itself_survive_its_stop() -> None:
     simulate(scenario)
 
 
-def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> None:
+def test_writes_pause_during_a_transfer_and_resume_when_it_aborts() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         ended: list[bool] = []
@@ -70,7 +70,7 @@ def test_requests_wait_while_it_is_under_way_and_go_on_when_it_is_undone() -> No
     alone(scenario)
 
 
-def test_the_target_is_asked_once_it_has_everything() -> None:
+def test_timeout_now_is_sent_only_after_the_target_catches_up() -> None:
     """F10: a transfer neither overrides stickiness nor waits for its target to catch up."""
 
     async def scenario(node: SingleNode) -> None:
@@ -90,7 +90,7 @@ def test_the_target_is_asked_once_it_has_everything() -> None:
     alone(scenario)
 
 
-def test_there_is_nobody_to_hand_over_to() -> None:
+def test_transfer_needs_leadership_and_a_responsive_follower() -> None:
     async def scenario(node: SingleNode) -> None:
         assert not node.core.transfer.begin(node.loop.now, lambda _: None)
         await node.lead()
@@ -100,7 +100,7 @@ def test_there_is_nobody_to_hand_over_to() -> None:
     alone(scenario)
 
 
-def test_a_target_that_is_gone_is_not_waited_for() -> None:
+def test_transfer_aborts_when_the_target_disconnects() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         ended: list[bool] = []

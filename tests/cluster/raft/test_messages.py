@@ -61,7 +61,7 @@ EXAMPLES: list[AnyFrame] = [
 
 
 @pytest.mark.parametrize("frame", EXAMPLES, ids=lambda frame: type(frame).__name__)
-def test_a_frame_survives_the_wire(frame: AnyFrame) -> None:
+def test_frames_round_trip(frame: AnyFrame) -> None:
     wire = msgspec.msgpack.encode(messages.encode(frame))
     assert messages.decode(msgspec.msgpack.decode(wire)) == frame
 
@@ -82,11 +82,11 @@ def test_every_frame_has_an_example() -> None:
         {"type": "append_entries", "term": 1, "commit_index": 1, "entries": [], "prevLogIdx": 1, "prevLogTerm": 1},
     ],
 )
-def test_what_is_malformed_is_refused(message: dict[str, Any]) -> None:
+def test_rejects_malformed_frames(message: dict[str, Any]) -> None:
     with pytest.raises(MalformedFrame):
         messages.decode(message)
 
 
-def test_only_what_promises_nothing_may_leave_before_the_sync() -> None:
+def test_only_appends_and_pre_votes_may_be_sent_before_the_sync() -> None:
     unbound = {messages.encode(frame)["type"] for frame in EXAMPLES} & messages.SENT_BEFORE_SYNC
     assert unbound == {"append_entries", "pre_vote", "pre_vote_answer"}

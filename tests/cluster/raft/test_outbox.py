@@ -12,7 +12,7 @@ def acknowledgement(term: int, match_index: int, round: int = 1, success: bool =
     return AppendResponse(term, round, 1, success, match_index, 0, match_index, 0)
 
 
-def test_the_last_acknowledgement_of_a_turn_stands_for_those_before() -> None:
+def test_consecutive_acknowledgements_are_coalesced() -> None:
     async def scenario(node: SingleNode) -> None:
         outbox = node.core.outbox
         refusal = acknowledgement(1, 0, round=2, success=False)
@@ -32,7 +32,7 @@ def test_the_last_acknowledgement_of_a_turn_stands_for_those_before() -> None:
     alone(scenario)
 
 
-def test_a_heartbeat_behind_the_end_of_an_install_takes_nothing_back() -> None:
+def test_coalescing_keeps_the_highest_match_index() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(1, (1, 1), [(1, command("x"))] * 4))
         node.take()
@@ -46,7 +46,7 @@ def test_a_heartbeat_behind_the_end_of_an_install_takes_nothing_back() -> None:
     alone(scenario)
 
 
-def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
+def test_drops_votes_and_acknowledgements_of_a_past_term() -> None:
     async def scenario(node: SingleNode) -> None:
         node.core.outbox.put("n2", acknowledgement(1, 1))
         node.core.outbox.put("n3", Vote(1, True, 1, 0))
@@ -62,7 +62,9 @@ def test_a_promise_of_a_term_that_has_passed_is_dropped() -> None:
     ("to", "frame"),
     [("n2", acknowledgement(1, 2)), ("n2", Vote(1, True, 1, 0)), ("n2", RequestVote(1, 1, 1, 1, 0))],
 )
-def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: AppendResponse | Vote | RequestVote) -> None:
+def test_sending_a_non_durable_vote_or_acknowledgement_is_fatal(
+    to: str, frame: AppendResponse | Vote | RequestVote
+) -> None:
     async def scenario(node: SingleNode) -> None:
         node.core.outbox.put(to, frame)
         with pytest.raises(InvariantViolation, match="more than is durable"):
@@ -71,7 +73,7 @@ def test_a_promise_that_is_not_durable_ends_the_node(to: str, frame: AppendRespo
     alone(scenario)
 
 
-def test_the_barrier_stands_before_whoever_sends() -> None:
+def test_sync_barrier_checks_every_outgoing_message() -> None:
     async def scenario(node: SingleNode) -> None:
         engine = node.core.state
         engine.wal.add(command("x"), 2, 1)

@@ -44,7 +44,7 @@ async def refused(node: SingleNode, frame: Propose) -> list[ProposalRejection]:
     return [sent for _, sent in await node.tell("n3", frame) if isinstance(sent, ProposalRejection)]
 
 
-def test_all_that_waits_in_one_turn_is_one_entry_and_urgent_operations_come_first() -> None:
+def test_batches_an_iteration_into_one_entry_with_urgent_operations_first() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         operations = [(number, number % 3 == 2, named(str(number))) for number in range(9)]
@@ -82,7 +82,7 @@ def test_entries_are_bounded_and_a_large_operation_goes_alone() -> None:
     alone(scenario)
 
 
-def test_two_entries_are_in_flight_and_the_next_waits_for_a_commit() -> None:
+def test_at_most_two_entries_are_in_flight() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         for number in range(5):
@@ -95,7 +95,7 @@ def test_two_entries_are_in_flight_and_the_next_waits_for_a_commit() -> None:
     alone(scenario)
 
 
-def test_an_operation_that_is_sent_again_is_appended_once() -> None:
+def test_resent_operation_is_appended_once() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         await node.tell("n3", proposal(term, (0, False, named("a")), (1, False, named("b"))))
@@ -115,7 +115,7 @@ def test_an_operation_that_is_sent_again_is_appended_once() -> None:
     alone(scenario)
 
 
-def test_what_is_refused_for_want_of_room_stays_refused_when_it_is_sent_again() -> None:
+def test_queue_full_rejection_also_applies_to_a_resent_copy() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
@@ -136,7 +136,7 @@ def test_what_is_refused_for_want_of_room_stays_refused_when_it_is_sent_again() 
     alone(scenario)
 
 
-def test_whoever_does_not_lead_that_term_refuses_all_of_it() -> None:
+def test_rejects_proposals_unless_it_leads_their_term() -> None:
     async def scenario(node: SingleNode) -> None:
         (frame,) = await refused(node, proposal(1, (3, False, named("a")), (4, True, named("b"))))
         assert (frame.sequences, frame.reason, frame.session) == ([3, 4], NOT_LEADER, 5)
@@ -148,7 +148,7 @@ def test_whoever_does_not_lead_that_term_refuses_all_of_it() -> None:
     alone(scenario)
 
 
-def test_what_waits_when_leadership_ends_is_given_back_and_never_appended() -> None:
+def test_queued_operations_are_rejected_on_step_down() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
@@ -171,14 +171,14 @@ def test_what_waits_when_leadership_ends_is_given_back_and_never_appended() -> N
 
 
 @pytest.mark.parametrize(("urgent", "fits"), [(False, 6), (True, 9)])
-def test_a_third_of_the_room_is_kept_for_what_is_urgent(urgent: bool, fits: int) -> None:
+def test_third_of_the_capacity_is_reserved_for_urgent_operations(urgent: bool, fits: int) -> None:
     room = Capacity(9, 1000)
     assert [room.try_add(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
     room = Capacity(1000, 9)
     assert [room.try_add(1, urgent) for _ in range(10)] == [number < fits for number in range(10)]
 
 
-def test_an_empty_room_takes_what_is_larger_than_itself() -> None:
+def test_empty_queue_accepts_an_oversized_operation() -> None:
     room = Capacity(9, 9)
     assert room.try_add(100, False)
     assert not room.try_add(1, True)
@@ -187,7 +187,7 @@ def test_an_empty_room_takes_what_is_larger_than_itself() -> None:
     assert (room.operations, room.bytes) == (1, 1)
 
 
-def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_taken() -> None:
+def test_low_disk_space_rejects_all_but_urgent_operations() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.exhausted = "the disk is full"
@@ -203,7 +203,7 @@ def test_without_disk_space_new_operations_are_refused_for_good_and_urgent_ones_
     alone(scenario)
 
 
-def test_a_copy_of_what_was_taken_is_not_refused_for_want_of_disk_space() -> None:
+def test_low_disk_space_does_not_reject_a_copy_of_an_accepted_operation() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         frame = proposal(term, (0, False, named("taken")))

@@ -40,7 +40,7 @@ def entry_of(node: SingleNode, sequence: int, wall_now_ms: int = 1) -> bytes:
     return b"\x20" + encode_entry(0, wall_now_ms, bytes(16), [OPERATION], origins)
 
 
-def test_what_waits_in_one_turn_goes_in_one_frame_and_its_own_apply_settles_it() -> None:
+def test_proposals_are_batched_and_complete_on_local_apply() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = [propose(node) for _ in range(3)]
@@ -57,7 +57,7 @@ def test_what_waits_in_one_turn_goes_in_one_frame_and_its_own_apply_settles_it()
     alone(scenario)
 
 
-def test_without_a_leader_it_waits_and_is_definitely_not_applied_at_its_deadline() -> None:
+def test_timeout_without_a_leader_raises_unavailable() -> None:
     async def scenario(node: SingleNode) -> None:
         waiting = propose(node, 2.0)
         begun = node.loop.now
@@ -68,7 +68,7 @@ def test_without_a_leader_it_waits_and_is_definitely_not_applied_at_its_deadline
     alone(scenario)
 
 
-def test_what_was_sent_may_yet_be_applied_after_its_deadline() -> None:
+def test_timeout_after_sending_raises_outcome_unknown() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         with pytest.raises(OutcomeUnknown):
@@ -77,7 +77,7 @@ def test_what_was_sent_may_yet_be_applied_after_its_deadline() -> None:
     alone(scenario)
 
 
-def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
+def test_proposal_is_resent_after_an_entry_of_a_later_term_is_applied() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
@@ -99,7 +99,7 @@ def test_an_entry_of_a_later_term_tells_that_it_was_not_applied() -> None:
     alone(scenario)
 
 
-def test_an_entry_of_the_old_term_that_the_new_leader_kept_settles_it() -> None:
+def test_proposal_completes_if_the_new_leader_kept_its_entry() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
@@ -111,7 +111,7 @@ def test_an_entry_of_the_old_term_that_the_new_leader_kept_settles_it() -> None:
     alone(scenario)
 
 
-def test_what_is_refused_waits_again_and_is_not_sent_to_the_same_leadership() -> None:
+def test_not_leader_rejection_waits_for_the_next_leader() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node, 1.0)
@@ -127,7 +127,7 @@ def test_what_is_refused_waits_again_and_is_not_sent_to_the_same_leadership() ->
     alone(scenario)
 
 
-def test_what_is_refused_for_want_of_room_is_tried_again_with_the_next_tick() -> None:
+def test_queue_full_rejection_is_retried_on_the_next_tick() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node)
@@ -142,7 +142,7 @@ def test_what_is_refused_for_want_of_room_is_tried_again_with_the_next_tick() ->
     alone(scenario)
 
 
-def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
+def test_reconnect_resends_pending_proposals_once_and_in_order() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = [propose(node) for _ in range(2)]
@@ -164,7 +164,7 @@ def test_after_a_reconnection_all_is_sent_again_in_order_and_once() -> None:
     alone(scenario)
 
 
-def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
+def test_rejection_of_a_resent_copy_leaves_the_proposal_pending() -> None:
     """The leader accepts the first copy, loses its leadership, and rejects the resent copy."""
 
     async def scenario(node: SingleNode) -> None:
@@ -184,7 +184,7 @@ def test_a_refusal_of_the_second_copy_says_nothing_of_the_first() -> None:
     alone(scenario)
 
 
-def test_refusals_for_another_process_or_an_older_tag_are_ignored() -> None:
+def test_ignores_rejections_for_another_session_term_or_sequence() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         waiting = propose(node, 0.3)
@@ -199,7 +199,7 @@ def test_refusals_for_another_process_or_an_older_tag_are_ignored() -> None:
     alone(scenario)
 
 
-def test_operations_of_an_earlier_life_settle_nobody() -> None:
+def test_entry_from_before_a_restart_completes_no_new_proposal() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         old = entry_of(node, 0)
@@ -215,7 +215,7 @@ def test_operations_of_an_earlier_life_settle_nobody() -> None:
     alone(scenario)
 
 
-def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
+def test_cancelled_proposal_is_not_sent() -> None:
     async def scenario(node: SingleNode) -> None:
         waiting = propose(node)
         await node.turn()
@@ -228,7 +228,7 @@ def test_a_caller_that_gave_up_is_not_sent_if_it_was_not_yet() -> None:
     alone(scenario)
 
 
-def test_at_the_leader_what_waits_past_its_deadline_is_taken_back() -> None:
+def test_expired_proposal_is_withdrawn_from_the_leaders_queue() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.core.proposal_queue.paused = True
@@ -250,7 +250,7 @@ def fill_the_leader(node: SingleNode, term: int) -> None:
     node.give("n3", Propose(term, 5, 0, usual))
 
 
-def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> None:
+def test_urgent_proposal_bypasses_a_full_queue_on_the_leader() -> None:
     async def scenario(node: SingleNode) -> None:
         fill_the_leader(node, await node.lead())
         usual = propose(node)
@@ -272,7 +272,7 @@ def test_at_the_leader_no_new_work_without_room_stands_before_a_renewal() -> Non
     alone(scenario)
 
 
-def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> None:
+def test_expired_proposals_are_withdrawn_in_one_batch() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
@@ -289,7 +289,7 @@ def test_many_that_expire_together_at_the_leader_are_taken_back_in_one_go() -> N
     alone(scenario)
 
 
-def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None:
+def test_pending_bytes_fit_the_connection_buffer_after_a_reconnect() -> None:
     """Sending all pending proposals at once would overflow the connection, which would be closed repeatedly."""
 
     async def scenario(node: SingleNode) -> None:
@@ -325,7 +325,7 @@ def test_what_is_on_its_way_fits_into_a_connection_also_after_it_broke() -> None
     alone(scenario)
 
 
-def test_what_is_held_is_bounded() -> None:
+def test_held_proposals_are_bounded() -> None:
     async def scenario(node: SingleNode) -> None:
         waiting = [propose(node) for _ in range(MAX_HELD_OPERATIONS)]
         await node.turn()
@@ -344,7 +344,7 @@ def test_what_is_held_is_bounded() -> None:
     alone(scenario)
 
 
-def test_the_largest_operations_pass_in_numbers() -> None:
+def test_many_maximum_size_operations_complete() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         big = bytes(MAX_OPERATION_BYTES - 200)
@@ -361,7 +361,7 @@ def test_the_largest_operations_pass_in_numbers() -> None:
     simulate(scenario)
 
 
-def test_a_write_is_visible_at_the_node_that_took_it() -> None:
+def test_write_is_applied_locally_before_it_returns() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         for number in range(30):
@@ -372,7 +372,7 @@ def test_a_write_is_visible_at_the_node_that_took_it() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_stops_tells_everybody_who_waits() -> None:
+def test_stopping_fails_all_waiting_proposals() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         sent = propose(node)
@@ -389,7 +389,7 @@ def test_a_node_that_stops_tells_everybody_who_waits() -> None:
     alone(scenario)
 
 
-def test_a_leader_killed_at_any_moment_leaves_no_caller_in_doubt_for_long() -> None:
+def test_writes_complete_exactly_once_across_leader_crashes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         sent = 0
 
@@ -420,7 +420,7 @@ def test_a_leader_killed_at_any_moment_leaves_no_caller_in_doubt_for_long() -> N
     simulate(scenario)
 
 
-def test_append_entries_leave_before_the_leaders_own_sync() -> None:
+def test_entries_are_sent_before_the_leaders_own_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         durable: list[int] = []

@@ -14,7 +14,7 @@ def test_only_listed_incarnations_count() -> None:
     assert not Quorum(lambda: MEMBERS, "n1", 9).self_is_voter
 
 
-def test_a_majority_is_a_set() -> None:
+def test_majority_counts_distinct_members() -> None:
     quorum = Quorum(lambda: MEMBERS, "n1", 1)
     assert quorum.size == 2
     assert quorum.is_majority(["n1", "n3"])
@@ -22,13 +22,13 @@ def test_a_majority_is_a_set() -> None:
     assert Quorum(lambda: {"n1": 1}, "n1", 1).is_majority(["n1"])
 
 
-def test_nobody_is_a_majority_before_genesis_is_applied() -> None:
+def test_no_majority_exists_before_genesis() -> None:
     quorum = Quorum(dict, "n1", 1)
     assert not quorum.is_majority(["n1", "n2", "n3"])
     assert quorum.reached_by_majority({"n1": 7}) == 0
 
 
-def test_what_a_majority_has_reached() -> None:
+def test_reached_by_majority_is_the_highest_value_on_a_quorum() -> None:
     quorum = Quorum(lambda: MEMBERS, "n1", 1)
     assert quorum.reached_by_majority({"n1": 9, "n2": 5, "n3": 7}) == 7
     assert quorum.reached_by_majority({"n1": 9, "n3": 3}) == 3
@@ -36,7 +36,7 @@ def test_what_a_majority_has_reached() -> None:
     assert quorum.reached_by_majority({"n1": 9, "n9": 9}) == 0
 
 
-def test_the_list_is_that_of_the_moment() -> None:
+def test_quorum_follows_the_current_member_list() -> None:
     members = dict(MEMBERS)
     quorum = Quorum(lambda: members, "n1", 1)
     members["n3"] = 33

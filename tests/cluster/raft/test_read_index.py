@@ -22,7 +22,7 @@ def questions(node: SingleNode, leader: str) -> list[int]:
     return [frame.number for to, frame in node.take() if to == leader and isinstance(frame, ReadIndex)]
 
 
-def test_a_leader_waits_for_a_round_that_left_after_the_question() -> None:
+def test_read_needs_a_round_started_after_the_request() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         asked_in = node.core.replication.round
@@ -39,7 +39,7 @@ def test_a_leader_waits_for_a_round_that_left_after_the_question() -> None:
     alone(scenario)
 
 
-def test_while_a_round_is_out_the_next_readers_gather_for_the_following() -> None:
+def test_reads_during_a_round_are_batched_into_the_next() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         first = read(node)
@@ -61,7 +61,7 @@ def test_while_a_round_is_out_the_next_readers_gather_for_the_following() -> Non
     alone(scenario)
 
 
-def test_a_follower_asks_once_a_turn_and_waits_until_it_has_applied_so_far() -> None:
+def test_follower_batches_reads_and_waits_to_apply_the_read_index() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node, commit=1)
         readers = [read(node) for _ in range(3)]
@@ -75,7 +75,7 @@ def test_a_follower_asks_once_a_turn_and_waits_until_it_has_applied_so_far() -> 
     alone(scenario)
 
 
-def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
+def test_request_is_resent_after_a_reconnect_timeout_or_leader_change() -> None:
     async def scenario(node: SingleNode) -> None:
         await follow(node)
         reading = read(node)
@@ -101,7 +101,7 @@ def test_the_next_leader_and_a_new_connection_are_asked_again() -> None:
     alone(scenario)
 
 
-def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
+def test_ignores_a_response_to_a_request_from_before_a_restart() -> None:
     """The leader held the old request until a quorum confirmed it, and a write may have completed since."""
 
     async def scenario(node: SingleNode) -> None:
@@ -123,7 +123,7 @@ def test_the_answer_to_a_process_that_has_ended_is_none_for_the_next() -> None:
     alone(scenario)
 
 
-def test_who_does_not_lead_sends_the_asker_on() -> None:
+def test_non_leader_rejects_read_index_requests() -> None:
     async def scenario(node: SingleNode) -> None:
         answer = await node.answer("n3", ReadIndex(1, 7), ReadIndexResponse)
         assert (answer.number, answer.index) == (7, 0)
@@ -146,7 +146,7 @@ def test_a_read_without_a_leader_ends_at_its_deadline() -> None:
     alone(scenario)
 
 
-def test_every_node_reads_what_was_written_before_through_any_other() -> None:
+def test_reads_on_every_node_see_earlier_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         for number in range(60):

@@ -23,7 +23,7 @@ def log_of(node: SingleNode, count: int, size: int) -> None:
         node.disk.records.append((command("x" * size), index, 1))
 
 
-def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
+def test_in_flight_bytes_to_a_silent_follower_are_bounded() -> None:
     async def scenario(node: SingleNode) -> None:
         log_of(node, 3000, 4000)
         await node.restart()
@@ -47,7 +47,7 @@ def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
     alone(scenario)
 
 
-def test_small_frames_are_bounded_by_their_number() -> None:
+def test_in_flight_frame_count_is_bounded() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.acknowledge("n3", node.core.state.last_index)
@@ -60,7 +60,7 @@ def test_small_frames_are_bounded_by_their_number() -> None:
     alone(scenario)
 
 
-def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> None:
+def test_probe_starts_at_the_hint_and_ignores_stale_rejections() -> None:
     async def scenario(node: SingleNode) -> None:
         log_of(node, 500, 10)
         await node.restart()
@@ -76,7 +76,7 @@ def test_a_follower_that_is_behind_is_found_in_a_few_probes_and_caught_up() -> N
     alone(scenario)
 
 
-def test_commit_needs_a_majority_and_the_own_disk() -> None:
+def test_commit_needs_a_majority_and_the_leaders_own_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         engine = node.core.state
@@ -92,7 +92,7 @@ def test_commit_needs_a_majority_and_the_own_disk() -> None:
     alone(scenario)
 
 
-def test_a_late_acknowledgement_takes_nothing_back() -> None:
+def test_late_acknowledgement_does_not_lower_the_match_index() -> None:
     """A follower's log is durable, so its highest acknowledgement holds for the rest of the term."""
 
     async def scenario(node: SingleNode) -> None:
@@ -110,7 +110,7 @@ def test_a_late_acknowledgement_takes_nothing_back() -> None:
     alone(scenario)
 
 
-def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term() -> None:
+def test_earlier_terms_commit_only_with_an_entry_of_the_current_term() -> None:
     async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
@@ -142,7 +142,7 @@ def test_entries_of_an_earlier_term_are_committed_only_with_one_of_the_own_term(
     alone(older_only)
 
 
-def test_a_follower_whose_disk_lost_what_it_acknowledged_is_refused_and_counts_no_more() -> None:
+def test_follower_that_lost_acknowledged_entries_is_expelled() -> None:
     async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
@@ -166,7 +166,7 @@ def test_a_follower_whose_disk_lost_what_it_acknowledged_is_refused_and_counts_n
     alone(scenario)
 
 
-def test_an_expelled_node_stops_and_says_why() -> None:
+def test_expelled_node_stops_and_cannot_restart() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
@@ -190,7 +190,7 @@ def test_an_expelled_node_stops_and_says_why() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_came_back_with_another_disk_starts_anew() -> None:
+def test_new_incarnation_resets_follower_progress() -> None:
     async def scenario(node: SingleNode) -> None:
         log_of(node, 5, 1)
         await node.restart()
@@ -217,7 +217,7 @@ def test_followers_learn_of_a_commit_at_once() -> None:
     simulate(scenario)
 
 
-def test_entries_in_flight_are_two_and_frames_may_be_lost_at_any_time() -> None:
+def test_write_burst_is_batched_with_two_entries_in_flight() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         deepest = 0

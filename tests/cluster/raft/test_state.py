@@ -39,21 +39,21 @@ REVIEWED = {
 }
 
 
-def test_the_library_is_the_one_that_was_reviewed() -> None:
+def test_installed_pysyncobj_is_the_reviewed_version() -> None:
     folder = Path(pysyncobj.__file__).parent
     found = {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in folder.glob("*.py")}
     assert found == REVIEWED
     assert not [path for path in folder.iterdir() if path.is_dir() and path.name != "__pycache__"]
 
 
-def test_a_restarted_node_believes_its_own_commit_index_as_far_as_its_log_goes() -> None:
+def test_stored_commit_index_is_clamped_to_the_log() -> None:
     assert make_engine(5, 3).commit_index == 3
     assert make_engine(5, 9).commit_index == 5
     assert make_engine(5, 0).commit_index == 1
     assert make_engine(5, 3).applied_index == 0
 
 
-def test_an_empty_journal_is_refused_and_no_entry_is_made_up() -> None:
+def test_rejects_an_empty_log() -> None:
     with pytest.raises(InvariantViolation, match="genesis"):
         make_engine(0)
 
@@ -118,12 +118,12 @@ def _forbidden() -> list[Callable[[RaftState], object]]:
 
 
 @pytest.mark.parametrize("step", _forbidden())
-def test_what_raft_forbids_is_refused(step: Callable[[RaftState], object]) -> None:
+def test_rejects_raft_invariant_violations(step: Callable[[RaftState], object]) -> None:
     with pytest.raises(InvariantViolation):
         step(make_engine(5, 3))
 
 
-def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
+def test_applying_resumes_after_the_snapshot_index() -> None:
     engine = make_engine(9, 3, applied_index=6)
     assert (engine.applied_index, engine.commit_index) == (6, 6)
     applied: list[int] = []
@@ -139,12 +139,12 @@ def test_a_node_goes_on_behind_the_entry_of_its_image() -> None:
     assert (engine.applied_index, engine.commit_index) == (9, 9)
 
 
-def test_an_image_of_an_entry_that_is_not_in_the_log_is_refused() -> None:
+def test_rejects_a_snapshot_index_outside_the_log() -> None:
     with pytest.raises(InvariantViolation, match="not in the log"):
         make_engine(5, 3, applied_index=6)
 
 
-def test_a_leadership_begins_with_an_entry_of_its_own_term() -> None:
+def test_new_leader_appends_a_no_op() -> None:
     engine = make_engine(5, 3)
     elect(engine)
     assert engine.role is Role.LEADER
@@ -154,7 +154,7 @@ def test_a_leadership_begins_with_an_entry_of_its_own_term() -> None:
     assert engine.append(b"entry") == 7
 
 
-def test_the_last_entry_that_is_not_applied_is_found_behind_no_ops() -> None:
+def test_last_entry_skips_no_ops() -> None:
     engine = make_engine(5, 3)
     elect(engine)
     assert engine.last_entry() == command("o5")[1:]

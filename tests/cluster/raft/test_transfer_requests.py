@@ -23,7 +23,7 @@ def followers(cluster: SimulatedCluster, leader: SimulatedNode) -> list[Simulate
 
 
 @pytest.mark.parametrize("through", ["the leader", "the target", "the third"])
-def test_the_named_member_leads_and_nothing_is_lost(through: str) -> None:
+def test_transfer_to_a_named_member_loses_no_writes(through: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(6):
             leader = await cluster.elected()
@@ -46,7 +46,7 @@ def test_the_named_member_leads_and_nothing_is_lost(through: str) -> None:
     simulate(scenario)
 
 
-def test_without_a_name_the_follower_that_is_furthest_leads() -> None:
+def test_default_target_is_the_most_up_to_date_follower() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         behind, further = followers(cluster, leader)
@@ -57,7 +57,7 @@ def test_without_a_name_the_follower_that_is_furthest_leads() -> None:
     simulate(scenario)
 
 
-def test_who_leads_already_stays() -> None:
+def test_transfer_to_the_current_leader_changes_nothing() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         term = leader.core.state.term
@@ -69,7 +69,7 @@ def test_who_leads_already_stays() -> None:
     simulate(scenario)
 
 
-def test_it_is_refused_at_once_where_it_cannot_be() -> None:
+def test_transfer_to_a_stopped_member_is_rejected_immediately() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         gone, other = followers(cluster, leader)
@@ -86,7 +86,7 @@ def test_it_is_refused_at_once_where_it_cannot_be() -> None:
     simulate(scenario)
 
 
-def test_a_cluster_of_one_has_nobody_to_hand_over_to() -> None:
+def test_single_node_cluster_rejects_a_transfer() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         with pytest.raises(TransferRejected, match="no other voter"):
@@ -95,7 +95,7 @@ def test_a_cluster_of_one_has_nobody_to_hand_over_to() -> None:
     simulate(scenario, size=1)
 
 
-def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
+def test_aborted_transfer_is_reported_and_writes_resume() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         target, other = followers(cluster, leader)
@@ -122,7 +122,7 @@ def test_one_that_is_undone_is_told_and_work_goes_on() -> None:
     simulate(scenario)
 
 
-def test_without_a_leader_a_wish_waits_for_one_until_its_deadline() -> None:
+def test_request_waits_for_a_leader_until_its_deadline() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         one, other = followers(cluster, leader)
@@ -141,7 +141,7 @@ def test_without_a_leader_a_wish_waits_for_one_until_its_deadline() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_stops_keeps_nobody_waiting() -> None:
+def test_stopping_fails_a_pending_request() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         one, other = followers(cluster, leader)
@@ -157,7 +157,7 @@ def test_a_node_that_stops_keeps_nobody_waiting() -> None:
     simulate(scenario)
 
 
-def test_the_leader_answers_only_where_it_comes_to_nothing() -> None:
+def test_leader_responds_only_to_failed_requests() -> None:
     async def scenario(node: SingleNode) -> None:
         frame = TransferRequest(1, 5, None)
         answer = await node.answer("n3", frame, TransferFailure)

@@ -12,7 +12,7 @@ from runstate_statemachine.schema.log_entry import Entry
 from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
-def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_responds_to_peers_between_apply_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(node: SingleNode) -> None:
         original, cost_s = Machine.apply, 0.004
 
@@ -38,7 +38,7 @@ def test_a_long_log_is_applied_in_slices_and_others_are_answered_between(monkeyp
     alone(scenario)
 
 
-def test_commands_are_applied_in_order_and_once_in_slices() -> None:
+def test_entries_are_applied_once_and_in_order() -> None:
     async def scenario(node: SingleNode) -> None:
         seen: list[int] = []
         node.replica.subscribe(lambda index, applied: seen.append(index))

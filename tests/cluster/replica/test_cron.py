@@ -45,11 +45,11 @@ def times(cron: str, zone: str, after: str, count: int) -> list[str]:
         ("0 0 13 * FRI", "2026-02-13T00:00+00:00", "2026-02-20T00:00+00:00"),  # either of the two days, as cron has it
     ],
 )
-def test_the_next_time_of_a_line(cron: str, after: str, expected: str) -> None:
+def test_next_firing_time(cron: str, after: str, expected: str) -> None:
     assert times(cron, "UTC", after, 1) == [expected]
 
 
-def test_a_zone_is_where_its_clocks_are() -> None:
+def test_expression_uses_the_zones_local_time() -> None:
     assert times("0 9 * * *", "Asia/Tokyo", "2026-01-01T00:00+00:00", 1) == ["2026-01-02T09:00+09:00"]
     assert times("0 9 * * *", "Asia/Kathmandu", "2026-01-01T00:00+00:00", 1) == ["2026-01-01T09:00+05:45"]
 
@@ -57,7 +57,7 @@ def test_a_zone_is_where_its_clocks_are() -> None:
 # ---------------------------------------------------------------------- a skipped hour
 
 
-def test_a_time_in_the_hour_that_is_left_out_comes_as_soon_as_it_is_over() -> None:
+def test_time_in_a_skipped_hour_fires_when_it_ends() -> None:
     assert times("30 2 * * *", NEW_YORK, "2026-03-07T00:00-05:00", 3) == [
         "2026-03-07T02:30-05:00",
         "2026-03-08T03:00-04:00",
@@ -65,14 +65,14 @@ def test_a_time_in_the_hour_that_is_left_out_comes_as_soon_as_it_is_over() -> No
     ]
 
 
-def test_all_times_in_the_hour_that_is_left_out_are_one() -> None:
+def test_several_times_in_a_skipped_hour_fire_once() -> None:
     assert times("0,20,40 2 * * *", NEW_YORK, "2026-03-08T00:00-05:00", 2) == [
         "2026-03-08T03:00-04:00",
         "2026-03-09T02:00-04:00",
     ]
 
 
-def test_every_so_many_minutes_go_on_over_the_hour_that_is_left_out() -> None:
+def test_interval_continues_across_a_skipped_hour() -> None:
     assert times("*/30 * * * *", NEW_YORK, "2026-03-08T01:00-05:00", 4) == [
         "2026-03-08T01:30-05:00",
         "2026-03-08T03:00-04:00",
@@ -81,7 +81,7 @@ def test_every_so_many_minutes_go_on_over_the_hour_that_is_left_out() -> None:
     ]
 
 
-def test_a_midnight_that_is_left_out() -> None:
+def test_skipped_midnight_fires_at_one() -> None:
     assert times("0 0 * * *", "Africa/Cairo", "2026-04-23T00:00+02:00", 2) == [
         "2026-04-24T01:00+03:00",
         "2026-04-25T00:00+03:00",
@@ -91,7 +91,7 @@ def test_a_midnight_that_is_left_out() -> None:
 # ---------------------------------------------------------------------- a repeated hour
 
 
-def test_a_time_in_the_hour_that_comes_twice_comes_once() -> None:
+def test_fixed_time_in_an_ambiguous_hour_fires_once() -> None:
     assert times("30 1 * * *", NEW_YORK, "2026-10-31T00:00-04:00", 3) == [
         "2026-10-31T01:30-04:00",
         "2026-11-01T01:30-04:00",
@@ -99,7 +99,7 @@ def test_a_time_in_the_hour_that_comes_twice_comes_once() -> None:
     ]
 
 
-def test_every_so_many_minutes_go_on_through_the_hour_that_comes_twice() -> None:
+def test_interval_continues_through_an_ambiguous_hour() -> None:
     assert times("*/30 * * * *", NEW_YORK, "2026-11-01T00:30-04:00", 5) == [
         "2026-11-01T01:00-04:00",
         "2026-11-01T01:30-04:00",
@@ -111,7 +111,7 @@ def test_every_so_many_minutes_go_on_through_the_hour_that_comes_twice() -> None
 
 @pytest.mark.parametrize("minute", range(0, 60, 7))
 @pytest.mark.parametrize("cron", ["30 1 * * *", "0-59 1 * * *", "59 1 * * *"])
-def test_in_the_hour_that_comes_twice_no_time_is_one_that_has_passed(cron: str, minute: int) -> None:
+def test_fixed_time_does_not_fire_in_the_second_pass_of_an_ambiguous_hour(cron: str, minute: int) -> None:
     after = f"2026-11-01T01:{minute:02}-05:00"
     (found,) = times(cron, NEW_YORK, after, 1)
     assert found.startswith("2026-11-02T01:")
@@ -123,7 +123,7 @@ def test_in_the_hour_that_comes_twice_no_time_is_one_that_has_passed(cron: str, 
     minute=st.integers(0, 2 * 366 * 24 * 60),
     cron=st.sampled_from(("* * * * *", "*/7 * * * *", "30 2 * * *", "0 0,1,2,3 * * *", "15 1 1 * *", "5 0-3 * * SUN")),
 )
-def test_a_time_lies_behind_and_none_lies_between(zone: str, minute: int, cron: str) -> None:
+def test_next_time_is_the_earliest_future_match(zone: str, minute: int, cron: str) -> None:
     """Every earlier instant gives the same next time, so the result does not depend on when a leader computes it."""
     after_ms = NOW_MS + minute * 60_000
     found = next_ms(cron, zone, after_ms)
@@ -161,7 +161,7 @@ def test_a_time_lies_behind_and_none_lies_between(zone: str, minute: int, cron: 
         ("0 0 */20 * 1L", "fifty years"),
     ],
 )
-def test_a_line_that_cannot_be_used(cron: str, why: str) -> None:
+def test_rejects_an_invalid_expression(cron: str, why: str) -> None:
     with pytest.raises(CronError, match=why) as caught:
         validate(cron, "UTC", NOW_MS)
     assert caught.value.field == "cron"
@@ -172,7 +172,7 @@ def test_a_line_that_cannot_be_used(cron: str, why: str) -> None:
     "zone",
     ["", "Europe", "europe/berlin", "Mars/Olympus", "../../etc/passwd", "/etc/localtime", "a\0b", "ü", "right/UTC"],
 )
-def test_a_time_zone_that_is_none(zone: str) -> None:
+def test_rejects_an_invalid_time_zone(zone: str) -> None:
     with pytest.raises(CronError) as caught:
         validate("* * * * *", zone, NOW_MS)
     assert caught.value.field == "timeZone"
@@ -180,7 +180,7 @@ def test_a_time_zone_that_is_none(zone: str) -> None:
 
 @settings(max_examples=2_000, deadline=None)
 @given(st.text(alphabet="0123456789*/,-#LW ", max_size=40) | st.text(max_size=40))
-def test_whatever_a_line_is_it_is_told_by_name_or_has_a_time(cron: str) -> None:
+def test_any_text_gives_a_future_time_or_a_cron_error(cron: str) -> None:
     found = None
     with suppress(CronError):
         found = next_ms(cron, NEW_YORK, NOW_MS)
@@ -192,6 +192,6 @@ def test_every_zone_of_the_database_can_be_used() -> None:
         assert next_ms("30 2 * * *", zone, NOW_MS) is not None, zone
 
 
-def test_behind_the_last_year_there_is_no_time() -> None:
+def test_no_firing_time_after_year_9999() -> None:
     last = datetime(9999, 12, 31, 23, 58, tzinfo=UTC)
     assert next_ms("0 0 * * *", "UTC", int(last.timestamp() * 1000)) is None

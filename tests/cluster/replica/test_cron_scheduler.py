@@ -83,7 +83,7 @@ class Clockwork:
         self.cluster.check_log()
 
 
-def test_each_minute_fires_once_and_at_once() -> None:
+def test_fires_once_per_minute_without_delay() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -97,7 +97,7 @@ def test_each_minute_fires_once_and_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
+def test_skip_policy_fires_again_only_after_an_ack() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -120,7 +120,7 @@ def test_skip_goes_on_with_each_ack_and_rests_without() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 3))
-def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_next_one(seed: int) -> None:
+def test_next_leader_schedules_a_timer_after_a_crash(seed: int) -> None:
     """The leader has computed the next time, but its entry is either on no disk or uncommitted on a follower."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -155,7 +155,7 @@ def test_a_leader_that_dies_between_a_firing_and_the_next_time_leaves_it_to_the_
 
 
 @pytest.mark.slow
-def test_a_leader_that_hands_over_and_one_that_leads_again_say_nothing_twice() -> None:
+def test_leadership_transfers_do_not_duplicate_firings() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -171,7 +171,7 @@ def test_a_leader_that_hands_over_and_one_that_leads_again_say_nothing_twice() -
     simulate(scenario)
 
 
-def test_an_hour_without_a_cluster_is_caught_up_or_skipped() -> None:
+def test_hour_long_outage_is_caught_up_or_skipped() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -197,7 +197,7 @@ def test_an_hour_without_a_cluster_is_caught_up_or_skipped() -> None:
     simulate(scenario)
 
 
-def test_a_node_that_gets_an_image_knows_what_is_asked_and_can_lead_on() -> None:
+def test_timers_continue_after_a_snapshot_install() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -236,7 +236,7 @@ def test_a_node_that_gets_an_image_knows_what_is_asked_and_can_lead_on() -> None
     simulate(scenario, limits=EARLY)
 
 
-def test_many_that_ask_at_once_are_told_in_bounded_entries() -> None:
+def test_many_timers_are_scheduled_in_bounded_entries() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -257,7 +257,7 @@ def test_many_that_ask_at_once_are_told_in_bounded_entries() -> None:
     simulate(scenario)
 
 
-def test_a_line_without_a_further_time_ends_its_timer() -> None:
+def test_timer_without_a_next_time_is_cancelled() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
@@ -271,7 +271,7 @@ def test_a_line_without_a_further_time_ends_its_timer() -> None:
 
 
 @pytest.mark.slow
-def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked_at_again(
+def test_unparsable_expression_is_retried_without_blocking_other_timers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The timer was created through a node with another release or other time zone data."""
@@ -300,7 +300,7 @@ def test_a_line_that_the_leader_cannot_read_keeps_no_other_waiting_and_is_looked
     simulate(scenario)
 
 
-def test_nothing_is_said_before_the_firing_is_committed_nor_twice_meanwhile() -> None:
+def test_next_time_is_proposed_once_after_the_firing_commits() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
 

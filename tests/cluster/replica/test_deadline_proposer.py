@@ -37,7 +37,7 @@ class Due:
         monkeypatch.setattr(Machine, "is_due", lambda m, lease_ms, _: m.due_lease_ms in range(lease_ms + 1))
 
 
-def test_due_work_is_proposed_at_its_time_with_no_client_asking(monkeypatch: Any) -> None:
+def test_idle_leader_proposes_an_entry_at_the_deadline(monkeypatch: Any) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         led_at = leader.core.election._led_since
@@ -55,7 +55,7 @@ def test_due_work_is_proposed_at_its_time_with_no_client_asking(monkeypatch: Any
     simulate(scenario)
 
 
-def test_what_is_left_is_proposed_at_once_one_entry_after_the_other(monkeypatch: Any) -> None:
+def test_remaining_due_work_is_proposed_without_delay(monkeypatch: Any) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         Due(monkeypatch, 3000, 100, 10)
@@ -69,7 +69,7 @@ def test_what_is_left_is_proposed_at_once_one_entry_after_the_other(monkeypatch:
     simulate(scenario)
 
 
-def test_work_that_makes_no_progress_is_tried_with_a_growing_pause(monkeypatch: Any) -> None:
+def test_backs_off_when_due_work_makes_no_progress(monkeypatch: Any) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         Due(monkeypatch, 0, 1, 0)
@@ -82,7 +82,7 @@ def test_work_that_makes_no_progress_is_tried_with_a_growing_pause(monkeypatch: 
     simulate(scenario)
 
 
-def test_a_new_leader_takes_the_duties_over(monkeypatch: Any) -> None:
+def test_new_leader_takes_over_pending_deadlines(monkeypatch: Any) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         Due(monkeypatch, 2000, 1, 1)

@@ -37,7 +37,7 @@ def others(cluster: SimulatedCluster, *nodes: SimulatedNode) -> list[SimulatedNo
     return [node for node in cluster.nodes.values() if node not in nodes]
 
 
-def test_a_low_leader_takes_no_new_work_and_what_ends_work_goes_on_through_every_node() -> None:
+def test_low_leader_disk_rejects_all_but_urgent_writes_on_every_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.write(leader.id, b"before")
@@ -74,7 +74,7 @@ def test_due_work_is_done_although_the_disk_is_low() -> None:
     simulate(scenario)
 
 
-def test_one_low_follower_of_three_keeps_nobody_from_working() -> None:
+def test_one_low_follower_does_not_block_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         low, _ = others(cluster, leader)
@@ -86,7 +86,7 @@ def test_one_low_follower_of_three_keeps_nobody_from_working() -> None:
     simulate(scenario)
 
 
-def test_new_work_is_refused_where_the_last_majority_needs_a_low_disk() -> None:
+def test_rejects_writes_when_the_quorum_needs_a_low_disk() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         low, other = others(cluster, leader)
@@ -113,7 +113,7 @@ def test_new_work_is_refused_where_the_last_majority_needs_a_low_disk() -> None:
     simulate(scenario)
 
 
-def test_a_new_leader_lets_all_followers_tell_before_it_judges() -> None:
+def test_new_leader_waits_for_disk_reports_before_rejecting_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         low, other = others(cluster, leader)
@@ -131,7 +131,7 @@ def test_a_new_leader_lets_all_followers_tell_before_it_judges() -> None:
     simulate(scenario)
 
 
-def test_the_ballast_is_made_given_up_and_made_again(caplog: pytest.LogCaptureFixture) -> None:
+def test_ballast_is_released_and_recreated_with_free_space(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         node = others(cluster, leader)[0]
@@ -153,7 +153,7 @@ def test_the_ballast_is_made_given_up_and_made_again(caplog: pytest.LogCaptureFi
         simulate(scenario)
 
 
-def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_lost() -> None:
+def test_node_stops_below_the_stop_threshold_without_data_loss() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         full = await cluster.elected()
         await cluster.write(full.id, b"acknowledged")
@@ -176,7 +176,7 @@ def test_below_the_stop_mark_a_node_ends_and_the_others_go_on_and_nothing_is_los
 
 
 @seeds(SEEDS)
-def test_what_was_refused_for_want_of_space_is_never_written_whatever_breaks(seed: int) -> None:
+def test_rejected_writes_are_never_applied_despite_reconnects(seed: int) -> None:
     """Proposals are resent after a connection breaks, including rejected ones."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -208,7 +208,7 @@ def test_what_was_refused_for_want_of_space_is_never_written_whatever_breaks(see
 # ---------------------------------------------------------------------- a real disk
 
 
-def test_a_ballast_holds_real_room_and_is_whole_or_not_there(tmp_path: Path) -> None:
+def test_ballast_is_fully_allocated_or_absent(tmp_path: Path) -> None:
     disk = LocalDisk(tmp_path, 3 * MIB)
     assert not disk.has_ballast
     disk.make_ballast()
@@ -228,7 +228,7 @@ def test_a_ballast_holds_real_room_and_is_whole_or_not_there(tmp_path: Path) -> 
     assert not none.has_ballast
 
 
-def test_a_start_needs_more_than_the_stop_mark_and_gives_the_ballast_up_for_it() -> None:
+def test_startup_releases_the_ballast_and_fails_below_the_stop_threshold() -> None:
     space = SimulatedSpace(Disk(free_bytes=PLENTY))
     prepare_disk(space, MARKS)
     assert space.has_ballast
@@ -243,7 +243,7 @@ def test_a_start_needs_more_than_the_stop_mark_and_gives_the_ballast_up_for_it()
     assert not space.has_ballast
 
 
-def test_a_start_without_room_for_the_ballast_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_startup_continues_if_the_ballast_cannot_be_created(caplog: pytest.LogCaptureFixture) -> None:
     class Broken(SimulatedSpace):
         def make_ballast(self) -> None:
             raise OSError(28, "No space left on device")

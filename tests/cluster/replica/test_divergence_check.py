@@ -31,7 +31,7 @@ class Told:
         self.digests = DivergenceCheck(quorum, self.metrics, _end, lambda *call: self.calls.append(call[:3]))
 
 
-def test_equal_digests_at_equal_index_disturb_nobody() -> None:
+def test_equal_digests_are_not_reported() -> None:
     told = Told()
     for index in range(1, 10):
         told.digests.on_leader_digest("n2", index, ONE)
@@ -42,7 +42,7 @@ def test_equal_digests_at_equal_index_disturb_nobody() -> None:
 
 
 @pytest.mark.parametrize("ahead", [True, False])
-def test_a_difference_is_found_whoever_is_ahead(ahead: bool) -> None:
+def test_detects_a_mismatch_whichever_node_is_ahead(ahead: bool) -> None:
     told = Told()
     if ahead:
         told.digests.on_leader_digest("n2", 5, OTHER)
@@ -53,7 +53,7 @@ def test_a_difference_is_found_whoever_is_ahead(ahead: bool) -> None:
     assert told.calls == [("n2", 5, ONE)]
 
 
-def test_what_is_too_old_is_not_compared() -> None:
+def test_digests_older_than_the_history_are_ignored() -> None:
     told = Told()
     for index in range(1, HISTORY_ENTRIES + 2):
         told.digests.on_applied(index, ONE)
@@ -63,7 +63,7 @@ def test_what_is_too_old_is_not_compared() -> None:
     assert told.calls == [("n2", 2, ONE)]
 
 
-def test_behind_an_image_only_what_came_since_is_compared() -> None:
+def test_digests_before_an_installed_snapshot_are_ignored() -> None:
     told = Told()
     for index in range(1, 10):
         told.digests.on_applied(index, ONE)
@@ -86,7 +86,7 @@ def test_a_leader_stops_when_a_majority_has_another_digest() -> None:
         told.digests.on_report("n3", DivergenceReport(2, 5, OTHER))
 
 
-def test_a_replica_that_computes_something_else_stops_and_computes_it_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_divergent_replica_stops_and_recovers_on_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         wrong = next(node for node in cluster.nodes.values() if node is not leader)

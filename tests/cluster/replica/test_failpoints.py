@@ -46,7 +46,7 @@ async def settle(cluster: SimulatedCluster) -> None:
 
 
 @pytest.mark.parametrize("point", [SENT, COMMITTED, BEFORE_APPLY, AFTER_APPLY])
-def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -> None:
+def test_leader_crash_with_an_entry_in_flight_loses_nothing(point: str) -> None:
     """The leader crashes after sending to one follower, after the commit, or between apply and response."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -67,7 +67,7 @@ def test_a_leader_that_dies_with_an_entry_on_its_way_loses_nothing(point: str) -
     simulate(scenario)
 
 
-def test_a_leader_that_dies_with_the_first_entry_of_its_term_unsent_leads_no_further_than_that() -> None:
+def test_cluster_recovers_from_leader_crashes_before_the_no_op_is_sent() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for node in cluster.nodes.values():
             node.core._failpoints.arm(LEADERSHIP_STARTED, death(cluster, node))
@@ -113,7 +113,7 @@ def test_three_leaders_in_a_second_lose_nothing() -> None:
 
 @pytest.mark.parametrize("action", ["memory", "recursion", "interrupt"])
 @pytest.mark.parametrize("point", [BEFORE_APPLY, AFTER_APPLY])
-def test_an_error_in_one_replicas_apply_ends_that_one_alone(action: str, point: str) -> None:
+def test_error_in_apply_stops_only_that_replica(action: str, point: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         victim = cluster["n2"]
@@ -132,7 +132,7 @@ def test_an_error_in_one_replicas_apply_ends_that_one_alone(action: str, point: 
 
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
 @seeds(SEEDS)
-def test_frames_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int) -> None:
+def test_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(seed)
         await cluster.elected()
@@ -162,7 +162,7 @@ INSTALLING = ("install", "install_chunk", "install_progress", "appended", "appen
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
 @seeds(SEEDS)
-def test_frames_of_an_install_that_are_lost_doubled_or_late_do_no_harm(action: str, seed: int) -> None:
+def test_snapshot_install_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int) -> None:
     """Despite late or duplicate offers, chunks and acknowledgements, the follower reaches the leader's state."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -189,7 +189,7 @@ def test_frames_of_an_install_that_are_lost_doubled_or_late_do_no_harm(action: s
     simulate(scenario, seed, limits=EARLY)
 
 
-def test_a_leader_that_cannot_read_a_chunk_ends_and_the_next_one_sends_the_image() -> None:
+def test_chunk_read_error_stops_the_leader_and_the_install_is_retried() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         cluster.may_end.add(leader.id)
@@ -213,7 +213,7 @@ async def attempt_to_read(cluster: SimulatedCluster, node_id: str) -> None:
         await cluster.read(node_id)
 
 
-def test_a_turn_that_fails_ends_the_node() -> None:
+def test_failed_iteration_stops_the_node() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         cluster.may_end.add(leader.id)

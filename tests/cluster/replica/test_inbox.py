@@ -56,7 +56,7 @@ def test_every_kind_of_frame_has_a_handler() -> None:
     alone(scenario)
 
 
-def test_frames_and_connections_go_where_they_belong() -> None:
+def test_dispatches_frames_and_connection_events() -> None:
     desk, frame = Desk(), ReadIndex(1, 7)
     desk.reception.on_connected("n2")
     desk.reception.on_message("n2", messages.encode(frame))
@@ -66,14 +66,14 @@ def test_frames_and_connections_go_where_they_belong() -> None:
     assert desk.metrics.malformed_frames == 1
 
 
-def test_an_exception_out_of_a_handler_ends_the_node() -> None:
+def test_exception_in_a_handler_stops_the_node() -> None:
     with pytest.raises(_Ended, match="ValueError: zero"):
         Desk().reception.on_message("n2", messages.encode(ReadIndex(1, 0)))
 
 
 @pytest.mark.parametrize("kind", sorted(RECEIVED))
 @pytest.mark.parametrize(("action", "times"), [("drop", 0), ("double", 2), ("late", 0)])
-def test_every_kind_of_frame_can_be_lost_doubled_and_late(kind: str, action: str, times: int) -> None:
+def test_every_frame_type_can_be_dropped_duplicated_and_delayed(kind: str, action: str, times: int) -> None:
     frame = next(one for one in EXAMPLES if one.__struct_config__.tag == kind)
     taken: list[AnyFrame] = []
     loop = VirtualLoop()
@@ -91,7 +91,7 @@ def test_every_kind_of_frame_can_be_lost_doubled_and_late(kind: str, action: str
     loop.run(work())
 
 
-def test_nothing_is_handled_after_the_end() -> None:
+def test_ignores_input_after_close() -> None:
     desk = Desk()
     desk.reception.close()
     desk.reception.on_connected("n2")
@@ -100,7 +100,7 @@ def test_nothing_is_handled_after_the_end() -> None:
     assert desk.seen == []
 
 
-def test_frames_are_lost_doubled_and_late_as_failpoints_say() -> None:
+def test_frame_failpoints_act_on_the_configured_hits() -> None:
     async def scenario() -> None:
         desk = Desk("received.read_index=drop@1", "received.read_index=double@2", "received.read_index=late@3")
         for number in (1, 2, 3, 4):
@@ -114,7 +114,7 @@ def test_frames_are_lost_doubled_and_late_as_failpoints_say() -> None:
     VirtualLoop().run(scenario())
 
 
-def test_a_late_frame_does_not_outlive_the_node() -> None:
+def test_delayed_frame_is_dropped_after_close() -> None:
     async def scenario() -> None:
         desk = Desk("received.read_index=late")
         desk.reception.on_message("n2", messages.encode(ReadIndex(1, 1)))

@@ -6,7 +6,7 @@ from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
-def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:
+def test_lease_time_resumes_from_the_last_entry_even_if_unapplied() -> None:
     async def scenario(node: SingleNode) -> None:
         entries = [(3, command("applied", 4_000)), (3, command("not yet", 9_000)), (3, b"\x01")]
         await node.tell("n2", node.append(3, (1, 1), entries, commit=2))
@@ -18,7 +18,7 @@ def test_clocks_go_on_from_the_last_entry_of_the_log_applied_or_not() -> None:
     alone(scenario)
 
 
-def test_a_later_leadership_knows_nothing_of_an_earlier_one() -> None:
+def test_step_down_discards_leader_state() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()
         node.core.proposal_queue.paused = True
@@ -35,7 +35,7 @@ def test_a_later_leadership_knows_nothing_of_an_earlier_one() -> None:
     alone(scenario)
 
 
-def test_no_lease_runs_out_while_all_nodes_stand_still() -> None:
+def test_lease_time_stops_while_all_nodes_are_paused() -> None:
     """No client could renew during the pause, whichever node leads afterwards."""
 
     async def scenario(cluster: SimulatedCluster) -> None:

@@ -10,7 +10,7 @@ from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.harness.single_node import SingleNode, alone, command
 
 
-def test_what_arrives_after_the_end_is_ignored() -> None:
+def test_ignores_input_after_close() -> None:
     async def scenario(node: SingleNode) -> None:
         node.core.close()
         node.give("n2", RequestVote(9, 9, 9, 1002, 0))
@@ -23,7 +23,7 @@ def test_what_arrives_after_the_end_is_ignored() -> None:
     alone(scenario)
 
 
-def test_a_turn_that_takes_long_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counts_long_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(node: SingleNode) -> None:
         sync = node.wal.sync
 
@@ -38,7 +38,7 @@ def test_a_turn_that_takes_long_is_counted(monkeypatch: pytest.MonkeyPatch) -> N
     alone(scenario)
 
 
-def test_the_commit_travels_with_the_next_entries_or_alone() -> None:
+def test_commit_index_is_sent_alone_after_a_short_delay() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.acknowledge("n3")
@@ -66,7 +66,7 @@ def test_the_commit_travels_with_the_next_entries_or_alone() -> None:
     alone(scenario)
 
 
-def test_gauges_follow_the_node() -> None:
+def test_metrics_reflect_the_raft_state() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         for number in range(5):

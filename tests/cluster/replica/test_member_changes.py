@@ -52,7 +52,7 @@ def proposed(node: SingleNode) -> list[bytes]:
 # ------------------------------------------------------------------ at the leader
 
 
-def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureFixture) -> None:
+def test_new_disk_is_promoted_once_it_catches_up(caplog: pytest.LogCaptureFixture) -> None:
     """F13: an empty disk votes."""
 
     async def scenario(node: SingleNode) -> None:
@@ -75,7 +75,7 @@ def test_it_is_listed_once_it_has_what_the_others_had(caplog: pytest.LogCaptureF
     alone(scenario)
 
 
-def test_neither_disk_counts_in_between() -> None:
+def test_neither_disk_counts_before_the_promotion() -> None:
     """F13: membership changes are unsafe over a restart."""
 
     async def scenario(node: SingleNode) -> None:
@@ -100,7 +100,7 @@ async def _write(node: SingleNode) -> object:
     return await node.replica.propose(operation, urgent=False, deadline=node.loop.now + 5)
 
 
-def test_the_old_disk_is_not_listed_again_by_itself() -> None:
+def test_old_disk_is_never_promoted() -> None:
     async def scenario(node: SingleNode) -> None:
         index = await admitted(node)
         acknowledge(node, index, OLD)
@@ -110,7 +110,7 @@ def test_the_old_disk_is_not_listed_again_by_itself() -> None:
     alone(scenario)
 
 
-def test_the_next_leader_lists_it_if_the_first_one_did_not() -> None:
+def test_next_leader_completes_a_pending_promotion() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", node.append(2, (1, 1), [(2, entry(admission()))], commit=2))
         assert node.replica.machine.learners().keys() == {"n3"}
@@ -140,7 +140,7 @@ async def supported_by(node: SingleNode, incarnation: int) -> bool:
 
 
 @pytest.mark.parametrize("knows", [False, True])
-def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None:
+def test_logged_promotion_invalidates_pre_votes_of_the_old_disk(knows: bool) -> None:
     """This holds across a restart, and before the node knows that the second entry is committed.
 
     Otherwise this node and a still running old disk would form a quorum of the old member list, while the new disk and
@@ -160,7 +160,7 @@ def test_who_has_the_second_entry_asks_the_old_disk_no_more(knows: bool) -> None
     alone(scenario)
 
 
-def test_nobody_stands_before_it_has_applied_what_it_knows(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_campaigns_only_after_applying_committed_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Until then, its member list may be outdated."""
 
     async def scenario(node: SingleNode) -> None:

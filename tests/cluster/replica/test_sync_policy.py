@@ -67,7 +67,7 @@ def entries_sent(node: SingleNode) -> list[AppendEntries]:
     return [frame for _, frame in node.take() if isinstance(frame, AppendEntries) and frame.entries]
 
 
-def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() -> None:
+def test_entries_are_sent_before_the_sync_and_committed_after_it() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         engine = node.core.state
@@ -87,7 +87,7 @@ def test_entries_leave_before_the_flush_and_the_rest_of_the_turn_waits_for_it() 
     alone(scenario)
 
 
-def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
+def test_proposals_during_a_sync_form_the_next_entry() -> None:
     async def scenario(node: SingleNode) -> None:
         first = await busy(node)
         node.take()
@@ -108,7 +108,7 @@ def test_callers_are_taken_in_meanwhile_and_come_with_the_next_entry() -> None:
     alone(scenario)
 
 
-def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> None:
+def test_vote_request_is_held_until_the_sync_ends() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term
@@ -128,7 +128,7 @@ def test_no_vote_of_a_later_term_is_given_nor_remembered_before_the_end() -> Non
     alone(scenario)
 
 
-def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
+def test_timeouts_are_checked_after_held_input() -> None:
     """The sync takes seconds, but the followers responded throughout, so the leader must not step down."""
 
     async def scenario(node: SingleNode) -> None:
@@ -148,7 +148,7 @@ def test_timeouts_wait_and_are_judged_after_what_arrived() -> None:
     alone(scenario)
 
 
-def test_operations_of_other_nodes_wait_in_line_too() -> None:
+def test_forwarded_proposals_are_held_until_the_sync_ends() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.take()
@@ -168,7 +168,7 @@ def test_operations_of_other_nodes_wait_in_line_too() -> None:
     alone(scenario)
 
 
-def test_a_flush_that_fails_ends_the_node_and_nobody_is_answered() -> None:
+def test_failed_sync_stops_the_node_without_acknowledging() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.acknowledge("n2")
@@ -189,7 +189,7 @@ def test_a_flush_that_fails_ends_the_node_and_nobody_is_answered() -> None:
     alone(scenario, may_end=True)
 
 
-def test_a_node_that_stops_meanwhile_goes_on_with_no_turn() -> None:
+def test_no_iteration_runs_after_close_during_a_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.core.close()
@@ -202,7 +202,7 @@ def test_a_node_that_stops_meanwhile_goes_on_with_no_turn() -> None:
     alone(scenario)
 
 
-def test_a_head_that_is_removed_meanwhile_is_written_down_before_anything_leaves() -> None:
+def test_compaction_during_a_sync_gets_its_own_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         engine = node.core.state
@@ -219,7 +219,7 @@ def test_a_head_that_is_removed_meanwhile_is_written_down_before_anything_leaves
     alone(scenario)
 
 
-def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
+def test_syncs_in_the_foreground_with_few_callers_and_a_fast_disk() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         node.syncs.behind = True
@@ -234,7 +234,7 @@ def test_with_few_callers_and_a_fast_disk_the_loop_stands_still() -> None:
     alone(scenario)
 
 
-def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other() -> None:
+def test_disk_check_runs_between_back_to_back_syncs() -> None:
     """A busy leader on a slow disk syncs back to back, and must still notice that the disk is full."""
 
     async def scenario(node: SingleNode) -> None:
@@ -257,7 +257,7 @@ def test_what_the_timer_brings_is_not_put_off_by_flushes_that_follow_each_other(
     alone(scenario)
 
 
-def test_callers_have_their_deadline_under_flushes_that_follow_each_other() -> None:
+def test_deadlines_expire_during_back_to_back_syncs() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         late = asyncio.ensure_future(node.replica.read(node.clocks.now + 1))
@@ -277,7 +277,7 @@ def test_callers_have_their_deadline_under_flushes_that_follow_each_other() -> N
     alone(scenario)
 
 
-def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
+def test_stall_during_a_sync_reads_input_before_checking_timeouts() -> None:
     """The timer fires and the process stalls. The followers' responses arrive as the sync ends."""
 
     async def scenario(node: SingleNode) -> None:
@@ -295,7 +295,7 @@ def test_a_loop_that_stood_still_in_a_flush_reads_before_it_judges() -> None:
     alone(scenario)
 
 
-def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
+def test_pending_commit_notification_does_not_spin_during_a_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.acknowledge("n2")
@@ -319,7 +319,7 @@ def test_a_flush_costs_no_turns_while_news_of_a_commit_wait() -> None:
     alone(scenario)
 
 
-def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
+def test_held_input_is_bounded_and_ordered() -> None:
     """Proposals from peers that keep reconnecting accumulate until the loop blocks on the sync."""
 
     async def scenario(node: SingleNode) -> None:
@@ -348,7 +348,7 @@ def test_what_waits_in_line_is_bounded_and_keeps_its_order() -> None:
     alone(scenario)
 
 
-def test_small_messages_are_bounded_too() -> None:
+def test_held_small_messages_are_bounded() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         given = 0
@@ -362,7 +362,7 @@ def test_small_messages_are_bounded_too() -> None:
     alone(scenario)
 
 
-def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
+def test_delayed_frame_is_held_until_the_sync_ends() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.lead()
         term = node.core.state.term
@@ -384,7 +384,7 @@ def test_a_frame_that_comes_late_waits_in_line_like_any_other() -> None:
     alone(scenario)
 
 
-def test_an_image_that_cannot_be_loaded_is_given_up_after_the_flush_of_a_new_leader() -> None:
+def test_failed_install_is_aborted_after_a_new_leaders_sync() -> None:
     """The leader dies during an install. This node is then elected while its WAL still has the install mark."""
 
     async def scenario(node: SingleNode) -> None:
@@ -428,7 +428,7 @@ def test_an_image_that_cannot_be_loaded_is_given_up_after_the_flush_of_a_new_lea
     alone(scenario)
 
 
-def test_a_last_word_is_said_after_the_flush() -> None:
+def test_final_message_is_sent_after_the_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         node.take()
@@ -445,7 +445,7 @@ def test_a_last_word_is_said_after_the_flush() -> None:
     alone(scenario, may_end=True)
 
 
-def test_a_leader_that_is_stopped_in_a_long_flush_hands_over_after_it() -> None:
+def test_stopping_leader_transfers_leadership_after_a_long_sync() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)
         term = node.core.state.term

@@ -12,7 +12,7 @@ def _end(reason: str, error: BaseException | None = None) -> NoReturn:
     raise NodeEnded(reason)
 
 
-def test_kicks_of_one_moment_are_one_turn() -> None:
+def test_schedule_calls_coalesce_into_one_iteration() -> None:
     loop = VirtualLoop()
     turns = 0
 
@@ -36,7 +36,7 @@ def test_kicks_of_one_moment_are_one_turn() -> None:
     loop.run(run())
 
 
-def test_the_timer_follows_what_is_due_next_and_waits_for_input() -> None:
+def test_timer_fires_at_the_next_deadline_after_pending_input() -> None:
     loop = VirtualLoop()
 
     async def run() -> None:
@@ -71,7 +71,7 @@ def test_the_timer_follows_what_is_due_next_and_waits_for_input() -> None:
     loop.run(run())
 
 
-def test_a_node_that_slept_reads_first_and_asks_for_no_election() -> None:
+def test_paused_follower_reads_input_before_campaigning() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
@@ -88,7 +88,7 @@ def test_a_node_that_slept_reads_first_and_asks_for_no_election() -> None:
     simulate(scenario)
 
 
-def test_a_leader_that_slept_less_than_others_wait_goes_on_leading() -> None:
+def test_leader_survives_a_pause_shorter_than_the_election_timeout() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         term = leader.core.state.term

@@ -8,7 +8,7 @@ from typing import Any
 from runstate_cluster.runtime.background_tasks import BackgroundTasks
 
 
-def test_a_failure_ends_the_node_and_cancelling_does_not() -> None:
+def test_failure_stops_the_node_but_cancellation_does_not() -> None:
     reasons: list[str] = []
 
     def end(reason: str, error: BaseException | None = None) -> Any:

@@ -36,7 +36,7 @@ def worked(scenario: Callable[[DiskThread], Coroutine[Any, Any, None]], hangs_s:
     return reasons
 
 
-def test_jobs_run_in_their_order_in_one_thread_and_results_come_on_the_loop() -> None:
+def test_jobs_run_in_order_on_one_thread_with_callbacks_on_the_loop() -> None:
     async def scenario(worker: DiskThread) -> None:
         seen: list[tuple[int, bool]] = []
         here, threads = threading.get_ident(), set()
@@ -55,7 +55,7 @@ def test_jobs_run_in_their_order_in_one_thread_and_results_come_on_the_loop() ->
     assert worked(scenario) == []
 
 
-def test_a_job_that_fails_ends_the_node() -> None:
+def test_failed_job_stops_the_node() -> None:
     async def scenario(worker: DiskThread) -> None:
         def fail() -> None:
             raise OSError(28, "No space left on device")
@@ -68,7 +68,7 @@ def test_a_job_that_fails_ends_the_node() -> None:
     assert worked(scenario) == ["the snapshot thread failed: [Errno 28] No space left on device"]
 
 
-def test_a_result_that_cannot_be_taken_ends_the_node() -> None:
+def test_failed_callback_stops_the_node() -> None:
     async def scenario(worker: DiskThread) -> None:
         def take(_: None) -> None:
             raise KeyError("place")
@@ -79,7 +79,7 @@ def test_a_result_that_cannot_be_taken_ends_the_node() -> None:
     assert worked(scenario) == ["handling a result of the snapshot thread failed: KeyError: 'place'"]
 
 
-def test_who_waits_for_a_job_gets_what_it_raises_and_the_node_goes_on() -> None:
+def test_run_raises_the_jobs_error_without_stopping_the_node() -> None:
     async def scenario(worker: DiskThread) -> None:
         def fail() -> None:
             raise OSError("broken")
@@ -91,7 +91,7 @@ def test_who_waits_for_a_job_gets_what_it_raises_and_the_node_goes_on() -> None:
     assert worked(scenario) == []
 
 
-def test_who_waits_no_longer_is_not_told() -> None:
+def test_result_of_a_cancelled_run_is_discarded() -> None:
     async def scenario(worker: DiskThread) -> None:
         go_on = threading.Event()
         waiting = asyncio.ensure_future(worker.run(go_on.wait))
@@ -103,7 +103,7 @@ def test_who_waits_no_longer_is_not_told() -> None:
     assert worked(scenario) == []
 
 
-def test_a_job_that_hangs_ends_the_node_but_not_time_in_which_nothing_ran() -> None:
+def test_hung_job_stops_the_node_but_idle_and_paused_time_do_not_count() -> None:
     async def scenario(worker: DiskThread) -> None:
         go_on = threading.Event()
         for _ in range(20):
@@ -122,7 +122,7 @@ def test_a_job_that_hangs_ends_the_node_but_not_time_in_which_nothing_ran() -> N
     assert worked(scenario, hangs_s=4.0) == ["the snapshot thread has hung for 4 s: the disk is not responding"]
 
 
-def test_a_slow_thread_that_goes_on_is_not_ended() -> None:
+def test_slow_progress_is_not_a_hang() -> None:
     async def scenario(worker: DiskThread) -> None:
         for _ in range(30):
             done = asyncio.Event()
@@ -134,7 +134,7 @@ def test_a_slow_thread_that_goes_on_is_not_ended() -> None:
     assert worked(scenario, hangs_s=4.0) == []
 
 
-def test_close_waits_for_what_was_asked_and_tells_nobody() -> None:
+def test_close_finishes_jobs_without_running_callbacks() -> None:
     async def scenario(worker: DiskThread) -> None:
         seen: list[str] = []
         worker.submit(lambda: seen.append("done"), lambda _: seen.append("told"))

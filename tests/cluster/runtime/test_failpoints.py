@@ -13,11 +13,11 @@ from runstate_cluster.runtime.failpoints import POINTS, Failpoints
 from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
 
 
-def test_nothing_happens_at_a_point_that_is_off() -> None:
+def test_unarmed_point_does_nothing() -> None:
     Failpoints().reach(BEFORE_COMMIT)
 
 
-def test_a_point_acts_once_at_the_turn_that_was_asked_for() -> None:
+def test_point_acts_only_on_the_configured_hit() -> None:
     points = Failpoints([f"{BEFORE_COMMIT}=fail@3"])
     points.reach(BEFORE_COMMIT)
     points.reach(AFTER_COMMIT)
@@ -42,7 +42,7 @@ def test_a_point_can_be_armed_and_disarmed_while_running() -> None:
     "rest",
     ["", "=explode", "=fail@x", "=fail@1-x", "=fail@-3", "=fail:3", "=stall", "=stall:long", "=step:", "=drop:1"],
 )
-def test_a_spec_that_cannot_be_read_is_refused(rest: str) -> None:
+def test_rejects_a_malformed_spec(rest: str) -> None:
     with pytest.raises(ValueError, match="point=action"):
         Failpoints([BEFORE_COMMIT + rest])
 
@@ -57,25 +57,25 @@ def test_a_spec_that_cannot_be_read_is_refused(rest: str) -> None:
         ("interrupt", KeyboardInterrupt, None),
     ],
 )
-def test_what_fails_raises_what_the_real_fault_does(action: str, kind: type[BaseException], code: int | None) -> None:
+def test_actions_raise_the_errors_of_real_faults(action: str, kind: type[BaseException], code: int | None) -> None:
     with pytest.raises(kind, match="failpoint") as raised:
         Failpoints([f"{BEFORE_COMMIT}={action}"]).reach(BEFORE_COMMIT)
     assert getattr(raised.value, "errno", None) == code
 
 
-def test_what_is_told_is_for_the_passer_and_may_last() -> None:
+def test_reach_returns_the_action_for_a_range_of_hits() -> None:
     points = Failpoints([f"{BEFORE_COMMIT}=drop@2-3", f"{BEFORE_COMMIT}=step:-50@5", f"{BEFORE_COMMIT}=late@5-5"])
     assert [points.reach(BEFORE_COMMIT) for _ in range(6)] == [None, "drop", "drop", None, "late", None]
     assert not points.enabled
 
 
-def test_a_stall_keeps_the_caller_for_so_long() -> None:
+def test_stall_blocks_for_the_given_time() -> None:
     began = time.monotonic()
     Failpoints([f"{BEFORE_COMMIT}=stall:0.05"]).reach(BEFORE_COMMIT)
     assert time.monotonic() - began >= 0.05
 
 
-def test_an_unknown_point_is_refused_with_the_known_ones() -> None:
+def test_unknown_point_error_lists_the_known_ones() -> None:
     with pytest.raises(ValueError, match=r"unknown; choose from .*journal\.after_commit"):
         Failpoints(["journal.never=fail"])
 

@@ -28,7 +28,7 @@ class End:
 
 
 @pytest.mark.parametrize("error", [ValueError("x"), KeyboardInterrupt(), SystemExit(0)])
-def test_any_exception_ends_the_node(error: BaseException) -> None:
+def test_guarded_stops_the_node_on_any_exception(error: BaseException) -> None:
     def fail() -> None:
         raise error
 
@@ -38,14 +38,14 @@ def test_any_exception_ends_the_node(error: BaseException) -> None:
     assert end.reasons[0].startswith(f"a turn failed: {type(error).__name__}")
 
 
-def test_what_does_not_fail_returns() -> None:
+def test_guarded_returns_the_result() -> None:
     def add(a: int, b: int) -> int:
         return a + b
 
     assert guarded(End(), "adding", add)(1, b=2) == 3
 
 
-def test_fatal_says_why_and_leaves_without_cleaning_up() -> None:
+def test_fatal_logs_the_reason_and_exits_without_cleanup() -> None:
     program = (
         "import atexit, logging; from runstate_cluster.runtime.fatal import fatal\n"
         "logging.basicConfig(); atexit.register(print, 'cleaned up')\n"
@@ -82,7 +82,7 @@ def test_fatal_reports_a_failed_allocation_as_lack_of_memory(failure: str) -> No
     assert "this node stops: replace the disk" not in done.stderr
 
 
-def test_a_sync_that_hangs_ends_the_node() -> None:
+def test_hung_sync_stops_the_node() -> None:
     end, hang = End(), threading.Event()
     watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.01)
     watch._thread = threading.Thread(target=lambda: _quietly(watch), daemon=True)
@@ -100,7 +100,7 @@ def _quietly(watch: SyncWatchdog) -> None:
         watch._watch()
 
 
-def test_syncs_that_end_disturb_nobody() -> None:
+def test_completed_syncs_do_not_trigger_the_watchdog() -> None:
     end = End()
     watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.005)
     watch.start()
@@ -112,7 +112,7 @@ def test_syncs_that_end_disturb_nobody() -> None:
     assert not end.reasons
 
 
-def test_a_sync_that_fails_is_not_taken_for_one_that_ended() -> None:
+def test_failed_sync_does_not_count_as_completed() -> None:
     def fail() -> None:
         raise OSError("full")
 

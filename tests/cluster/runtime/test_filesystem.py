@@ -41,13 +41,13 @@ a line of another kernel
         ("/twice/data", "fuse.sshfs"),
     ],
 )
-def test_a_file_system_is_known_by_its_mount(tmp_path: Path, path: str, kind: str | None) -> None:
+def test_file_system_type_comes_from_the_closest_mount(tmp_path: Path, path: str, kind: str | None) -> None:
     mounts = tmp_path / "mountinfo"
     mounts.write_text(MOUNTS)
     assert file_system_type(Path(path), mounts) == kind
 
 
-def test_where_mounts_cannot_be_read_nobody_can_tell(tmp_path: Path) -> None:
+def test_file_system_type_is_unknown_without_mountinfo(tmp_path: Path) -> None:
     assert file_system_type(tmp_path, tmp_path / "none") is None
 
 
@@ -67,7 +67,7 @@ def test_an_unsuitable_file_system_is_refused_or_gets_a_warning(kinds: str, when
             assert ("accepted" if found is None else "refused" if found.refused else "warning") == expected, kind
 
 
-def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
+def test_write_durably_replaces_the_file(tmp_path: Path) -> None:
     file = tmp_path / "file"
     write_durably(file, b"one")
     write_durably(file, b"two")
@@ -76,7 +76,7 @@ def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_directories_are_made_for_their_owner(tmp_path: Path) -> None:
+def test_new_directories_are_private(tmp_path: Path) -> None:
     make_directory(tmp_path / "a" / "b" / "c")
     make_directory(tmp_path / "a" / "b" / "c")
     assert (tmp_path / "a" / "b").stat().st_mode & 0o777 == 0o700

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 
-def test_full_collections_end_and_young_ones_go_on() -> None:
+def test_only_young_generations_are_collected() -> None:
     program = """
 import gc
 from runstate_cluster.runtime.gc_tuning import tune_gc

@@ -29,13 +29,13 @@ def _names(port: type) -> set[str]:
 
 
 @pytest.mark.parametrize("journal", [Wal, SimulatedWal])
-def test_journals_have_what_the_core_asks_for(journal: type) -> None:
+def test_wals_implement_the_port(journal: type) -> None:
     made = set(dir(journal)) | {"dirty", "mark"}
     assert _names(WalPort) <= made
 
 
 @pytest.mark.parametrize("transport", [PeerTransport, SimulatedTransport])
-def test_transports_have_what_the_core_asks_for(transport: type) -> None:
+def test_transports_implement_the_port(transport: type) -> None:
     assert _names(TransportPort) - {"before_send", "boot_history", "member_lists"} <= set(dir(transport))
 
 
@@ -50,17 +50,17 @@ def test_transports_have_what_the_core_asks_for(transport: type) -> None:
         (Worker, SimulatedThread),
     ],
 )
-def test_images_have_what_the_core_asks_for(port: type, made: type) -> None:
+def test_snapshot_classes_implement_their_ports(port: type, made: type) -> None:
     assert _names(port) <= set(dir(made))
 
 
-def test_the_clocks_of_the_machine_are_read_and_a_test_may_skew_them() -> None:
+def test_system_clocks_follow_real_time_plus_skew() -> None:
     assert abs(SystemClocks().wall_ms() - time.time() * 1000) < 1000
     assert abs(SystemClocks(60_000).wall_ms() - time.time() * 1000 - 60_000) < 1000
     assert abs(SystemClocks().monotonic() - time.monotonic()) < 1
 
 
-def test_a_failpoint_steps_the_wall_clock_for_good() -> None:
+def test_failpoint_steps_the_wall_clock_permanently() -> None:
     points = Failpoints(["clock.wall=step:-3600000@2", "clock.wall=step:7200000@4"])
     clocks = SystemClocks(points=points)
     began = time.time() * 1000

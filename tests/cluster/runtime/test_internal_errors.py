@@ -9,7 +9,7 @@ from runstate_cluster.runtime.log_throttle import WINDOW_S, InternalErrorLog
 from tests.simulation.harness.cluster import SimulatedCluster, simulate
 
 
-def test_the_same_defect_is_told_once_a_minute_and_each_with_its_place(caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_each_error_location_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
     defects = InternalErrorLog(logging.getLogger("cluster"), clock=lambda: now)
 
@@ -31,7 +31,7 @@ def test_the_same_defect_is_told_once_a_minute_and_each_with_its_place(caplog: p
     assert len(caplog.records) == 3
 
 
-def test_a_node_tells_them(caplog: pytest.LogCaptureFixture) -> None:
+def test_node_logs_state_machine_errors(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         replica: Replica = leader.running

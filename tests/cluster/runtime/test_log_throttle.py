@@ -13,7 +13,7 @@ from runstate_cluster.runtime.log_throttle import (
 )
 
 
-def test_the_same_trouble_is_told_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+def test_logs_the_same_warning_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     now = [0.0]
     complaints = ConnectionWarnings(logging.getLogger("test"), lambda: now[0])
     for _ in range(5):
@@ -30,7 +30,7 @@ def test_the_same_trouble_is_told_once_a_minute(caplog: pytest.LogCaptureFixture
     assert len(caplog.records) == 4
 
 
-def test_trouble_after_it_was_over_is_news(caplog: pytest.LogCaptureFixture) -> None:
+def test_reset_allows_the_warning_again(caplog: pytest.LogCaptureFixture) -> None:
     complaints = ConnectionWarnings(logging.getLogger("test"))
     complaints.warn("n2", "no answer")
     complaints.reset("n3")
@@ -40,14 +40,14 @@ def test_trouble_after_it_was_over_is_news(caplog: pytest.LogCaptureFixture) -> 
     assert len(caplog.records) == 2
 
 
-def test_it_remembers_a_bounded_number() -> None:
+def test_history_is_bounded() -> None:
     complaints = ConnectionWarnings(logging.getLogger("test"))
     for number in range(3 * MAX_LINES):
         complaints.warn("stranger", f"garbage {number}")
     assert len(complaints._logged_at) <= MAX_LINES
 
 
-def test_nobody_fills_the_log_with_ever_new_reasons(caplog: pytest.LogCaptureFixture) -> None:
+def test_distinct_warnings_are_limited_per_peer_and_in_total(caplog: pytest.LogCaptureFixture) -> None:
     now = [0.0]
     complaints = ConnectionWarnings(logging.getLogger("test"), lambda: now[0])
     for number in range(1_000):
@@ -65,7 +65,7 @@ def test_nobody_fills_the_log_with_ever_new_reasons(caplog: pytest.LogCaptureFix
     assert caplog.records[-1].getMessage() == "no connection with 10.0.0.9: it belongs to cluster 1"
 
 
-def test_what_a_stranger_says_is_one_short_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_untrusted_text_is_sanitized_and_truncated(caplog: pytest.LogCaptureFixture) -> None:
     complaints = ConnectionWarnings(logging.getLogger("test"))
     complaints.warn("10.0.0.9", "one\nCRITICAL two\x1b[31m\u2028three" + "x" * 60_000)
     (record,) = caplog.records

@@ -28,7 +28,7 @@ from tests.simulation.test_random import EARLY
 # ---------------------------------------------------------------------- F2: compaction rewrites the log file in place
 
 
-def test_f2_trimming_changes_no_entry_that_stays() -> None:
+def test_f2_compaction_leaves_retained_entries_unchanged() -> None:
     async def scenario(node: SingleNode) -> None:
         node.limits = SnapshotSettings(kept_entries=0)
         await node.restart()
@@ -44,7 +44,7 @@ def test_f2_trimming_changes_no_entry_that_stays() -> None:
     alone(scenario)
 
 
-def test_f2_a_trim_is_one_transaction() -> None:
+def test_f2_compaction_is_one_transaction() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
@@ -58,7 +58,7 @@ def test_f2_a_trim_is_one_transaction() -> None:
     alone(scenario)
 
 
-def test_f2_an_image_that_does_not_match_leaves_the_journal_as_it_is() -> None:
+def test_f2_mismatched_snapshot_leaves_the_wal_unchanged() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
@@ -79,7 +79,7 @@ def test_f2_an_image_that_does_not_match_leaves_the_journal_as_it_is() -> None:
 
 
 @pytest.mark.parametrize("damage", ["cut", "a record", "current"])
-def test_f3_a_node_whose_image_cannot_be_read_does_not_start(tmp_path: Path, damage: str) -> None:
+def test_f3_unreadable_snapshot_prevents_startup(tmp_path: Path, damage: str) -> None:
     (config,) = configs(tmp_path, 1)
     images = config.data / "image"
 
@@ -131,7 +131,7 @@ def test_f3_a_node_whose_image_cannot_be_read_does_not_start(tmp_path: Path, dam
 # ---------------------------------------------------------------------- F4: snapshots and what was acknowledged
 
 
-def test_f4_a_deposed_leader_never_reports_success_for_what_was_not_committed() -> None:
+def test_f4_snapshot_install_never_acknowledges_uncommitted_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         old = await cluster.elected()
         others = [node_id for node_id in cluster.ids if node_id != old.id]
@@ -157,7 +157,7 @@ def test_f4_a_deposed_leader_never_reports_success_for_what_was_not_committed() 
     simulate(scenario, limits=EARLY)
 
 
-def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
+def test_f4_late_snapshot_keeps_acknowledged_entries() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer(100, further=20)
         answer = await node.answer("n2", follow(node, offer.log[1:], commit=120), AppendResponse)
@@ -177,7 +177,7 @@ def test_f4_a_late_image_takes_nothing_of_an_acknowledged_tail() -> None:
     alone(scenario)
 
 
-def test_f4_a_late_refusal_below_match_starts_no_transfer_and_sends_nothing_again() -> None:
+def test_f4_stale_rejection_starts_no_snapshot_transfer() -> None:
     async def scenario(leader: Leader) -> None:
         node = leader.node
         engine = node.core.state
@@ -191,7 +191,7 @@ def test_f4_a_late_refusal_below_match_starts_no_transfer_and_sends_nothing_agai
     leading(scenario)
 
 
-def test_f4_a_node_killed_and_caught_up_again_and_again_never_has_less() -> None:
+def test_f4_commit_index_rises_across_crashes_and_installs() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         load = Load(cluster, cluster.ids[:2])
@@ -215,7 +215,7 @@ def test_f4_a_node_killed_and_caught_up_again_and_again_never_has_less() -> None
 # ---------------------------------------------------------------------- F14: dumps that stall, transfers without end
 
 
-def test_f14_what_changed_is_handed_over_and_not_copied() -> None:
+def test_f14_freeze_does_not_copy_changed_records() -> None:
     async def scenario(node: SingleNode) -> None:
         await node.tell("n2", follow(node, Offer().log[1:50]))
         store = node.replica.machine.store
@@ -227,7 +227,7 @@ def test_f14_what_changed_is_handed_over_and_not_copied() -> None:
     alone(scenario)
 
 
-def test_f14_a_slow_image_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_f14_slow_snapshot_does_not_delay_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.harness.node.JOB_TAKES_S", (2.0, 4.0))
 
     async def scenario(cluster: SimulatedCluster) -> None:
@@ -242,7 +242,7 @@ def test_f14_a_slow_image_keeps_nobody_waiting(monkeypatch: pytest.MonkeyPatch) 
     simulate(scenario)
 
 
-def test_f14_a_receiver_that_stalls_costs_a_window_and_is_given_up() -> None:
+def test_f14_stalled_receiver_gets_one_window_before_the_transfer_aborts() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         chunks = await leader.progress(install.transfer, 0)
@@ -259,7 +259,7 @@ def test_f14_a_receiver_that_stalls_costs_a_window_and_is_given_up() -> None:
     leading(scenario)
 
 
-def test_f14_no_frame_has_to_hold_the_whole_state() -> None:
+def test_f14_snapshot_installs_from_many_small_chunks() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer(200)
         assert len(offer.chunks(size=3)) > 50

@@ -66,7 +66,7 @@ class Node:
 # ---------------------------------------------------------------------- the checkpoint entry
 
 
-def test_a_leader_marks_once_a_minute_whoever_marked_before() -> None:
+def test_leader_proposes_a_checkpoint_a_minute_after_the_last() -> None:
     node = Node()
     for now in (1000.0, 1059.9):
         node.contents.propose_if_due(now)
@@ -85,7 +85,7 @@ def test_a_leader_marks_once_a_minute_whoever_marked_before() -> None:
     assert len(node.proposed) == 2
 
 
-def test_nobody_else_marks() -> None:
+def test_follower_proposes_no_checkpoint() -> None:
     node = Node(leader_id="n2")
     node.contents.propose_if_due(5000.0)
     assert node.proposed == []
@@ -94,7 +94,7 @@ def test_nobody_else_marks() -> None:
 # ---------------------------------------------------------------------- finding the divergent node
 
 
-def test_equal_digests_disturb_nobody() -> None:
+def test_equal_digests_are_not_reported() -> None:
     node = Node()
     node.hears("n2", ONE)
     node.contents.on_digest(9, ONE)
@@ -103,7 +103,7 @@ def test_equal_digests_disturb_nobody() -> None:
     assert node.last_words is None
 
 
-def test_a_follower_that_differs_from_the_majority_is_told() -> None:
+def test_leader_notifies_a_follower_that_differs_from_the_majority() -> None:
     node = Node()
     node.hears("n3", OTHER)
     node.contents.on_digest(9, ONE)
@@ -132,7 +132,7 @@ def test_without_a_majority_all_stop() -> None:
     assert "no majority agrees" in reason
 
 
-def test_digests_of_other_marks_and_of_disks_that_do_not_count_are_not_compared() -> None:
+def test_ignores_digests_of_other_checkpoints_and_non_voters() -> None:
     node = Node()
     node.contents.on_digest(9, ONE)
     node.hears("n2", OTHER, incarnation=77)
@@ -141,7 +141,7 @@ def test_digests_of_other_marks_and_of_disks_that_do_not_count_are_not_compared(
     assert node.sent == []
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_digest_history_is_bounded() -> None:
     node = Node()
     for index in range(1, 5 * MAX_CHECKPOINTS):
         node.hears("n2", ONE, index)
@@ -151,7 +151,7 @@ def test_what_is_remembered_is_bounded() -> None:
 # ---------------------------------------------------------------------- a follower
 
 
-def test_a_follower_tells_the_leader_as_soon_as_there_is_one() -> None:
+def test_follower_reports_its_digest_once_a_leader_is_connected() -> None:
     node = Node(leader_id=None)
     node.contents.on_digest(9, ONE)
     node.contents.tick()
@@ -167,7 +167,7 @@ def test_a_follower_tells_the_leader_as_soon_as_there_is_one() -> None:
 
 
 @pytest.mark.parametrize(("right", "said"), [(ONE, "differs from the majority"), (b"", "no majority agrees")])
-def test_a_follower_that_is_told_stops(right: bytes, said: str) -> None:
+def test_follower_stops_on_a_mismatch_from_its_leader(right: bytes, said: str) -> None:
     node = Node(leader_id="n2")
     node.contents.on_differs("n3", HashMismatch(4, 9, right))
     node.contents.on_differs("n2", HashMismatch(3, 9, right))
@@ -190,7 +190,7 @@ def spoil(node: SimulatedNode, note: str = "") -> None:
 
 
 @pytest.mark.parametrize("who", ["follower", "leader", "all"])
-def test_records_that_differ_are_found_by_the_next_mark(who: str) -> None:
+def test_next_checkpoint_detects_divergent_records(who: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
         await cluster.write(leader.id, b"one")

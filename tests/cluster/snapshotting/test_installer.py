@@ -54,7 +54,7 @@ def follow(node: SingleNode, log: list[LogRecord], term: int = 4, commit: int | 
     return node.append(term, previous, [(entry[2], entry[0]) for entry in log], commit or log[-1][1])
 
 
-def test_an_image_takes_the_place_and_the_log_goes_on_from_it() -> None:
+def test_install_replaces_the_state_and_replication_continues() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         acknowledged = await installed(node, offer)
@@ -74,7 +74,7 @@ def test_an_image_takes_the_place_and_the_log_goes_on_from_it() -> None:
     alone(scenario)
 
 
-def test_a_snapshot_that_does_not_fit_next_to_the_state_is_installed_by_a_restart() -> None:
+def test_snapshot_too_large_for_memory_is_installed_by_a_restart() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:10]))
@@ -95,7 +95,7 @@ def run_to(offer: Offer, index: int) -> Machine:
     return run(Machine(), offer.log[:index])
 
 
-def test_nothing_is_sent_before_the_install_is_marked() -> None:
+def test_responds_only_after_the_install_mark_is_durable() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         node.give("n2", offer.install())
@@ -110,7 +110,7 @@ def test_nothing_is_sent_before_the_install_is_marked() -> None:
     alone(scenario)
 
 
-def test_what_it_serves_is_the_old_state_until_it_is_the_new_one() -> None:
+def test_serves_the_old_state_until_the_install_completes() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:10]))
@@ -132,7 +132,7 @@ def test_what_it_serves_is_the_old_state_until_it_is_the_new_one() -> None:
 # ---------------------------------------------------------------------- rejected snapshots
 
 
-def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() -> None:
+def test_skips_a_snapshot_at_or_below_the_commit_index() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=55))
@@ -144,7 +144,7 @@ def test_an_image_at_or_below_the_commit_index_is_answered_with_what_it_has() ->
     alone(scenario)
 
 
-def test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything() -> None:
+def test_skips_a_snapshot_whose_last_entry_is_in_the_log() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:60], commit=20))
@@ -155,7 +155,7 @@ def test_a_log_that_holds_the_last_entry_of_the_image_keeps_everything() -> None
     alone(scenario)
 
 
-def test_the_log_of_another_leader_gives_way_where_it_differs() -> None:
+def test_install_replaces_a_conflicting_log() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         other = [(command(f"never-{at}"), at, 2) for at in range(2, 70)]
@@ -168,7 +168,7 @@ def test_the_log_of_another_leader_gives_way_where_it_differs() -> None:
     alone(scenario)
 
 
-def test_a_leader_of_an_earlier_term_learns_of_it() -> None:
+def test_rejects_an_offer_from_an_earlier_term() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n3", node.append(5, (1, 1), []))
@@ -180,7 +180,7 @@ def test_a_leader_of_an_earlier_term_learns_of_it() -> None:
     alone(scenario)
 
 
-def test_an_image_that_is_not_what_it_says_is_not_taken() -> None:
+def test_rejects_a_corrupt_snapshot() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         name = max(offer.records)
@@ -198,7 +198,7 @@ def test_an_image_that_is_not_what_it_says_is_not_taken() -> None:
     alone(scenario)
 
 
-def test_a_description_that_cannot_be_read_is_answered_and_changes_nothing() -> None:
+def test_rejects_unreadable_metadata() -> None:
     async def scenario(node: SingleNode) -> None:
         install = msgspec.structs.replace(Offer().install(), meta=b"what is this")
         assert (await node.answer("n2", install, InstallProgress)).received == -1
@@ -207,7 +207,7 @@ def test_a_description_that_cannot_be_read_is_answered_and_changes_nothing() -> 
     alone(scenario)
 
 
-def test_another_clusters_image_ends_the_node() -> None:
+def test_snapshot_of_another_cluster_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         offer.meta = msgspec.structs.replace(
@@ -220,7 +220,7 @@ def test_another_clusters_image_ends_the_node() -> None:
     alone(scenario, may_end=True)
 
 
-def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
+def test_snapshot_conflicting_with_acknowledged_entries_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
@@ -242,7 +242,7 @@ def test_an_image_against_what_was_acknowledged_ends_the_node() -> None:
 # ---------------------------------------------------------------------- late, duplicate, superseded, aborted
 
 
-def test_doubled_and_late_chunks_are_passed_over() -> None:
+def test_ignores_duplicate_and_stale_chunks() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer, transfer=2)
@@ -261,7 +261,7 @@ def test_doubled_and_late_chunks_are_passed_over() -> None:
     alone(scenario)
 
 
-def test_a_newer_offer_takes_the_place_of_one_that_is_not_complete() -> None:
+def test_newer_offer_replaces_an_incomplete_one() -> None:
     async def scenario(node: SingleNode) -> None:
         early, late = Offer(40), Offer(50)
         await offered(node, early)
@@ -275,7 +275,7 @@ def test_a_newer_offer_takes_the_place_of_one_that_is_not_complete() -> None:
     alone(scenario)
 
 
-def test_an_offer_while_one_is_complete_waits_for_the_outcome() -> None:
+def test_new_offer_does_not_interrupt_a_fully_received_snapshot() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
@@ -290,7 +290,7 @@ def test_an_offer_while_one_is_complete_waits_for_the_outcome() -> None:
     alone(scenario)
 
 
-def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> None:
+def test_acknowledgement_to_a_new_leader_does_not_echo_the_old_round() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await offered(node, offer)
@@ -307,7 +307,7 @@ def test_the_answer_to_another_leader_counts_no_round_of_the_one_before() -> Non
 
 
 @pytest.mark.parametrize("how", ["stalled", "connection", "log"])
-def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
+def test_aborted_install_is_cleaned_up(how: str) -> None:
     async def scenario(node: SingleNode) -> None:
         node.limits = SnapshotSettings(stalled_s=0.4)
         await node.restart()
@@ -341,7 +341,7 @@ def test_an_install_that_is_given_up_leaves_nothing(how: str) -> None:
 # ---------------------------------------------------------------------- callers waiting on this node
 
 
-def test_what_was_on_its_way_ends_unknown_and_what_was_not_waits_on() -> None:
+def test_install_fails_only_the_proposals_that_it_may_cover() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", node.append(3, (1, 1), []))

@@ -50,7 +50,7 @@ class Node:
 NOTHING_KEPT = SnapshotSettings(kept_entries=0)
 
 
-def test_the_log_goes_back_to_the_image_before_the_last_durable_one() -> None:
+def test_compacts_to_the_previous_durable_snapshot() -> None:
     node = Node(NOTHING_KEPT)
     for expected in ([], [100], [100, 200], [100, 200, 300]):
         node.apply(100)
@@ -58,7 +58,7 @@ def test_the_log_goes_back_to_the_image_before_the_last_durable_one() -> None:
         assert node.log.trims == expected
 
 
-def test_an_image_that_is_not_durable_yet_lets_nothing_go() -> None:
+def test_compacts_only_after_the_snapshot_is_durable() -> None:
     node = Node(NOTHING_KEPT)
     node.apply(100)
     node.whole_image()
@@ -70,7 +70,7 @@ def test_an_image_that_is_not_durable_yet_lets_nothing_go() -> None:
     assert node.log.first_index == 100
 
 
-def test_so_many_entries_are_kept() -> None:
+def test_retains_the_configured_entry_count() -> None:
     node = Node(SnapshotSettings(kept_entries=1000))
     for _ in range(50):
         node.apply(100)
@@ -78,7 +78,7 @@ def test_so_many_entries_are_kept() -> None:
     assert node.log.first_index == 5000 - 1000
 
 
-def test_so_many_bytes_are_kept() -> None:
+def test_retains_the_configured_bytes() -> None:
     node = Node(SnapshotSettings(kept_bytes=1000 * 100))
     for _ in range(50):
         node.apply(100)
@@ -89,7 +89,7 @@ def test_so_many_bytes_are_kept() -> None:
     assert node.log.first_index == 5000
 
 
-def test_a_running_transfer_keeps_the_log_from_its_image_on() -> None:
+def test_retains_the_entries_that_a_transfer_needs() -> None:
     node = Node(NOTHING_KEPT)
     for _ in range(5):
         node.apply(100)
@@ -105,7 +105,7 @@ def test_a_running_transfer_keeps_the_log_from_its_image_on() -> None:
     assert node.log.first_index == 1000
 
 
-def test_after_a_restart_the_image_that_was_found_counts_as_the_last_one() -> None:
+def test_snapshot_loaded_at_startup_counts_as_durable() -> None:
     node = Node(NOTHING_KEPT, first_index=400, image_index=700)
     node.apply(100)
     assert node.log.trims == []
@@ -113,7 +113,7 @@ def test_after_a_restart_the_image_that_was_found_counts_as_the_last_one() -> No
     assert node.log.trims == [700]
 
 
-def test_what_an_earlier_life_left_goes_once_it_is_older_than_what_is_kept() -> None:
+def test_entries_from_before_a_restart_are_compacted_after_the_retention() -> None:
     node = Node(SnapshotSettings(kept_entries=1000), first_index=400, image_index=700)
     for _ in range(7):
         node.apply(100)
@@ -124,7 +124,7 @@ def test_what_an_earlier_life_left_goes_once_it_is_older_than_what_is_kept() -> 
     assert node.log.first_index == 800
 
 
-def test_after_an_install_the_log_begins_with_its_image() -> None:
+def test_compaction_restarts_from_an_installed_snapshot() -> None:
     node = Node(NOTHING_KEPT)
     node.apply(100)
     node.whole_image()
@@ -138,7 +138,7 @@ def test_after_an_install_the_log_begins_with_its_image() -> None:
     assert node.log.trims == [5100]
 
 
-def test_an_image_that_goes_back_or_runs_ahead_ends_the_node() -> None:
+def test_rejects_a_snapshot_index_out_of_range() -> None:
     node = Node(NOTHING_KEPT)
     node.apply(100)
     node.whole_image()
@@ -152,7 +152,7 @@ def test_an_image_that_goes_back_or_runs_ahead_ends_the_node() -> None:
     st.integers(0, 800),
     st.integers(0, 500_000),
 )
-def test_whatever_happens_the_image_before_the_last_durable_one_meets_the_log(
+def test_log_always_reaches_the_previous_durable_snapshot(
     steps: list[tuple[int, int, bool, bool]], kept_entries: int, kept_bytes: int
 ) -> None:
     node = Node(SnapshotSettings(kept_entries=kept_entries, kept_bytes=kept_bytes))

@@ -101,7 +101,7 @@ def leading(scenario: Callable[[Leader], Coroutine[Any, Any, None]]) -> None:
     alone(run)
 
 
-def test_the_whole_image_arrives_in_chunks_within_the_window() -> None:
+def test_sends_all_chunks_within_the_window() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         meta, engine = decode_meta(install.meta), leader.node.core.state
@@ -124,7 +124,7 @@ def test_the_whole_image_arrives_in_chunks_within_the_window() -> None:
     leading(scenario)
 
 
-def test_a_follower_that_waits_for_an_image_hears_heartbeats_that_agree_with_any_log() -> None:
+def test_heartbeats_during_a_transfer_match_any_log() -> None:
     async def scenario(leader: Leader) -> None:
         await leader.offer()
         await leader.wait(0.3)
@@ -135,7 +135,7 @@ def test_a_follower_that_waits_for_an_image_hears_heartbeats_that_agree_with_any
     leading(scenario)
 
 
-def test_after_the_image_the_log_goes_on_and_was_kept_for_that() -> None:
+def test_replication_resumes_from_the_retained_log_after_a_transfer() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         await leader.progress(install.transfer, 0)
@@ -160,7 +160,7 @@ def test_after_the_image_the_log_goes_on_and_was_kept_for_that() -> None:
     leading(scenario)
 
 
-def test_one_transfer_a_follower_and_its_answers_alone_count() -> None:
+def test_runs_one_transfer_per_follower_and_ignores_stale_progress() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         leader.refuse()
@@ -175,7 +175,7 @@ def test_one_transfer_a_follower_and_its_answers_alone_count() -> None:
     leading(scenario)
 
 
-def test_a_transfer_without_progress_is_given_up_and_a_new_one_begins_with_a_newer_image() -> None:
+def test_stalled_transfer_restarts_with_a_newer_snapshot() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         await leader.progress(install.transfer, 0)
@@ -190,7 +190,7 @@ def test_a_transfer_without_progress_is_given_up_and_a_new_one_begins_with_a_new
     leading(scenario)
 
 
-def test_a_follower_that_loads_for_long_is_waited_for() -> None:
+def test_loading_progress_keeps_a_transfer_alive() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         await leader.progress(install.transfer, 0)
@@ -202,7 +202,7 @@ def test_a_follower_that_loads_for_long_is_waited_for() -> None:
     leading(scenario)
 
 
-def test_a_log_that_grows_too_much_meanwhile_makes_it_begin_again() -> None:
+def test_transfer_restarts_when_the_log_grows_too_much() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         for _ in range(5):
@@ -215,7 +215,7 @@ def test_a_log_that_grows_too_much_meanwhile_makes_it_begin_again() -> None:
     leading(scenario)
 
 
-def test_a_refused_image_is_offered_again_after_a_pause() -> None:
+def test_rejected_snapshot_is_offered_again_after_a_pause() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         assert await leader.progress(install.transfer, -1) == []
@@ -227,7 +227,7 @@ def test_a_refused_image_is_offered_again_after_a_pause() -> None:
     leading(scenario)
 
 
-def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -> None:
+def test_disconnect_or_step_down_aborts_the_transfer() -> None:
     async def scenario(leader: Leader) -> None:
         install = await leader.offer()
         await leader.progress(install.transfer, 0)
@@ -248,7 +248,7 @@ def test_a_lost_connection_or_leadership_ends_it_and_lets_go_of_the_snapshot() -
     leading(scenario)
 
 
-def test_one_that_ends_before_its_snapshot_is_there_sends_nothing() -> None:
+def test_transfer_aborted_before_the_snapshot_opens_sends_nothing() -> None:
     async def scenario(leader: Leader) -> None:
         leader.transfers.begin("n3", leader.node.loop.now)
         leader.transfers.on_disconnected("n3")

@@ -37,7 +37,7 @@ def written(node: SingleNode) -> list[int]:
     return indexes
 
 
-def test_an_image_follows_what_was_applied_twice_a_second_and_not_more_often() -> None:
+def test_writes_twice_a_second_and_only_after_changes() -> None:
     async def scenario(node: SingleNode) -> None:
         offer, indexes = Offer(), written(node)
         for at in range(2, 52):
@@ -55,7 +55,7 @@ def test_an_image_follows_what_was_applied_twice_a_second_and_not_more_often() -
     alone(scenario)
 
 
-def test_an_image_holds_what_changed_and_its_digest() -> None:
+def test_metadata_has_the_index_and_digest_of_the_state() -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:50]))
@@ -76,7 +76,7 @@ def slow_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(single_node, "SimulatedThread", slow)
 
 
-def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> None:
+def test_every_checkpoint_entry_gets_its_own_snapshot(slow_thread: None) -> None:
     async def scenario(node: SingleNode) -> None:
         offer, indexes = Offer(), written(node)
         mark = b"\x20" + encode_entry(9, 9, bytes(16), [CHECKPOINT], [("", 0, 0)])
@@ -89,7 +89,7 @@ def test_a_marked_entry_has_an_image_of_exactly_itself(slow_thread: None) -> Non
     alone(scenario)
 
 
-def test_writes_do_not_overlap_and_none_begins_while_it_is_held(slow_thread: None) -> None:
+def test_pause_waits_for_the_current_write_and_blocks_new_ones(slow_thread: None) -> None:
     async def scenario(node: SingleNode) -> None:
         offer = Offer()
         await node.tell("n2", follow(node, offer.log[1:20]))
@@ -108,7 +108,7 @@ def test_writes_do_not_overlap_and_none_begins_while_it_is_held(slow_thread: Non
     alone(scenario)
 
 
-def test_a_write_that_fails_ends_the_node() -> None:
+def test_failed_write_stops_the_node() -> None:
     async def scenario(node: SingleNode) -> None:
         def refuse(what: str) -> None:
             if what == "before image":

@@ -94,7 +94,7 @@ def mark(node: Node, image: Snapshot) -> InstallMark:
     return InstallMark(meta.index, meta.term, b"\x20" + LOG[meta.index - 1][1], meta.content, image.name)
 
 
-def test_a_new_node_makes_an_empty_image(node: Node) -> None:
+def test_new_node_creates_an_empty_snapshot(node: Node) -> None:
     machine, image, journal = node.start()
     assert (image.index, machine.index, node.images.current()) == (0, 0, "image-1")
     journal.close()
@@ -103,9 +103,7 @@ def test_a_new_node_makes_an_empty_image(node: Node) -> None:
     journal.close()
 
 
-def test_an_empty_image_is_on_the_disk_before_it_is_the_current_one(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_empty_snapshot_is_synced_before_it_becomes_current(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file is created without a sync. After a power loss it could be empty, and would be rejected."""
     done = list[str]()
     flush, switch = LmdbFile.flush, SnapshotDirectory.switch
@@ -117,7 +115,7 @@ def test_an_empty_image_is_on_the_disk_before_it_is_the_current_one(
     assert image.index == 0
 
 
-def test_a_node_goes_on_from_its_image(node: Node) -> None:
+def test_node_resumes_from_its_snapshot(node: Node) -> None:
     node.current("image-1", 30)
     node.change(lambda journal: journal.deleteEntriesTo(20))
     machine, image, journal = node.start()
@@ -128,7 +126,7 @@ def test_a_node_goes_on_from_its_image(node: Node) -> None:
     journal.close()
 
 
-def test_what_was_not_finished_is_removed(node: Node) -> None:
+def test_removes_leftover_snapshots(node: Node) -> None:
     node.current("image-3", 30)
     node.image("image-2", 10)
     (node.path / "image" / "image-4").mkdir()
@@ -141,7 +139,7 @@ def test_what_was_not_finished_is_removed(node: Node) -> None:
 # ---------------------------------------------------------------------- an interrupted install
 
 
-def test_an_install_that_had_not_switched_is_forgotten(node: Node) -> None:
+def test_install_interrupted_before_the_switch_is_discarded(node: Node) -> None:
     node.current("image-1", 10)
     new = node.image("image-2", 40)
     node.change(lambda journal: (journal.deleteEntriesFrom(20), journal.set_mark(mark(node, new))))
@@ -151,7 +149,7 @@ def test_an_install_that_had_not_switched_is_forgotten(node: Node) -> None:
     journal.close()
 
 
-def test_an_install_that_had_switched_is_finished(node: Node) -> None:
+def test_install_interrupted_after_the_switch_is_completed(node: Node) -> None:
     new = node.image("image-2", 40)
     node.change(lambda journal: (journal.deleteEntriesFrom(20), journal.set_mark(mark(node, new))))
     node.images.switch("image-2")
@@ -163,7 +161,7 @@ def test_an_install_that_had_switched_is_finished(node: Node) -> None:
         journal.close()
 
 
-def test_a_log_that_agrees_with_the_installed_image_keeps_what_follows(node: Node) -> None:
+def test_completing_an_install_keeps_a_matching_log(node: Node) -> None:
     new = node.image("image-2", 30)
     node.change(lambda journal: journal.set_mark(mark(node, new)))
     node.images.switch("image-2")
@@ -173,7 +171,7 @@ def test_a_log_that_agrees_with_the_installed_image_keeps_what_follows(node: Nod
     journal.close()
 
 
-def test_a_switch_to_something_else_than_was_to_be_installed_is_refused(node: Node) -> None:
+def test_rejects_a_snapshot_that_differs_from_the_install_mark(node: Node) -> None:
     new = node.image("image-2", 40)
     wrong = msgspec.structs.replace(mark(node, new), content=b"x" * 16)
     node.change(lambda journal: (journal.deleteEntriesFrom(20), journal.set_mark(wrong)))
@@ -184,7 +182,7 @@ def test_a_switch_to_something_else_than_was_to_be_installed_is_refused(node: No
 # ---------------------------------------------------------------------- mismatched snapshot and WAL
 
 
-def test_a_log_whose_beginning_is_in_no_image_is_refused(node: Node) -> None:
+def test_rejects_a_compacted_log_without_a_snapshot(node: Node) -> None:
     node.change(lambda journal: journal.deleteEntriesTo(20))
     said = node.refusal()
     assert "the log starts at entry 21, but no snapshot covers the earlier entries" in said
@@ -192,7 +190,7 @@ def test_a_log_whose_beginning_is_in_no_image_is_refused(node: Node) -> None:
 
 
 @pytest.mark.parametrize(("first", "last", "index"), [(20, 30, 10), (1, 30, 40)])
-def test_an_image_that_ends_outside_the_log_is_refused(node: Node, first: int, last: int, index: int) -> None:
+def test_rejects_a_snapshot_that_ends_outside_the_log(node: Node, first: int, last: int, index: int) -> None:
     node.current("image-1", index)
     node.change(lambda journal: (journal.deleteEntriesFrom(last), journal.deleteEntriesTo(first - 1)))
     said = node.refusal()
@@ -200,7 +198,7 @@ def test_an_image_that_ends_outside_the_log_is_refused(node: Node, first: int, l
     assert REPLACE_NODE in said  # even with a complete log, because the log may be outdated
 
 
-def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:
+def test_rejects_a_snapshot_whose_last_entry_conflicts_with_the_log(node: Node) -> None:
     node.current("image-1", 30)
 
     def rewrite(journal: Wal) -> None:
@@ -213,7 +211,7 @@ def test_an_image_that_ends_with_another_entry_is_refused(node: Node) -> None:
     assert "the snapshot and the WAL do not match" in node.refusal()
 
 
-def test_an_unreadable_image_is_refused_and_not_taken_for_an_empty_one(node: Node) -> None:
+def test_rejects_an_unreadable_snapshot(node: Node) -> None:
     node.current("image-1", 30)
     data = node.path / "image" / "image-1" / "data.mdb"
     data.write_bytes(data.read_bytes()[:8192])
@@ -222,7 +220,7 @@ def test_an_unreadable_image_is_refused_and_not_taken_for_an_empty_one(node: Nod
     assert REPLACE_NODE in node.refusal()
 
 
-def test_a_lost_current_is_refused_unless_the_log_has_everything(node: Node) -> None:
+def test_missing_current_file_is_accepted_only_with_a_complete_log(node: Node) -> None:
     node.current("image-1", 30)
     (node.path / "image" / CURRENT_FILE).unlink()
     machine, image, journal = node.start()
@@ -234,7 +232,7 @@ def test_a_lost_current_is_refused_unless_the_log_has_everything(node: Node) -> 
     assert "no snapshot covers the earlier entries" in node.refusal()
 
 
-def test_another_nodes_image_is_refused(node: Node) -> None:
+def test_rejects_another_nodes_snapshot(node: Node) -> None:
     node.image("image-1", 30, msgspec.structs.replace(OWNER, node_id="n2"))
     node.images.switch("image-1")
     assert "the snapshot belongs to" in node.refusal()

@@ -91,7 +91,7 @@ def damage(data: Path, dice: Random) -> str:
     return f"{path.name} flipped at {at} of {written}"
 
 
-def test_a_damaged_directory_is_as_it_was_or_refused_with_what_to_do(tmp_path: Path) -> None:
+def test_corruption_is_harmless_or_reported_with_a_remedy(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     asyncio.run(live(config))
     (config.data / "ballast").unlink(missing_ok=True)  # large and holds no data

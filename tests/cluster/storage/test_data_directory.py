@@ -54,7 +54,7 @@ def _refusal(data: Path, node_id: str = "n1") -> str:
 # ------------------------------------------------------------------ lifecycle
 
 
-def test_a_new_directory_gets_an_incarnation_for_ever(data: Path) -> None:
+def test_new_directory_gets_a_permanent_incarnation(data: Path) -> None:
     first = open_data_directory(data, "n1")
     assert 0 < first.incarnation < 2**63
     assert not first.has_wal
@@ -72,7 +72,7 @@ def test_two_directories_have_different_incarnations(tmp_path: Path) -> None:
         directory.close()
 
 
-def test_genesis_begins_the_journal(directory: DataDirectory, data: Path) -> None:
+def test_genesis_creates_the_wal(directory: DataDirectory, data: Path) -> None:
     entry = _genesis(directory.incarnation)
     directory.write_genesis(entry)
     assert directory.has_wal
@@ -134,7 +134,7 @@ def test_a_lost_disk_joins_as_a_new_incarnation(directory: DataDirectory) -> Non
         encode_entry(0, 0, b"", [encode_operation("cluster.genesis", "", b"", 0, None, b"{")], [("", 0, 0)]),
     ],
 )
-def test_what_is_no_genesis_is_refused(directory: DataDirectory, entry: bytes) -> None:
+def test_rejects_an_invalid_genesis_entry(directory: DataDirectory, entry: bytes) -> None:
     with pytest.raises(ValueError, match="not a genesis entry"):
         read_genesis(entry)
     with pytest.raises(ValueError, match="not a genesis entry"):
@@ -173,7 +173,7 @@ def test_another_nodes_directory_is_refused(data: Path) -> None:
 
 
 @pytest.mark.parametrize("gone", ["journal", f"journal/log-1-{SEGMENT_BYTES}"])
-def test_a_lost_journal_is_not_a_new_node(data: Path, gone: str) -> None:
+def test_rejects_a_missing_wal(data: Path, gone: str) -> None:
     _begun(data)
     path = data / gone
     shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -182,13 +182,13 @@ def test_a_lost_journal_is_not_a_new_node(data: Path, gone: str) -> None:
     assert "move the directory aside, start the node with an empty one and run `runstate node admit`" in refusal
 
 
-def test_an_emptied_journal_is_not_a_new_node(data: Path) -> None:
+def test_rejects_an_empty_wal_segment(data: Path) -> None:
     _begun(data)
     (data / "journal" / f"log-1-{SEGMENT_BYTES}").write_bytes(b"")
     assert "is corrupt in segment 1" in _refusal(data)
 
 
-def test_a_lost_identity_is_not_made_anew(data: Path) -> None:
+def test_rejects_a_wal_without_an_identity_file(data: Path) -> None:
     _begun(data)
     (data / "identity.json").unlink()
     assert "has a WAL but no identity.json" in _refusal(data)
@@ -202,7 +202,7 @@ def test_a_damaged_identity_is_refused(data: Path, content: bytes) -> None:
     assert "identity.json is corrupt" in _refusal(data)
 
 
-def test_no_flipped_bit_has_a_node_start_that_must_not(data: Path) -> None:
+def test_flipped_bit_cannot_erase_the_rollback_marker(data: Path) -> None:
     """Without a check, one flipped bit in the field's name would erase the rollback marker."""
     directory = open_data_directory(data, "n1")
     directory.condemn("it is an older copy of itself")
@@ -224,7 +224,7 @@ def test_another_format_is_refused(data: Path) -> None:
 
 
 @pytest.mark.parametrize("other", [("n2", "cluster-a"), ("n1", "cluster-a"), ("n1", "cluster-b")])
-def test_a_directory_pieced_together_from_two_is_refused(tmp_path: Path, data: Path, other: tuple[str, str]) -> None:
+def test_rejects_files_mixed_from_two_directories(tmp_path: Path, data: Path, other: tuple[str, str]) -> None:
     _begun(data)
     _begun(tmp_path / "other", *other)
     shutil.rmtree(data / "journal")
@@ -232,14 +232,14 @@ def test_a_directory_pieced_together_from_two_is_refused(tmp_path: Path, data: P
     assert "mixes files from different directories" in _refusal(data)
 
 
-def test_a_foreign_journal_in_a_new_directory_is_refused(tmp_path: Path, data: Path) -> None:
+def test_rejects_a_foreign_wal_in_a_new_directory(tmp_path: Path, data: Path) -> None:
     open_data_directory(data, "n1").close()
     _begun(tmp_path / "other")
     shutil.copytree(tmp_path / "other" / "journal", data / "journal")
     assert "mixes files from different directories" in _refusal(data)
 
 
-def test_damage_in_the_journal_is_told(data: Path) -> None:
+def test_reports_wal_corruption(data: Path) -> None:
     _begun(data)
     file = data / "journal" / f"log-1-{SEGMENT_BYTES}"
     content = bytearray(file.read_bytes())
@@ -249,12 +249,12 @@ def test_damage_in_the_journal_is_told(data: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write everywhere")
-def test_a_directory_without_permission_is_told(tmp_path: Path) -> None:
+def test_reports_missing_write_permission(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     assert "can write to" in _refusal(tmp_path / "data")
 
 
-def test_a_file_in_its_place_is_told(tmp_path: Path) -> None:
+def test_reports_a_path_that_is_not_a_directory(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("no directory")
     assert "set `data` to a directory" in _refusal(tmp_path / "data")
 
@@ -262,7 +262,7 @@ def test_a_file_in_its_place_is_told(tmp_path: Path) -> None:
 # ------------------------------------------------------------------ crashes during initialization
 
 
-def test_a_crash_before_the_journals_first_transaction_leaves_an_empty_node(data: Path) -> None:
+def test_crash_before_the_first_wal_commit_leaves_an_empty_node(data: Path) -> None:
     directory = open_data_directory(data, "n1")
     incarnation = directory.incarnation
     directory.close()
@@ -281,7 +281,7 @@ def test_a_crash_before_the_journals_first_transaction_leaves_an_empty_node(data
     again.close()
 
 
-def test_a_crash_between_journal_and_identity_is_taken_up(data: Path) -> None:
+def test_recovers_from_a_crash_between_wal_and_identity_writes(data: Path) -> None:
     incarnation = _begun(data)
     file = data / "identity.json"
     file.write_text(json.dumps({**json.loads(file.read_text()), "clusterId": None, "checksum": None}))

@@ -30,7 +30,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
         yield path
 
 
-def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(disk: Path) -> None:
+def test_wal_keeps_durable_entries_on_a_full_disk(disk: Path) -> None:
     """Space runs out at each page of a commit in turn."""
     path = str(disk / "journal")
     journal = Wal.create(path, OWNER, GENESIS)
@@ -63,7 +63,7 @@ def test_a_journal_that_finds_no_room_keeps_what_it_had_and_goes_on_with_more(di
     assert refused > 10, "inconclusive: too few writes failed"
 
 
-def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(disk: Path) -> None:
+def test_snapshot_keeps_its_previous_version_on_a_full_disk(disk: Path) -> None:
     folder = SnapshotDirectory(disk / "image")
     machine = Machine()
     machine.apply(1, decode_entry(GENESIS))
@@ -101,7 +101,7 @@ def test_an_image_that_finds_no_room_is_the_one_before_and_goes_on_with_more(dis
     assert refused > 5, "inconclusive: too few writes failed"
 
 
-def test_small_files_are_the_old_ones_or_the_new_ones(disk: Path) -> None:
+def test_write_durably_keeps_the_old_file_on_a_full_disk(disk: Path) -> None:
     file = disk / "identity.json"
     write_durably(file, b"old")
     fill(disk, 0)
@@ -113,7 +113,7 @@ def test_small_files_are_the_old_ones_or_the_new_ones(disk: Path) -> None:
     assert file.read_bytes() == b"new"
 
 
-def test_a_ballast_is_real_room(disk: Path) -> None:
+def test_ballast_reserves_real_disk_space(disk: Path) -> None:
     local = LocalDisk(disk, 8 * MIB)
     before = free_bytes(disk)
     local.make_ballast()

@@ -26,7 +26,7 @@ def fill(file: LmdbFile, count: int = 400, size: int = 300) -> None:
             assert transaction.replace(b"t\x00%05d" % number, b"v" * size) is None
 
 
-def test_a_transaction_is_there_when_the_file_is_opened_again(tmp_path: Path) -> None:
+def test_committed_transaction_survives_reopening(tmp_path: Path) -> None:
     file = LmdbFile(str(tmp_path))
     fill(file)
     with file.transaction() as transaction:
@@ -45,7 +45,7 @@ def test_a_transaction_is_there_when_the_file_is_opened_again(tmp_path: Path) ->
     file.close()
 
 
-def test_a_transaction_that_raises_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     file = LmdbFile(str(tmp_path))
 
     def fail() -> None:
@@ -62,7 +62,7 @@ def test_a_transaction_that_raises_leaves_nothing(tmp_path: Path) -> None:
     file.close()
 
 
-def test_a_draft_is_there_once_it_was_flushed(tmp_path: Path) -> None:
+def test_temporary_file_is_durable_after_a_flush(tmp_path: Path) -> None:
     draft = LmdbFile(str(tmp_path), draft=True)
     fill(draft)
     draft.flush()
@@ -74,7 +74,7 @@ def test_a_draft_is_there_once_it_was_flushed(tmp_path: Path) -> None:
     file.close()
 
 
-def test_it_is_opened_with_the_flags_that_keep_promises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejects_unsafe_sync_flags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     real = lmdb.open
     monkeypatch.setattr(lmdb, "open", lambda path, **options: real(path, **{**options, "metasync": False}))
     with pytest.raises(SnapshotError, match="could lose writes"):
@@ -135,7 +135,7 @@ def test_a_leaked_page_is_accepted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("cut", [0.3, 0.8])
-def test_a_file_that_was_cut_short_is_refused(tmp_path: Path, cut: float) -> None:
+def test_rejects_a_truncated_file(tmp_path: Path, cut: float) -> None:
     file = LmdbFile(str(tmp_path))
     fill(file)
     file.close()
@@ -145,14 +145,14 @@ def test_a_file_that_was_cut_short_is_refused(tmp_path: Path, cut: float) -> Non
         LmdbFile(str(tmp_path))
 
 
-def test_a_file_that_is_something_else_is_refused(tmp_path: Path) -> None:
+def test_rejects_a_file_that_is_not_lmdb(tmp_path: Path) -> None:
     (tmp_path / DATA_FILE).write_bytes(b"\x00" * 20_000)
     with pytest.raises(SnapshotError, match="is corrupt"):
         LmdbFile(str(tmp_path))
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_a_flipped_bit_is_refused_or_seen_in_the_records_or_harmless(tmp_path: Path, seed: int) -> None:
+def test_flipped_bit_is_rejected_or_changes_at_most_one_record(tmp_path: Path, seed: int) -> None:
     file = LmdbFile(str(tmp_path))
     fill(file)
     snapshot = file.reader()

@@ -35,7 +35,7 @@ def file(folder: SnapshotDirectory) -> Iterator[SnapshotFile]:
     file.close()
 
 
-def test_an_image_that_follows_a_machine_is_that_machine(folder: SnapshotDirectory, file: SnapshotFile) -> None:
+def test_incremental_writes_reproduce_the_state(folder: SnapshotDirectory, file: SnapshotFile) -> None:
     log = history()
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     assert (image.index, image.meta) == (0, None)
@@ -53,7 +53,7 @@ def test_an_image_that_follows_a_machine_is_that_machine(folder: SnapshotDirecto
     again.close()
 
 
-def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
+def test_reader_is_isolated_from_later_writes(file: SnapshotFile) -> None:
     log = history()
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
@@ -71,7 +71,7 @@ def test_a_snapshot_stays_what_it_was(file: SnapshotFile) -> None:
     snapshot.close()
 
 
-def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> None:
+def test_reader_returns_chunks_of_bounded_size(file: SnapshotFile) -> None:
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
@@ -86,12 +86,12 @@ def test_a_snapshot_is_read_in_pieces_of_bounded_bytes(file: SnapshotFile) -> No
     snapshot.close()
 
 
-def test_an_empty_image_has_no_snapshot(file: SnapshotFile) -> None:
+def test_empty_snapshot_has_no_reader(file: SnapshotFile) -> None:
     with pytest.raises(SnapshotError, match="there is no snapshot yet"):
         Snapshot("image-1", file, OWNER).reader()
 
 
-def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDirectory, file: SnapshotFile) -> None:
+def test_received_snapshot_equals_its_source(folder: SnapshotDirectory, file: SnapshotFile) -> None:
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
@@ -110,7 +110,7 @@ def test_a_filled_draft_is_the_image_that_it_was_filled_from(folder: SnapshotDir
     opened.close()
 
 
-def test_an_image_never_goes_back(file: SnapshotFile) -> None:
+def test_snapshot_index_never_decreases(file: SnapshotFile) -> None:
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     run(machine, history())
@@ -119,7 +119,7 @@ def test_an_image_never_goes_back(file: SnapshotFile) -> None:
         image.write(machine.freeze(), 49, 2)
 
 
-def test_somebody_elses_image_is_refused(file: SnapshotFile) -> None:
+def test_rejects_a_snapshot_of_another_owner(file: SnapshotFile) -> None:
     machine, image = Machine(), Snapshot("image-1", file, OWNER)
     machine.freeze()
     image.write(run(machine, history()).freeze(), machine.index, 2)
@@ -128,7 +128,7 @@ def test_somebody_elses_image_is_refused(file: SnapshotFile) -> None:
             Snapshot("image-1", file, msgspec.structs.replace(OWNER, **changed))
 
 
-def test_records_without_a_description_are_refused(file: SnapshotFile) -> None:
+def test_rejects_records_without_metadata(file: SnapshotFile) -> None:
     with file.transaction() as transaction:
         transaction.replace(b"claims\x00x", b"y")
     with pytest.raises(SnapshotError, match="no metadata"):
@@ -139,7 +139,7 @@ def test_records_without_a_description_are_refused(file: SnapshotFile) -> None:
 
 
 @pytest.mark.parametrize("point", [RECORD, BEFORE_COMMIT])
-def test_a_write_that_fails_leaves_the_image_before(folder: SnapshotDirectory, file: SnapshotFile, point: str) -> None:
+def test_failed_write_keeps_the_previous_snapshot(folder: SnapshotDirectory, file: SnapshotFile, point: str) -> None:
     log, points = history(), Failpoints()
     machine, image = Machine(), Snapshot("image-1", file, OWNER, points)
     machine.freeze()
@@ -182,7 +182,7 @@ for place in range(0, len(log), 10):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("point", [f"{RECORD}=kill@25", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
-def test_killed_at_any_step_of_a_save_it_is_one_whole_image(folder: SnapshotDirectory, point: str) -> None:
+def test_kill_during_a_write_leaves_a_complete_snapshot(folder: SnapshotDirectory, point: str) -> None:
     run_ = subprocess.run(
         [sys.executable, "-c", SAVES, str(folder.path), point], cwd=ROOT, capture_output=True, timeout=60, check=False
     )

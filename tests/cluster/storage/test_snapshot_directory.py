@@ -10,7 +10,7 @@ from runstate_cluster.storage.snapshot_directory import CURRENT_FILE, SnapshotDi
 from runstate_cluster.storage.snapshot_format import SnapshotError
 
 
-def test_the_current_image_is_what_was_switched_to_last(tmp_path: Path) -> None:
+def test_switch_sets_the_current_snapshot(tmp_path: Path) -> None:
     folder = SnapshotDirectory(tmp_path / "image")
     assert folder.current() is None
     assert folder.names() == []
@@ -24,9 +24,7 @@ def test_the_current_image_is_what_was_switched_to_last(tmp_path: Path) -> None:
     assert folder.names() == ["image-2"]
 
 
-def test_a_switch_is_on_the_disk_before_the_next_life_believes_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_current_syncs_the_directory_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process may be killed between the rename and the sync of the directory."""
     folder = SnapshotDirectory(tmp_path / "image")
     folder.open("image-1").close()
@@ -37,7 +35,7 @@ def test_a_switch_is_on_the_disk_before_the_next_life_believes_it(
     assert synced == [tmp_path / "image"]
 
 
-def test_what_is_no_image_is_left_alone(tmp_path: Path) -> None:
+def test_ignores_unrelated_directories(tmp_path: Path) -> None:
     folder = SnapshotDirectory(tmp_path / "image")
     for name in ("image-0", "image-x", "images-1", "lost+found"):
         (tmp_path / "image" / name).mkdir()
@@ -53,7 +51,7 @@ def test_what_is_no_image_is_left_alone(tmp_path: Path) -> None:
         (b"\xff\xfe", "failed to read"),
     ],
 )
-def test_a_current_that_leads_nowhere_is_refused(tmp_path: Path, content: bytes, said: str) -> None:
+def test_rejects_an_invalid_current_file(tmp_path: Path, content: bytes, said: str) -> None:
     folder = SnapshotDirectory(tmp_path / "image")
     folder.open("image-1").close()
     (tmp_path / "image" / CURRENT_FILE).write_bytes(content)
@@ -61,7 +59,7 @@ def test_a_current_that_leads_nowhere_is_refused(tmp_path: Path, content: bytes,
         folder.current()
 
 
-def test_a_disk_that_refuses_is_told_with_its_reason(tmp_path: Path) -> None:
+def test_reports_file_system_errors(tmp_path: Path) -> None:
     (tmp_path / "image").write_bytes(b"a file is in the way")
     with pytest.raises(SnapshotError, match="failed to create"):
         SnapshotDirectory(tmp_path / "image")

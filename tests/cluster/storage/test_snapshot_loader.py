@@ -48,7 +48,7 @@ def file(tmp_path: Path) -> SnapshotFile:
     return file
 
 
-def test_the_store_is_that_of_the_machine(file: SnapshotFile) -> None:
+def test_loaded_store_equals_the_original(file: SnapshotFile) -> None:
     async def scenario(worker: DiskThread) -> Machine:
         meta, store = await load_snapshot(Snapshot("image-1", file, OWNER), worker)
         machine = Machine()
@@ -81,13 +81,13 @@ def refusal(file: SnapshotFile) -> str:
     return threaded(scenario)
 
 
-def test_a_damaged_record_is_named(file: SnapshotFile) -> None:
+def test_error_names_the_corrupt_record(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, stored[:-1] + bytes([stored[-1] ^ 1]))
     assert refusal(file).startswith(("snapshot record b'organizations", "snapshot record b'"))
 
 
-def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: SnapshotFile) -> None:
+def test_detects_missing_and_duplicate_records(file: SnapshotFile) -> None:
     name, stored = a_record(file)
     change(file, name, None)
     assert "records with digest" in refusal(file)
@@ -97,7 +97,7 @@ def test_a_record_that_is_gone_or_too_much_shows_in_the_digest(file: SnapshotFil
     assert "duplicate key" in refusal(file)
 
 
-def test_another_format_says_to_start_a_newer_build(file: SnapshotFile) -> None:
+def test_newer_feature_level_asks_for_a_newer_build(file: SnapshotFile) -> None:
     snapshot = file.reader()
     meta = decode_meta(snapshot.meta() or b"")
     snapshot.close()
@@ -106,7 +106,7 @@ def test_another_format_says_to_start_a_newer_build(file: SnapshotFile) -> None:
     assert "start a newer build" in refusal(file)
 
 
-def test_the_loop_runs_while_an_image_is_loaded_and_a_store_dropped(tmp_path: Path) -> None:
+def test_loading_and_dropping_a_store_yield_to_the_event_loop(tmp_path: Path) -> None:
     count = 20 * STEP_RECORDS
 
     async def turns(work: Coroutine[Any, Any, T]) -> tuple[int, T]:

@@ -10,7 +10,7 @@ from runstate_cluster.tls.ca import AUTHORITY_DAYS, Authority, AuthorityError
 from runstate_cluster.tls.contexts import peer_contexts, verify_own_certificate
 
 
-def test_what_it_signs_is_what_members_ask_for(tmp_path: Path) -> None:
+def test_issued_certificate_passes_peer_verification(tmp_path: Path) -> None:
     made = Authority(tmp_path / "certs")
     assert made.is_new
     paths = made.sign("node_1-a", days=10)
@@ -20,7 +20,7 @@ def test_what_it_signs_is_what_members_ask_for(tmp_path: Path) -> None:
     assert proven.ends_at - time.time() == pytest.approx(10 * 86_400, abs=60)
 
 
-def test_it_is_found_again_and_signs_on(tmp_path: Path) -> None:
+def test_existing_ca_is_reused(tmp_path: Path) -> None:
     first = Authority(tmp_path)
     one = first.sign("n1", days=1)
     again = Authority(tmp_path)
@@ -30,7 +30,7 @@ def test_it_is_found_again_and_signs_on(tmp_path: Path) -> None:
     assert verify_own_certificate(server, client).names == {"n1"}
 
 
-def test_keys_are_for_their_owner_alone_and_certificates_for_all(tmp_path: Path) -> None:
+def test_keys_are_private_and_certificates_world_readable(tmp_path: Path) -> None:
     folder = tmp_path / "certs"
     Authority(folder).sign("n1", days=1)
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
@@ -38,7 +38,7 @@ def test_keys_are_for_their_owner_alone_and_certificates_for_all(tmp_path: Path)
     assert modes == {(".key", 0o600), (".pem", 0o644)}
 
 
-def test_nothing_is_replaced(tmp_path: Path) -> None:
+def test_never_overwrites_files(tmp_path: Path) -> None:
     made = Authority(tmp_path)
     made.sign("n1", days=1)
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
@@ -53,7 +53,7 @@ def test_nothing_is_replaced(tmp_path: Path) -> None:
     assert not (tmp_path / "n2.pem").exists()
 
 
-def test_half_an_authority_is_left_as_it_is(tmp_path: Path) -> None:
+def test_rejects_a_ca_key_without_its_certificate(tmp_path: Path) -> None:
     Authority(tmp_path)
     (tmp_path / "ca.pem").unlink()
     with pytest.raises(AuthorityError, match=r"failed to load the CA in .*No such file"):
@@ -61,7 +61,7 @@ def test_half_an_authority_is_left_as_it_is(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["ca.key"]
 
 
-def test_a_key_of_another_authority_is_told(tmp_path: Path) -> None:
+def test_reports_a_key_of_another_ca(tmp_path: Path) -> None:
     Authority(tmp_path / "a")
     Authority(tmp_path / "b")
     (tmp_path / "a" / "ca.key").write_bytes((tmp_path / "b" / "ca.key").read_bytes())
@@ -77,7 +77,7 @@ def test_no_certificate_outlives_its_authority(tmp_path: Path) -> None:
     assert ends_at <= time.time() + AUTHORITY_DAYS * 86_400
 
 
-def test_a_folder_that_cannot_be_written_is_told(tmp_path: Path) -> None:
+def test_reports_an_unwritable_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(AuthorityError, match="failed to load the CA in "):
         Authority(tmp_path / "file" / "certs")

@@ -15,7 +15,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("certificates"))
 
 
-def test_each_end_knows_the_others_name(authority: Authority) -> None:
+def test_verification_returns_the_certificates_name_and_expiry(authority: Authority) -> None:
     server, _ = peer_contexts(authority.certificate, *authority.sign("n1"))
     _, client = peer_contexts(authority.certificate, *authority.sign("n2"))
     proven = verify_own_certificate(server, client)
@@ -23,13 +23,13 @@ def test_each_end_knows_the_others_name(authority: Authority) -> None:
     assert 86_400 < proven.ends_at - time.time() < 3 * 86_400
 
 
-def test_contexts_ask_for_certificates_and_for_the_newest_protocol(authority: Authority) -> None:
+def test_contexts_require_certificates_and_tls_1_3(authority: Authority) -> None:
     for context in peer_contexts(authority.certificate, *authority.sign("n1")):
         assert context.verify_mode is ssl.CERT_REQUIRED
         assert context.minimum_version is ssl.TLSVersion.TLSv1_3
 
 
-def test_another_authority_is_nobody(authority: Authority, tmp_path: Path) -> None:
+def test_rejects_a_certificate_of_another_ca(authority: Authority, tmp_path: Path) -> None:
     stranger = Authority(tmp_path)
     ours = peer_contexts(authority.certificate, *authority.sign("n1"))
     theirs = peer_contexts(stranger.certificate, *stranger.sign("n2"))
@@ -38,12 +38,12 @@ def test_another_authority_is_nobody(authority: Authority, tmp_path: Path) -> No
             verify_own_certificate(server, client)
 
 
-def test_an_expired_certificate_is_told(authority: Authority) -> None:
+def test_reports_an_expired_certificate(authority: Authority) -> None:
     with pytest.raises(CertificateError, match="certificate has expired"):
         verify_own_certificate(*peer_contexts(authority.certificate, *authority.sign("n1", days=-1)))
 
 
-def test_files_that_cannot_be_read_are_told(authority: Authority, tmp_path: Path) -> None:
+def test_reports_unusable_files(authority: Authority, tmp_path: Path) -> None:
     certificate, key = authority.sign("n1")
     empty = tmp_path / "empty"
     empty.touch()

@@ -49,7 +49,7 @@ def test_a_certificate_of_another_node_is_refused(files: Files, authority: Autho
 
 
 @pytest.mark.parametrize("days", [-1, 2])
-def test_one_that_others_would_not_accept_is_refused(files: Files, tmp_path: Path, days: int) -> None:
+def test_rejects_an_expired_or_foreign_certificate(files: Files, tmp_path: Path, days: int) -> None:
     """The node rejects an expired certificate, or one from another CA, before its peers would."""
     signing = files.authority if days < 0 else Authority(tmp_path / "another")
     files.put(*signing.sign("n1", days))
@@ -58,7 +58,7 @@ def test_one_that_others_would_not_accept_is_refused(files: Files, tmp_path: Pat
         files.read()
 
 
-def test_replaced_files_are_taken_up(files: Files, authority: Authority) -> None:
+def test_reloads_replaced_files(files: Files, authority: Authority) -> None:
     used = files.read()
     before, ends_at = used.server, used.ends_at
     assert not used.reload()
@@ -70,7 +70,7 @@ def test_replaced_files_are_taken_up(files: Files, authority: Authority) -> None
     assert not used.reload()
 
 
-def test_between_two_files_nothing_is_complained_of(
+def test_half_replaced_pair_logs_no_warning(
     files: Files, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     used = files.read()
@@ -82,7 +82,7 @@ def test_between_two_files_nothing_is_complained_of(
     assert used.reload()
 
 
-def test_files_that_cannot_be_used_change_nothing_and_are_told_once(
+def test_unusable_files_are_ignored_and_logged_once(
     files: Files, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     used = files.read()
@@ -102,7 +102,7 @@ def test_files_that_cannot_be_used_change_nothing_and_are_told_once(
     assert used.reload()
 
 
-def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: Path) -> None:
+def test_new_ca_replaces_the_old_one(files: Files, tmp_path: Path) -> None:
     """Certificates signed by the first CA are no longer trusted."""
     used = files.read()
     another = Authority(tmp_path / "another")
@@ -115,7 +115,7 @@ def test_another_authority_takes_the_place_of_the_first(files: Files, tmp_path: 
         verify_own_certificate(used.server, old_client)
 
 
-def test_a_link_that_is_turned_is_a_change(files: Files, tmp_path: Path, authority: Authority) -> None:
+def test_reloads_when_a_symlink_is_repointed(files: Files, tmp_path: Path, authority: Authority) -> None:
     """Kubernetes updates secrets this way, by repointing a symlink to a directory."""
     folders = [tmp_path / "first", tmp_path / "second"]
     for folder in folders:
@@ -131,7 +131,7 @@ def test_a_link_that_is_turned_is_a_change(files: Files, tmp_path: Path, authori
     assert used.reload()
 
 
-def test_the_configuration_names_them(files: Files, tmp_path: Path) -> None:
+def test_certificates_are_loaded_only_if_configured(files: Files, tmp_path: Path) -> None:
     plain = NodeConfig(id="n1", listen="127.0.0.1:1", peers={"n1": "127.0.0.1:2"}, data=tmp_path)
     assert certificates_of(plain) is None
     encrypted = NodeConfig(

@@ -50,7 +50,7 @@ def connected(loop: LoopFactory, work: Callable[[Connection, Heard, socket.socke
 
 
 @both_loops
-def test_the_first_of_a_turn_leaves_at_once_and_the_others_together(loop: LoopFactory) -> None:
+def test_first_frame_is_sent_immediately_and_the_rest_batched(loop: LoopFactory) -> None:
     async def work(connection: Connection, owner: Heard, other: socket.socket) -> None:
         for frame in (b"1", b"2", b"3"):
             connection.send(frame)
@@ -67,7 +67,7 @@ def test_the_first_of_a_turn_leaves_at_once_and_the_others_together(loop: LoopFa
 
 
 @both_loops
-def test_nothing_leaves_a_closed_connection(loop: LoopFactory) -> None:
+def test_closed_connection_sends_and_receives_nothing(loop: LoopFactory) -> None:
     async def work(connection: Connection, owner: Heard, other: socket.socket) -> None:
         connection.send(b"1")
         connection.send(b"2")
@@ -86,7 +86,7 @@ def test_nothing_leaves_a_closed_connection(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_with_a_last_frame_all_that_was_sent_leaves(loop: LoopFactory) -> None:
+def test_close_with_a_final_frame_flushes_the_buffer(loop: LoopFactory) -> None:
     async def work(connection: Connection, owner: Heard, other: socket.socket) -> None:
         for frame in (b"1", b"2", b"3"):
             connection.send(frame)
@@ -100,7 +100,7 @@ def test_with_a_last_frame_all_that_was_sent_leaves(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_the_other_sides_end_is_told_once(loop: LoopFactory) -> None:
+def test_remote_close_is_reported_once(loop: LoopFactory) -> None:
     async def work(connection: Connection, owner: Heard, other: socket.socket) -> None:
         other.send(b"\x00\x00\x00\x01\x07")
         other.close()
@@ -112,7 +112,7 @@ def test_the_other_sides_end_is_told_once(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_a_malformed_frame_ends_it(loop: LoopFactory) -> None:
+def test_malformed_frame_closes_the_connection(loop: LoopFactory) -> None:
     async def work(connection: Connection, owner: Heard, other: socket.socket) -> None:
         other.send(b"\x00\x00\x00\x01\xc1")
         await until(connection.closed.is_set)

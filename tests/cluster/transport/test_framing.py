@@ -24,7 +24,7 @@ VALUES = st.recursive(
 
 
 @given(st.lists(VALUES, max_size=8), st.lists(st.integers(1, 60), min_size=1))
-def test_frames_come_back_whatever_the_chunks(values: list[object], sizes: list[int]) -> None:
+def test_frames_are_reassembled_from_arbitrary_chunks(values: list[object], sizes: list[int]) -> None:
     stream = b"".join(map(encode_frame, values))
     reader = FrameReader(MAX_FRAME_BYTES)
     frames: list[object] = []
@@ -36,11 +36,11 @@ def test_frames_come_back_whatever_the_chunks(values: list[object], sizes: list[
     assert frames == values
 
 
-def test_a_whole_batch_is_one_read() -> None:
+def test_one_read_returns_all_complete_frames() -> None:
     assert FrameReader(100).feed(encode_frame({"a": b"1"}) * 3 + KEEPALIVE) == [{"a": b"1"}] * 3 + [None]
 
 
-def test_a_frame_over_the_bound_is_refused_by_its_length_alone() -> None:
+def test_rejects_an_oversized_frame_by_its_length_prefix() -> None:
     """F9: unbounded lengths."""
     reader = FrameReader(1000)
     with pytest.raises(FramingError, match="1001 bytes exceeds the limit of 1000"):
@@ -54,7 +54,7 @@ def test_the_bound_can_be_raised() -> None:
     assert reader.feed(encode_frame("x" * 1000)) == ["x" * 1000]
 
 
-def test_nothing_over_the_bound_is_made() -> None:
+def test_encoding_rejects_an_oversized_frame() -> None:
     with pytest.raises(FramingError, match="exceeds the limit of 8388608"):
         encode_frame(b"x" * MAX_FRAME_BYTES)
     assert len(encode_frame(b"x" * (MAX_FRAME_BYTES - 5))) == MAX_FRAME_BYTES + 4
@@ -76,13 +76,13 @@ def test_nothing_over_the_bound_is_made() -> None:
     ],
     ids=repr,
 )
-def test_what_is_not_msgpack_is_refused(body: bytes) -> None:
+def test_rejects_invalid_msgpack(body: bytes) -> None:
     """F9: every frame is a pickle; here nothing that arrives is ever run."""
     with pytest.raises(FramingError, match="not valid msgpack"):
         decode_body(body)
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_frames_or_an_error_and_never_anything_else(data: bytes) -> None:
+def test_garbage_raises_only_framing_errors(data: bytes) -> None:
     with contextlib.suppress(FramingError):
         assert isinstance(FrameReader(1000).feed(data), list)

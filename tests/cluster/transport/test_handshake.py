@@ -26,7 +26,7 @@ def test_a_member_of_this_cluster_is_accepted() -> None:
     assert _judge(OTHER, {"n2"}) == OTHER
 
 
-def test_what_differs_between_releases_is_for_others_to_judge() -> None:
+def test_accepts_peers_of_other_releases() -> None:
     info = msgspec.structs.replace(OTHER, feature_level=7, incarnation=5, format=9, release="2.0")
     assert _judge(info) == info
     assert check_hello([*hello_frame(info), "said by a later release"], ME, {"n2"}) == info
@@ -52,19 +52,19 @@ def test_a_mismatch_is_refused_with_a_reason(change: dict[str, object], reason: 
 
 @pytest.mark.parametrize("field", ["cluster_id", "node_id", "http_url", "release"])
 @pytest.mark.parametrize("text", ["x" * 3_000, "a\nb", "\x1b[31m", "http://x\r\nSet-Cookie: a"])
-def test_texts_that_no_node_has_are_refused_and_not_repeated(field: str, text: str) -> None:
+def test_rejects_unprintable_or_long_text_without_echoing_it(field: str, text: str) -> None:
     with pytest.raises(HandshakeError, match=r"^malformed handshake: the .* must be at most \d+ printable characters$"):
         _judge(msgspec.structs.replace(OTHER, **{field: text}))
 
 
-def test_the_reason_of_a_refusal_is_one_short_line() -> None:
+def test_rejection_reason_is_sanitized_and_truncated() -> None:
     reason = refusal_reason(refusal_frame("no\nCRITICAL yes\x1b" + "x" * 3_000))
     assert reason is not None
     assert reason.startswith("no?CRITICAL yes?xxx")
     assert len(reason) == 500
 
 
-def test_a_certificate_speaks_only_for_the_name_in_it() -> None:
+def test_node_id_must_match_the_certificate() -> None:
     with pytest.raises(HandshakeError, match="claims to be n2, but its certificate is issued to: n3"):
         _judge(OTHER, {"n3"})
     with pytest.raises(HandshakeError, match="is issued to: none"):
@@ -88,16 +88,16 @@ def test_a_certificate_speaks_only_for_the_name_in_it() -> None:
     ],
     ids=lambda frame: repr(frame)[:40],
 )
-def test_what_is_no_hello_is_refused(frame: object) -> None:
+def test_rejects_a_malformed_handshake(frame: object) -> None:
     with pytest.raises(HandshakeError):
         read_hello(frame)
 
 
-def test_a_later_release_may_say_more() -> None:
+def test_ignores_extra_fields_of_a_later_release() -> None:
     assert read_hello([*hello_frame(OTHER), "something new"]) == OTHER
 
 
-def test_a_refusal_can_be_read_and_is_bounded() -> None:
+def test_rejection_frame_round_trips_and_is_bounded() -> None:
     assert refusal_reason(refusal_frame("because")) == "because"
     assert len(refusal_reason(refusal_frame("x" * 9999)) or "") == 500
     for frame in (None, [], ["refused"], ["refused", 1], {"refused": "x"}, "refused"):

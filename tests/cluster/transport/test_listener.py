@@ -65,7 +65,7 @@ def listening(loop: LoopFactory, tmp_path: Path, work: Callable[[Files, PeerList
 
 
 @both_loops
-def test_who_comes_after_a_renewal_is_greeted_with_the_new_certificate(loop: LoopFactory, tmp_path: Path) -> None:
+def test_new_connections_get_the_renewed_certificate(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         used = files.read()
         for days in (10, 20, 30):
@@ -82,7 +82,7 @@ def test_who_comes_after_a_renewal_is_greeted_with_the_new_certificate(loop: Loo
     listening(loop, tmp_path, work)
 
 
-def test_nobody_is_turned_away_meanwhile(tmp_path: Path) -> None:
+def test_renewal_drops_no_connection(tmp_path: Path) -> None:
     """Runs on uvloop, as nodes do. When asyncio's server closes, it drops connections that it just accepted."""
 
     async def work(files: Files, listener: PeerListener, address: str) -> None:
@@ -110,9 +110,7 @@ def test_nobody_is_turned_away_meanwhile(tmp_path: Path) -> None:
 
 
 @both_loops
-def test_who_does_not_finish_the_handshake_is_dropped_soon(
-    loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unfinished_tls_handshake_times_out(loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise each holds a file descriptor for a minute, and a thousand of them exhaust the node's limit."""
     monkeypatch.setattr(listener, "HANDSHAKE_SECONDS", 0.05)
 
@@ -133,7 +131,7 @@ def test_who_does_not_finish_the_handshake_is_dropped_soon(
 
 
 @both_loops
-def test_after_the_end_nobody_is_accepted(loop: LoopFactory, tmp_path: Path) -> None:
+def test_renewal_does_not_reopen_a_closed_listener(loop: LoopFactory, tmp_path: Path) -> None:
     async def work(files: Files, listener: PeerListener, address: str) -> None:
         used = files.read()
         await listener.renew(used.server)
@@ -146,7 +144,7 @@ def test_after_the_end_nobody_is_accepted(loop: LoopFactory, tmp_path: Path) -> 
 
 
 @both_loops
-def test_replaced_files_are_found_by_themselves(
+def test_replaced_certificates_are_reloaded_automatically(
     loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(listener, "POLL_INTERVAL_S", 0.01)
@@ -168,7 +166,7 @@ def test_replaced_files_are_found_by_themselves(
     listening(loop, tmp_path, work)
 
 
-def test_a_port_that_is_taken_is_told() -> None:
+def test_reports_a_port_in_use() -> None:
     async def work() -> None:
         (address,) = free_addresses(1)
         listener = await listen_for_peers(_Echo, address, None, allow_plaintext=False)

@@ -179,7 +179,7 @@ def test_messages_arrive_in_order_with_bytes_in_them(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_what_is_sent_in_one_turn_arrives_in_few(loop: LoopFactory) -> None:
+def test_messages_of_one_iteration_are_batched(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         for number in range(100):
             one.send("n2", number=number)
@@ -190,7 +190,7 @@ def test_what_is_sent_in_one_turn_arrives_in_few(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_the_first_message_of_a_turn_leaves_at_once(loop: LoopFactory) -> None:
+def test_first_message_of_an_iteration_is_sent_immediately(loop: LoopFactory) -> None:
     """So that followers write while the leader's own sync still blocks its loop."""
 
     async def work(one: Member) -> None:
@@ -218,7 +218,7 @@ def test_a_large_message_arrives(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_to_nobody_nothing_is_sent(loop: LoopFactory) -> None:
+def test_send_to_a_disconnected_peer_returns_false(loop: LoopFactory) -> None:
     async def work(one: Member) -> None:
         asked: list[Any] = []
         one.transport.before_send = asked.append
@@ -230,7 +230,7 @@ def test_to_nobody_nothing_is_sent(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
+def test_cloned_disk_is_rejected_while_the_original_is_connected(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A machine was cloned and both copies run. The clone lacks the original's later votes and acknowledgements."""
@@ -261,7 +261,7 @@ def test_a_copy_of_a_disk_takes_the_place_of_nobody_who_runs(
 
 
 @both_loops
-def test_what_a_disk_promised_counts_whatever_was_said_after_it(loop: LoopFactory) -> None:
+def test_detects_rollback_below_the_last_acknowledged_term(loop: LoopFactory) -> None:
     """A stalled node requested votes before it died, and was replaced by an older copy of its disk."""
 
     async def work(one: Member) -> None:
@@ -283,7 +283,7 @@ def test_what_a_disk_promised_counts_whatever_was_said_after_it(loop: LoopFactor
 
 
 @both_loops
-def test_before_send_sees_each_message_and_can_keep_it(loop: LoopFactory) -> None:
+def test_before_send_sees_each_message_and_can_block_it(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         asked: list[Any] = []
         one.transport.before_send = asked.append
@@ -308,7 +308,7 @@ def test_before_send_sees_each_message_and_can_keep_it(loop: LoopFactory) -> Non
 
 
 @both_loops
-def test_a_lost_connection_is_told_to_both_and_dialled_again(loop: LoopFactory) -> None:
+def test_lost_connection_is_reported_on_both_sides_and_redialled(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         for _ in range(3):
             one.transport._connections["n2"].close("cut by the test")
@@ -321,7 +321,7 @@ def test_a_lost_connection_is_told_to_both_and_dialled_again(loop: LoopFactory) 
 
 
 @both_loops
-def test_a_node_that_comes_back_with_an_empty_disk_is_another_incarnation(loop: LoopFactory) -> None:
+def test_peer_info_shows_a_new_incarnation_after_a_reconnect(loop: LoopFactory) -> None:
     async def work(one: Member) -> None:
         addresses = one.addresses
         for incarnation in (22, 99):
@@ -339,7 +339,7 @@ def test_a_node_that_comes_back_with_an_empty_disk_is_another_incarnation(loop: 
 
 
 @both_loops
-def test_a_node_that_moved_is_found_where_it_is_now(loop: LoopFactory) -> None:
+def test_connects_to_a_changed_address(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         await one.transport.close()
         moved = {**two.addresses, "n1": free_addresses(1)[0]}
@@ -374,7 +374,7 @@ def test_a_newer_connection_replaces_the_older_one(loop: LoopFactory, caplog: py
 
 
 @both_loops
-def test_frames_of_a_replaced_connection_reach_nobody(loop: LoopFactory) -> None:
+def test_frames_of_a_replaced_connection_are_dropped(loop: LoopFactory) -> None:
     """F5: what the old connection still delivered cut off acknowledged entries."""
 
     async def work(one: Member) -> None:
@@ -394,7 +394,7 @@ def test_frames_of_a_replaced_connection_reach_nobody(loop: LoopFactory) -> None
 
 
 @both_loops
-def test_a_connection_that_ends_within_a_batch_delivers_no_more_of_it(loop: LoopFactory) -> None:
+def test_close_during_a_batch_drops_its_remaining_frames(loop: LoopFactory) -> None:
     async def work(one: Member) -> None:
         raw = await greeted(one)
         heard: list[Any] = []
@@ -425,7 +425,7 @@ def test_a_connection_that_ends_within_a_batch_delivers_no_more_of_it(loop: Loop
         ({"incarnation": "many"}, "malformed handshake"),
     ],
 )
-def test_a_wrong_hello_is_refused_with_a_reason(
+def test_invalid_handshake_is_rejected_with_a_reason(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, changes: dict[str, Any], reason: str
 ) -> None:
     async def work(one: Member) -> None:
@@ -457,7 +457,7 @@ def test_the_lesser_id_does_not_dial(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_both_sides_log_why_they_do_not_fit(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_both_sides_log_a_handshake_rejection(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         addresses = named(2)
         one = Member("n1", addresses)
@@ -479,7 +479,7 @@ def test_both_sides_log_why_they_do_not_fit(loop: LoopFactory, caplog: pytest.Lo
 
 
 @both_loops
-def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_dialling_side_rejects_an_unexpected_peer(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
     """n1's address leads to n9. The peer must get the reason, and n2 must not mistake n9 for n1."""
 
     async def work() -> None:
@@ -525,7 +525,7 @@ def test_the_dialling_side_refuses_as_well(loop: LoopFactory, caplog: pytest.Log
     ],
     ids=lambda value: repr(value)[:30],
 )
-def test_a_stranger_is_closed_with_a_reason(
+def test_invalid_first_frame_closes_the_connection_with_a_reason(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, data: bytes, reason: str
 ) -> None:
     async def work(one: Member) -> None:
@@ -568,7 +568,7 @@ def test_a_malformed_message_closes_its_connection(
 
 
 @both_loops
-def test_no_garbage_hurts_the_node_or_its_other_connections(loop: LoopFactory) -> None:
+def test_garbage_connections_do_not_disrupt_the_node(loop: LoopFactory) -> None:
     """F9: every frame is a pickle, from any client that connects."""
     seed = 20_240_229
 
@@ -592,7 +592,7 @@ def test_no_garbage_hurts_the_node_or_its_other_connections(loop: LoopFactory) -
 
 
 @both_loops
-def test_strangers_are_bounded(
+def test_unidentified_connections_are_bounded(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "UNIDENTIFIED_MAX", 3)
@@ -610,7 +610,7 @@ def test_strangers_are_bounded(
 
 
 @both_loops
-def test_a_stranger_may_ask_what_the_node_answers(loop: LoopFactory) -> None:
+def test_responder_serves_requests_before_the_handshake(loop: LoopFactory) -> None:
     def answer(frame: object) -> list[object] | None:
         return ["yes", frame] if frame == ["question"] else None
 
@@ -647,7 +647,7 @@ def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCapt
 
 
 @both_loops
-def test_a_stranger_that_says_nothing_is_closed(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_silent_unidentified_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
     async def work(one: Member) -> None:
         raw = await Raw.dial(one.transport._listen)
         assert await raw.frames_until_closed() == []
@@ -657,7 +657,7 @@ def test_a_stranger_that_says_nothing_is_closed(loop: LoopFactory, caplog: pytes
 
 
 @both_loops
-def test_a_stranger_that_trickles_is_closed(
+def test_slow_handshake_times_out(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "IDENTIFY_SECONDS", 0.6)
@@ -676,7 +676,7 @@ def test_a_stranger_that_trickles_is_closed(
 
 
 @both_loops
-def test_who_does_not_answer_a_hello_is_dialled_again(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_redials_a_peer_that_ignores_the_handshake(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
     """A stopped process still accepts connections: its kernel does."""
 
     async def work() -> None:
@@ -701,7 +701,7 @@ def test_who_does_not_answer_a_hello_is_dialled_again(loop: LoopFactory, caplog:
 
 
 @both_loops
-def test_idle_connections_stay(loop: LoopFactory) -> None:
+def test_keepalives_keep_idle_connections_open(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member, three: Member) -> None:
         await asyncio.sleep(2.5)  # 2.5 idle timeouts; there is no event to wait for
         assert [len(member.events) for member in (one, two, three)] == [2, 2, 2]
@@ -711,7 +711,7 @@ def test_idle_connections_stay(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_a_loop_that_was_late_first_reads_what_has_arrived(loop: LoopFactory) -> None:
+def test_stalled_loop_reads_input_before_the_idle_check(loop: LoopFactory) -> None:
     """Loops differ in whether timers or sockets come first after a long callback."""
 
     async def work(one: Member) -> None:
@@ -740,7 +740,7 @@ def test_a_loop_that_was_late_first_reads_what_has_arrived(loop: LoopFactory) ->
 
 
 @both_loops
-def test_a_node_that_stood_still_drops_what_it_was_sent_meanwhile(
+def test_long_pause_drops_the_input_received_during_it(
     loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "PAUSE_LIMIT_SECONDS", 1.2)
@@ -782,7 +782,7 @@ def test_a_peer_that_is_too_slow_is_closed(
     assert "too slow: more than 4 MiB are buffered for it" in caplog.text
 
 
-def test_silence_is_four_heartbeats_and_a_second_at_least() -> None:
+def test_idle_timeout_is_four_heartbeats_and_at_least_a_second() -> None:
     assert idle_timeout_seconds(50) == 1.0
     assert idle_timeout_seconds(1000) == 4.0
 
@@ -791,7 +791,7 @@ def test_silence_is_four_heartbeats_and_a_second_at_least() -> None:
 
 
 @both_loops
-def test_what_the_engine_raises_ends_the_node(loop: LoopFactory) -> None:
+def test_exception_in_a_callback_stops_the_node(loop: LoopFactory) -> None:
     """F7: an event loop logs an exception out of a callback and carries on."""
 
     async def work() -> None:
@@ -830,7 +830,7 @@ def test_a_stopped_transport_is_silent(loop: LoopFactory) -> None:
 
 
 @both_loops
-def test_a_port_in_use_is_told(loop: LoopFactory) -> None:
+def test_reports_a_port_in_use(loop: LoopFactory) -> None:
     async def work(one: Member, two: Member) -> None:
         with pytest.raises(TransportError, match=r"failed to listen for peers on 127\.0\.0\.1"):
             await Member("n1", one.addresses).transport.start()
@@ -857,7 +857,7 @@ def test_without_tls_only_loopback_is_allowed(changes: dict[str, str], reason: s
     run(AsyncioLoop, work())
 
 
-def test_plaintext_elsewhere_must_be_asked_for() -> None:
+def test_allow_plaintext_permits_a_non_loopback_address() -> None:
     async def work() -> None:
         addresses = named(2)
         addresses["n1"] = addresses["n1"].replace("127.0.0.1", "0.0.0.0")
@@ -902,7 +902,7 @@ def test_members_talk_over_mutual_tls(loop: LoopFactory, authority: Authority) -
 
 @both_loops
 @pytest.mark.parametrize(("dialler", "listener"), [("n3", "n1"), ("n2", "n3")])
-def test_a_certificate_speaks_for_its_own_node_only(
+def test_rejects_a_certificate_of_another_node(
     loop: LoopFactory, authority: Authority, caplog: pytest.LogCaptureFixture, dialler: str, listener: str
 ) -> None:
     """n2 dials n1; one of them carries the certificate of n3."""
@@ -922,7 +922,7 @@ def test_a_certificate_speaks_for_its_own_node_only(
 
 
 @both_loops
-def test_without_a_certificate_nobody_is_heard(
+def test_rejects_peers_without_a_trusted_certificate(
     loop: LoopFactory, authority: Authority, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     stranger = Authority(tmp_path_factory.mktemp("another"))

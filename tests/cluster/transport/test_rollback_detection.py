@@ -30,7 +30,7 @@ def lives(count: int, start: int = 1) -> tuple[int, ...]:
         info(0, ()),  # no boot history
     ],
 )
-def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
+def test_accepts_later_boots_and_other_disks(later: PeerInfo) -> None:
     known = BootHistory()
     known.record_boot(info(3, lives(3)))
     assert known.detect_rollback(later) is None
@@ -44,7 +44,7 @@ def test_the_disk_itself_goes_on(later: PeerInfo) -> None:
         info(9, (*lives(2), *range(77, 84))),  # more boots, as after a restart loop
     ],
 )
-def test_a_copy_from_before_the_life_that_was_met_is_told(copy: PeerInfo) -> None:
+def test_detects_rollback_to_before_last_seen_boot(copy: PeerInfo) -> None:
     known = BootHistory()
     known.record_boot(info(3, lives(3)))
     reason = known.detect_rollback(copy)
@@ -52,20 +52,20 @@ def test_a_copy_from_before_the_life_that_was_met_is_told(copy: PeerInfo) -> Non
     assert "the data directory of n2 was rolled back to an older copy from before boot 3" in reason
 
 
-def test_it_is_remembered_over_a_restart(tmp_path: Path) -> None:
+def test_boot_history_survives_a_restart(tmp_path: Path) -> None:
     BootHistory(tmp_path).record_boot(info(3, lives(3)))
     again = BootHistory(tmp_path)
     assert again.detect_rollback(info(4, (*lives(2), 77, 78))) is not None
     assert again.detect_rollback(info(4, lives(4))) is None
 
 
-def test_a_damaged_memory_is_forgotten_and_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_boot_history_is_discarded_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / PEERS_FILE).write_bytes(b'{"n2":')
     assert BootHistory(tmp_path).detect_rollback(info(2, lives(2))) is None
     assert "discarding the peers' boot history" in caplog.text
 
 
-def test_no_flipped_bit_of_it_ends_another_node(tmp_path: Path) -> None:
+def test_flipped_bit_in_the_boot_history_reports_no_rollback(tmp_path: Path) -> None:
     """A node reported as rolled back never starts again, so a corrupt boot record must not cause a report."""
     BootHistory(tmp_path).record_boot(info(5, lives(5), term=9))
     whole = (tmp_path / PEERS_FILE).read_bytes()
@@ -77,7 +77,7 @@ def test_no_flipped_bit_of_it_ends_another_node(tmp_path: Path) -> None:
         assert BootHistory(tmp_path).detect_rollback(info(6, lives(6), term=9)) is None, bit
 
 
-def test_a_memory_of_before_there_was_a_checksum_is_read(tmp_path: Path) -> None:
+def test_reads_a_boot_history_without_a_checksum(tmp_path: Path) -> None:
     BootHistory(tmp_path).record_boot(info(5, lives(5)))
     file = tmp_path / PEERS_FILE
     file.write_bytes(file.read_bytes().partition(b"\n")[0])
@@ -85,7 +85,7 @@ def test_a_memory_of_before_there_was_a_checksum_is_read(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("kind", sorted(PROMISES))
-def test_a_copy_of_an_earlier_term_is_told(kind: str) -> None:
+def test_detects_rollback_to_an_earlier_term(kind: str) -> None:
     known = BootHistory()
     known.record_boot(info(3, lives(3), term=4))
     known.record_term(info(3, lives(3), term=4), {"type": kind, "term": 5})
@@ -93,7 +93,7 @@ def test_a_copy_of_an_earlier_term_is_told(kind: str) -> None:
     assert "an older copy (from term 5 to 4)" in str(known.detect_rollback(info(4, lives(4), term=4)))
 
 
-def test_a_new_disk_is_not_taken_for_a_copy_by_what_the_old_one_promised() -> None:
+def test_old_disks_term_does_not_apply_to_a_new_disk() -> None:
     """If the old machine vanished silently, its connection may close only after the new one has connected."""
     known, old, new = BootHistory(), info(3, lives(3), term=4), info(1, (99,), term=1, incarnation=8)
     known.record_boot(old)
@@ -102,7 +102,7 @@ def test_a_new_disk_is_not_taken_for_a_copy_by_what_the_old_one_promised() -> No
     assert known.detect_rollback(info(2, (99, 100), term=1, incarnation=8)) is None
 
 
-def test_a_hello_tells_the_term_on_the_disk_of_now() -> None:
+def test_handshake_carries_the_current_durable_term() -> None:
     term = [3]
     known = BootHistory(term=lambda: term[0])
     me = info(3, lives(3), term=0)
@@ -111,7 +111,7 @@ def test_a_hello_tells_the_term_on_the_disk_of_now() -> None:
     assert read_hello(known.hello(me)) == info(3, lives(3), term=4)
 
 
-def test_a_directory_counts_its_lives(tmp_path: Path) -> None:
+def test_directory_records_a_bounded_boot_history(tmp_path: Path) -> None:
     told = []
     for _ in range(BOOT_HISTORY_MAX + 3):
         directory = open_data_directory(tmp_path, "n2")
@@ -123,7 +123,7 @@ def test_a_directory_counts_its_lives(tmp_path: Path) -> None:
     assert list(told[-1][1]) == ids[-BOOT_HISTORY_MAX:]
 
 
-def test_an_older_copy_starts_no_more(tmp_path: Path) -> None:
+def test_rolled_back_directory_cannot_start_again(tmp_path: Path) -> None:
     directory = open_data_directory(tmp_path, "n2")
     end = BootHistory(condemn=directory.condemn).on_rejected("n1", "it is an older copy")
     assert end == "n1 refused this node: it is an older copy"

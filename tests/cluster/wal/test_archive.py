@@ -14,13 +14,13 @@ def kept(tmp_path: Path, first: int, last: int) -> None:
     archive.close()
 
 
-def test_a_restart_that_replays_goes_on_where_it_ends(tmp_path: Path) -> None:
+def test_replay_after_a_restart_adds_no_duplicates(tmp_path: Path) -> None:
     kept(tmp_path, 1, 6)
     kept(tmp_path, 1, 10)
     assert list(read_archive(tmp_path / "n1.log")) == ENTRIES
 
 
-def test_a_torn_end_is_dropped_and_written_again(tmp_path: Path) -> None:
+def test_torn_tail_is_dropped_and_rewritten(tmp_path: Path) -> None:
     kept(tmp_path, 1, 10)
     path = tmp_path / "n1.log"
     whole = path.read_bytes()

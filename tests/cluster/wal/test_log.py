@@ -47,7 +47,7 @@ def _reopened(journal: Wal, **options: Any) -> Wal:
 # ------------------------------------------------------------------ durability
 
 
-def test_a_new_journal_begins_with_genesis_in_term_1(journal: Wal) -> None:
+def test_new_wal_starts_with_genesis_in_term_1(journal: Wal) -> None:
     assert journal[:] == [(b"\x20genesis", 1, GENESIS_TERM)]
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId(), journal.getRaftCommitIndex()) == (1, None, 1)
     assert journal.genesis == b"genesis"
@@ -55,7 +55,7 @@ def test_a_new_journal_begins_with_genesis_in_term_1(journal: Wal) -> None:
     assert not journal.dirty
 
 
-def test_entries_term_and_vote_come_back_after_a_sync(journal: Wal) -> None:
+def test_synced_entries_term_and_vote_survive_reopening(journal: Wal) -> None:
     journal.setCurrentTerm(3, "n2")
     _fill(journal, 10, term=3)
     journal.setRaftCommitIndex(7)
@@ -68,7 +68,7 @@ def test_entries_term_and_vote_come_back_after_a_sync(journal: Wal) -> None:
     again.close()
 
 
-def test_what_was_not_synced_is_gone_and_was_never_called_durable(journal: Wal) -> None:
+def test_unsynced_changes_are_lost_and_never_reported_durable(journal: Wal) -> None:
     _fill(journal, 5)
     journal.sync()
     journal.setCurrentTerm(9, "n3")
@@ -80,7 +80,7 @@ def test_what_was_not_synced_is_gone_and_was_never_called_durable(journal: Wal) 
     again.close()
 
 
-def test_sync_makes_durable_and_a_second_one_has_nothing_to_do(journal: Wal) -> None:
+def test_sync_without_changes_writes_nothing(journal: Wal) -> None:
     journal.setCurrentTerm(2, "n3")
     _fill(journal, 5)
     journal.sync()
@@ -92,7 +92,7 @@ def test_sync_makes_durable_and_a_second_one_has_nothing_to_do(journal: Wal) -> 
     journal.sync()
 
 
-def test_a_truncation_and_what_replaces_it_are_one_transaction(journal: Wal) -> None:
+def test_truncation_and_new_entries_are_one_transaction(journal: Wal) -> None:
     _fill(journal, 20)
     journal.sync()
     journal.deleteEntriesFrom(10)
@@ -112,7 +112,7 @@ def test_a_truncation_and_what_replaces_it_are_one_transaction(journal: Wal) -> 
 SMALL = 32 << 10  # segment size in bytes
 
 
-def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> None:
+def test_compaction_is_immediate_and_deletes_files_gradually(path: str) -> None:
     journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     for last in range(2, 500):
         _fill(journal, last, size=1000)
@@ -135,7 +135,7 @@ def test_a_removed_head_is_gone_at_once_and_its_files_bit_by_bit(path: str) -> N
     last_one.close()
 
 
-def test_a_log_that_grows_and_is_trimmed_for_long_stays_small(path: str) -> None:
+def test_regular_compaction_bounds_the_segment_count(path: str) -> None:
     """Segment files are recycled, and their old contents never reappear."""
     journal = Wal.create(path, IDENTITY, b"genesis", segment_bytes=SMALL)
     for last in range(2, 3_000):
@@ -166,7 +166,7 @@ def test_a_transaction_larger_than_a_file_gets_a_larger_file(path: str) -> None:
     again.close()
 
 
-def test_a_cleared_log_begins_anywhere(journal: Wal) -> None:
+def test_cleared_log_can_start_at_any_index(journal: Wal) -> None:
     _fill(journal, 30)
     journal.sync()
     journal.clear()
@@ -191,7 +191,7 @@ def test_a_cleared_log_begins_anywhere(journal: Wal) -> None:
 MARK = InstallMark(900, 2, b"\x20last", b"c" * 16, "image-7")
 
 
-def test_an_install_is_marked_by_a_transaction_and_ended_by_one_with_the_log_that_follows_it(journal: Wal) -> None:
+def test_install_mark_is_durable_and_cleared_with_the_new_log(journal: Wal) -> None:
     assert journal.mark is None
     _fill(journal, 20)
     journal.set_mark(MARK)
@@ -215,7 +215,7 @@ def test_an_install_is_marked_by_a_transaction_and_ended_by_one_with_the_log_tha
     third.close()
 
 
-def test_a_mark_that_was_not_synced_is_gone_with_all_that_went_with_it(journal: Wal) -> None:
+def test_unsynced_install_mark_is_lost_with_its_transaction(journal: Wal) -> None:
     _fill(journal, 20)
     journal.sync()
     journal.set_mark(MARK)
@@ -241,7 +241,7 @@ def test_a_joining_node_starts_with_an_empty_log(path: str) -> None:
     journal.close()
 
 
-def test_a_journal_is_never_begun_twice(journal: Wal) -> None:
+def test_create_rejects_an_existing_wal(journal: Wal) -> None:
     journal.close()
     with pytest.raises(WalError, match=r"failed to create the WAL: .* already contains one, of .*n1"):
         Wal.create(journal.path, IDENTITY, b"another genesis")
@@ -250,7 +250,7 @@ def test_a_journal_is_never_begun_twice(journal: Wal) -> None:
 # ------------------------------------------------------------------ reading
 
 
-def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Wal) -> None:
+def test_indexing_matches_a_list_from_cache_and_disk(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     expected = journal[:]
@@ -273,7 +273,7 @@ def test_it_reads_as_a_list_does_from_memory_and_from_disk(journal: Wal) -> None
     small.close()
 
 
-def test_a_long_log_is_read_in_pieces_of_bounded_bytes(journal: Wal) -> None:
+def test_entries_respects_max_bytes(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     everything = journal[:]
@@ -289,7 +289,7 @@ def test_a_long_log_is_read_in_pieces_of_bounded_bytes(journal: Wal) -> None:
         again.close()
 
 
-def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Wal) -> None:
+def test_max_bytes_holds_across_the_cache_boundary(journal: Wal) -> None:
     _fill(journal, 300, size=100)
     journal.sync()
     again = _reopened(journal, window_bytes=30_000)
@@ -302,7 +302,7 @@ def test_a_piece_over_the_border_of_the_window_keeps_its_bound(journal: Wal) -> 
     again.close()
 
 
-def test_reading_below_the_head_is_an_error(journal: Wal) -> None:
+def test_reading_a_compacted_entry_fails(journal: Wal) -> None:
     _fill(journal, 30)
     journal.deleteEntriesTo(10)
     with pytest.raises(IndexError, match="first retained entry is 11"):
@@ -322,7 +322,7 @@ def test_memory_is_bounded_by_the_window(path: str) -> None:
     again.close()
 
 
-def test_a_truncation_below_the_window_goes_on_from_there(path: str) -> None:
+def test_appends_continue_after_a_truncation_below_the_cache(path: str) -> None:
     Wal.create(path, IDENTITY, b"genesis").close()
     journal = Wal(path, window_bytes=3_000)
     _fill(journal, 300, size=100)
@@ -341,7 +341,7 @@ def test_a_truncation_below_the_window_goes_on_from_there(path: str) -> None:
 # ------------------------------------------------------------------ rejected changes
 
 
-def test_it_refuses_what_raft_forbids(journal: Wal) -> None:
+def test_rejects_raft_invariant_violations(journal: Wal) -> None:
     journal.setCurrentTerm(5, "n2")
     _fill(journal, 4, term=5)
     with pytest.raises(WalError, match="gap"):
@@ -360,7 +360,7 @@ def test_it_refuses_what_raft_forbids(journal: Wal) -> None:
     journal.setCurrentTerm(6, "n3")
 
 
-def test_two_processes_or_two_opens_are_refused(journal: Wal) -> None:
+def test_rejects_a_second_open(journal: Wal) -> None:
     with pytest.raises(WalError, match="already open"):
         Wal(journal.path)
 
@@ -369,7 +369,7 @@ def test_two_processes_or_two_opens_are_refused(journal: Wal) -> None:
 
 
 @pytest.mark.parametrize("point", [BEFORE_COMMIT, AFTER_COMMIT])
-def test_a_failed_sync_is_never_forgotten_by_the_next(journal: Wal, point: str) -> None:
+def test_every_call_fails_after_a_failed_sync(journal: Wal, point: str) -> None:
     """F1, F7: a WAL that continued would acknowledge data that is not on disk."""
     _fill(journal, 5)
     journal.sync()
@@ -422,9 +422,7 @@ for batch in range(10):
 
 @pytest.mark.parametrize("turn", [1, 4, 5, 6, 10])
 @pytest.mark.parametrize(("point", "extra"), [(BEFORE_COMMIT, 0), (AFTER_COMMIT, 3)])
-def test_killed_around_a_commit_it_has_all_or_nothing_of_it(
-    journal: Wal, path: str, point: str, turn: int, extra: int
-) -> None:
+def test_commit_is_atomic_under_sigkill(journal: Wal, path: str, point: str, turn: int, extra: int) -> None:
     journal.close()
     run = subprocess.run(
         [sys.executable, "-c", CRASH, path, f"{point}=kill@{turn}"], capture_output=True, text=True, check=False
@@ -458,7 +456,7 @@ while True:
 """
 
 
-def test_a_disk_that_takes_no_more_keeps_what_it_has(journal: Wal, path: str) -> None:
+def test_full_disk_keeps_synced_entries(journal: Wal, path: str) -> None:
     journal.close()
     run = subprocess.run([sys.executable, "-c", FULL, path], capture_output=True, text=True, check=True)
     *acknowledged, error = run.stdout.splitlines()
@@ -470,7 +468,7 @@ def test_a_disk_that_takes_no_more_keeps_what_it_has(journal: Wal, path: str) ->
     again.close()
 
 
-def test_a_hanging_disk_hangs_the_sync_and_nothing_is_durable(journal: Wal, path: str) -> None:
+def test_hung_sync_makes_nothing_durable(journal: Wal, path: str) -> None:
     journal.close()
     with pytest.raises(subprocess.TimeoutExpired) as hung:
         subprocess.run(

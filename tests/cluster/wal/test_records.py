@@ -26,7 +26,7 @@ ENTRY = st.tuples(st.binary(max_size=50), NUMBER, NUMBER)
     mark=st.one_of(st.none(), st.builds(InstallMark, NUMBER, NUMBER, st.binary(), st.binary(), st.text())),
     genesis=st.one_of(st.none(), st.binary()),
 )
-def test_a_record_comes_back_as_it_was(
+def test_record_round_trips(
     state: WalState, entries: list[tuple[bytes, int, int]], mark: InstallMark | None, genesis: bytes | None
 ) -> None:
     head = SegmentHeader(3, 17, WalIdentity("c", "n", 5), genesis)
@@ -35,6 +35,6 @@ def test_a_record_comes_back_as_it_was(
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", msgspec.msgpack.encode([1, 2]), msgspec.msgpack.encode({"a": 1})])
-def test_what_is_no_record_is_named(data: bytes) -> None:
+def test_reports_an_undecodable_record(data: bytes) -> None:
     with pytest.raises(WalError, match=r"failed to decode .* start the release that wrote it"):
         decode_record(data)

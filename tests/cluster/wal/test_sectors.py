@@ -14,7 +14,7 @@ from runstate_cluster.wal.sectors import CONTENT_BYTES, SECTOR_BYTES, Corruption
     sequence=st.integers(1, 2**64 - 1),
     before=st.integers(0, 3),
 )
-def test_a_record_comes_back(record: bytes, owner: int, sequence: int, before: int) -> None:
+def test_record_round_trips(record: bytes, owner: int, sequence: int, before: int) -> None:
     offset = before * SECTOR_BYTES
     sectors = wal_sectors.encode(owner, sequence, record)
     assert len(sectors) == wal_sectors.size_of(len(record))
@@ -27,7 +27,7 @@ def test_a_record_comes_back(record: bytes, owner: int, sequence: int, before: i
     assert wal_sectors.record_at(data, offset + SECTOR_BYTES, owner, sequence) is None
 
 
-def test_behind_the_last_record_there_is_nothing_or_what_was_there_before() -> None:
+def test_only_sectors_of_the_next_record_count_as_a_torn_write() -> None:
     old, new = wal_sectors.encode(1, 4, bytes(1500)), wal_sectors.encode(1, 9, bytes(1500))
     assert wal_sectors.torn_write_bytes(bytes(5 * SECTOR_BYTES), 0, 1, 9) == 0
     assert wal_sectors.torn_write_bytes(old, 0, 1, 9) == 0
@@ -35,7 +35,7 @@ def test_behind_the_last_record_there_is_nothing_or_what_was_there_before() -> N
     assert wal_sectors.torn_write_bytes(bytes(SECTOR_BYTES) + new[SECTOR_BYTES:], 0, 1, 9) == len(new)
 
 
-def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
+def test_first_record_of_a_file_may_have_a_new_owner() -> None:
     """This applies only to the expected record at the start of a file."""
     piece = bytes(SECTOR_BYTES) + wal_sectors.encode(2, 9, bytes(1500))[SECTOR_BYTES:]
     assert wal_sectors.torn_write_bytes(piece, 0, 1, 9) == len(piece)
@@ -55,6 +55,6 @@ def test_the_first_record_of_a_file_may_be_of_a_new_owner() -> None:
         ("checksum mismatch", wal_sectors.encode(1, 9, b"")[:-1]),
     ],
 )
-def test_anything_else_is_damage(said: str, data: bytes) -> None:
+def test_unexpected_sectors_are_corruption(said: str, data: bytes) -> None:
     with pytest.raises(CorruptionError, match=said):
         wal_sectors.torn_write_bytes(data, 0, 1, 9)

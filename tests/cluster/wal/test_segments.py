@@ -17,7 +17,7 @@ def path(tmp_path: Path) -> str:
     return str(tmp_path / "journal")
 
 
-def test_a_segment_is_full_of_zeros_on_the_disk_from_the_beginning(path: str) -> None:
+def test_segment_is_preallocated_with_zeros(path: str) -> None:
     segments = Segments(path, SIZE)
     assert segments.create(1, 10) == SIZE
     assert segments.read_all(1) == bytes(SIZE)
@@ -27,7 +27,7 @@ def test_a_segment_is_full_of_zeros_on_the_disk_from_the_beginning(path: str) ->
     segments.close()
 
 
-def test_what_is_not_needed_becomes_the_next_one(path: str) -> None:
+def test_dropped_segment_is_recycled(path: str) -> None:
     segments = Segments(path, SIZE)
     segments.create(1, 10)
     segments.write(1, 512, b"old")
@@ -42,7 +42,7 @@ def test_what_is_not_needed_becomes_the_next_one(path: str) -> None:
     segments.close()
 
 
-def test_the_last_one_can_be_made_anew(path: str) -> None:
+def test_last_segment_can_be_recreated(path: str) -> None:
     segments = Segments(path, SIZE)
     segments.create(1, 10)
     segments.write(1, 0, b"")
@@ -53,7 +53,7 @@ def test_the_last_one_can_be_made_anew(path: str) -> None:
     segments.close()
 
 
-def test_one_user_at_a_time(path: str) -> None:
+def test_directory_lock_is_exclusive(path: str) -> None:
     segments = Segments(path, SIZE)
     with pytest.raises(DirectoryInUseError):
         Segments(path, SIZE)
@@ -64,7 +64,7 @@ def test_one_user_at_a_time(path: str) -> None:
         segments.create(1, 10)
 
 
-def test_no_room_leaves_no_half_file(path: str) -> None:
+def test_failed_allocation_leaves_no_partial_file(path: str) -> None:
     segments = Segments(path, SIZE)
     segments.create(1, 10)
     before, handler = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)

@@ -101,7 +101,7 @@ def _add_one(path: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("size", [10, 3000])
-def test_of_a_write_that_was_cut_off_nothing_is_left(path: str, expected: list[LogEntry], size: int) -> None:
+def test_torn_write_is_discarded(path: str, expected: list[LogEntry], size: int) -> None:
     """Any subset of the write's sectors may have reached the disk. The record is complete only with all of them."""
     before = _files(path)
     _add_one(path, size)
@@ -128,7 +128,7 @@ def _torn(before: bytes, after: bytes, chance: random.Random) -> Iterator[bytes]
         yield bytes(torn)
 
 
-def test_of_a_change_of_the_cluster_that_was_cut_off_nothing_is_left(path: str, expected: list[LogEntry]) -> None:
+def test_torn_cluster_change_is_discarded(path: str, expected: list[LogEntry]) -> None:
     """The record that moves a WAL to a new cluster is the first in its segment and has a new owner.
 
     If it is torn, the WAL still belongs to the old cluster, and the recovery resumes.
@@ -154,7 +154,7 @@ def test_of_a_change_of_the_cluster_that_was_cut_off_nothing_is_left(path: str, 
         assert _log(path) == entries
 
 
-def test_of_a_beginning_that_was_cut_off_nothing_is_left(tmp_path: Path) -> None:
+def test_torn_first_record_is_discarded(tmp_path: Path) -> None:
     path = str(tmp_path / "journal")
     Wal.create(path, IDENTITY, b"genesis" * 300, segment_bytes=SEGMENT).close()
     file = _segment(path, 0)
@@ -166,7 +166,7 @@ def test_of_a_beginning_that_was_cut_off_nothing_is_left(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("size", [10, 3000])
-def test_what_a_failed_sync_left_is_written_again_before_it_is_believed(
+def test_record_of_a_failed_sync_is_rewritten_on_open(
     path: str, expected: list[LogEntry], size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a failed write, the kernel marks the pages clean. Reads return them, but no later sync writes them."""
@@ -202,7 +202,7 @@ def _no_disk(opened: int) -> None:
     raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 
-def test_a_segment_that_was_begun_and_not_written_is_made_anew(path: str, expected: list[LogEntry]) -> None:
+def test_unwritten_last_segment_is_recreated(path: str, expected: list[LogEntry]) -> None:
     """For example because the next transaction needs a larger one."""
     Path(path, f"log-{max(segment_sizes(path)) + 1}-{SEGMENT}").write_bytes(bytes(SEGMENT))
     count = len(segment_sizes(path))
@@ -213,7 +213,7 @@ def test_a_segment_that_was_begun_and_not_written_is_made_anew(path: str, expect
     assert len(segment_sizes(path)) == count
 
 
-def test_a_spare_of_an_earlier_life_is_not_trusted(path: str, expected: list[LogEntry]) -> None:
+def test_spare_segment_from_before_a_restart_is_not_reused(path: str, expected: list[LogEntry]) -> None:
     Path(path, "spare").write_bytes(b"\xff" * SEGMENT)
     for _ in range(40):
         _add_one(path, 2000)
@@ -224,7 +224,7 @@ def test_a_spare_of_an_earlier_life_is_not_trusted(path: str, expected: list[Log
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry], seed: int) -> None:
+def test_detects_a_flipped_bit_in_any_record(path: str, expected: list[LogEntry], seed: int) -> None:
     """A flip is harmless only in unused space, such as after a segment's last record."""
     chance = random.Random(seed)
     file = _segment(path, chance.randrange(len(segment_sizes(path))))
@@ -235,7 +235,7 @@ def test_a_flipped_bit_is_refused_or_harmless(path: str, expected: list[LogEntry
     assert "is corrupt in segment" in _refusal(path)
 
 
-def test_every_sector_of_a_promised_record_that_is_gone_is_missed(path: str, expected: list[LogEntry]) -> None:
+def test_detects_any_lost_sector_before_the_last_record(path: str, expected: list[LogEntry]) -> None:
     """Only the last record can be a torn write."""
     data = _segment(path, -1).read_bytes()
     last = wal_sectors.sector_at(data, _used(data) - SECTOR_BYTES)
@@ -268,19 +268,19 @@ def test_a_truncated_file_is_refused_at_any_length(path: str, expected: list[Log
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_a_lost_segment_is_missed(path: str, place: int) -> None:
+def test_detects_a_missing_segment(path: str, place: int) -> None:
     assert len(segment_sizes(path)) > 2
     _segment(path, place).unlink()
     assert "but 31 to 60 were written" in _refusal(path)
 
 
-def test_a_lost_last_segment_is_missed(path: str) -> None:
+def test_detects_a_missing_last_segment(path: str) -> None:
     _segment(path, -1).unlink()
     assert "the next segment is missing" in _refusal(path)
 
 
 @pytest.mark.parametrize("content", [bytes(SEGMENT), None])
-def test_a_last_segment_in_which_nothing_is_any_more_is_missed(path: str, content: bytes | None) -> None:
+def test_detects_a_zeroed_or_stale_last_segment(path: str, content: bytes | None) -> None:
     """The segment held a synced record, whether it now reads as zeros or as an older, recycled segment."""
     _segment(path, -1).write_bytes(_segment(path, 0).read_bytes() if content is None else content)
     assert "a synced record is missing" in _refusal(path)
@@ -298,7 +298,7 @@ def _write_segment(path: str, number: int, entries: list[LogEntry]) -> Path:
     return file
 
 
-def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
+def test_end_marker_never_overwrites_a_record(tmp_path: Path) -> None:
     """An earlier release reserved no space for the end marker."""
     path = str(tmp_path / "journal")
     file = _write_segment(path, 1, [(b"x" * (SEGMENT - SEGMENT // 10), 1, 1)])
@@ -313,7 +313,7 @@ def test_an_end_is_not_written_where_a_record_is(tmp_path: Path) -> None:
     assert len(_log(path)) == 2
 
 
-def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
+def test_supports_large_segment_numbers(tmp_path: Path) -> None:
     """This segment number corresponds to 4 EiB of writes."""
     path = str(tmp_path / "journal")
     _write_segment(path, 1 << 39, [(b"one", 1, 1), (b"two", 2, 1)])
@@ -328,7 +328,7 @@ def test_numbers_of_segments_may_be_large(tmp_path: Path) -> None:
     assert len(_log(path)) == 8
 
 
-def test_segments_before_a_gap_are_what_was_being_removed(path: str, expected: list[LogEntry]) -> None:
+def test_leftover_segments_before_a_gap_are_removed(path: str, expected: list[LogEntry]) -> None:
     """A crash may undo the removal of an older segment but not that of a newer one."""
     known = segment_sizes(path)
     assert min(known) > 2
@@ -342,7 +342,7 @@ def test_a_segment_under_another_name_is_refused(path: str) -> None:
     assert "is corrupt" in _refusal(path)
 
 
-def test_a_segment_of_another_journal_is_refused(path: str, tmp_path: Path) -> None:
+def test_rejects_a_segment_of_another_wal(path: str, tmp_path: Path) -> None:
     other = _make(tmp_path / "other", WalIdentity("cluster-a", "n2", 4712))
     assert segment_sizes(other) == segment_sizes(path)
     for place in range(len(segment_sizes(path))):
@@ -353,7 +353,7 @@ def test_a_segment_of_another_journal_is_refused(path: str, tmp_path: Path) -> N
     _log(path)
 
 
-def test_what_another_journal_left_behind_the_records_is_refused(path: str) -> None:
+def test_rejects_a_foreign_record_after_the_last_one(path: str) -> None:
     file = _segment(path, -1)
     data = file.read_bytes()
     foreign = wal_sectors.encode(99, 1, b"x")
@@ -361,7 +361,7 @@ def test_what_another_journal_left_behind_the_records_is_refused(path: str) -> N
     assert "a record of another WAL" in _refusal(path)
 
 
-def test_damage_after_the_opening_is_seen_by_the_read(path: str) -> None:
+def test_read_detects_corruption_after_opening(path: str) -> None:
     journal = Wal(path, window_bytes=1, segment_bytes=SEGMENT)
     file = _segment(path, 0)
     data = file.read_bytes()
@@ -390,7 +390,7 @@ def _state(last_index: int, **fields: object) -> WalState:
         ("the last entry has term 2, not 1", lambda store: store.commit(_state(61, last_term=1), [(b"", 61, 2)])),
     ],
 )
-def test_a_log_that_no_journal_wrote_is_refused(path: str, said: str, write: Callable[[WalStore], None]) -> None:
+def test_rejects_inconsistent_records(path: str, said: str, write: Callable[[WalStore], None]) -> None:
     store = WalStore(path, segment_bytes=SEGMENT)
     write(store)
     store.close()
@@ -417,7 +417,7 @@ def test_another_format_is_refused(tmp_path: Path) -> None:
     assert "has format 1, but this release reads 2: start the release that wrote it" in _refusal(str(old))
 
 
-def test_each_refusal_of_damage_says_what_to_do(path: str) -> None:
+def test_corruption_error_gives_the_remedy(path: str) -> None:
     _segment(path, 0).unlink()
     assert "Move the data directory aside, start the node with an empty one and run `runstate node admit`" in _refusal(
         path
@@ -425,7 +425,7 @@ def test_each_refusal_of_damage_says_what_to_do(path: str) -> None:
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EACCES, errno.EMFILE, errno.ENOENT])
-def test_only_of_a_disk_that_fails_one_is_told_to_part_with(
+def test_only_an_io_error_advises_replacing_the_directory(
     path: str, number: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Wrong permissions or too many open files are no reason to discard an intact WAL."""

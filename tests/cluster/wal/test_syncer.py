@@ -51,7 +51,7 @@ def reopened(journal: Wal) -> Wal:
     return Wal(journal.path, segment_bytes=SEGMENT_BYTES)
 
 
-def test_nothing_is_durable_before_the_flush_has_ended(journal: Wal) -> None:
+def test_nothing_is_durable_until_the_sync_ends(journal: Wal) -> None:
     add(journal, 3)
     journal.setCurrentTerm(3, "n2")
     file = begin(journal)
@@ -66,7 +66,7 @@ def test_nothing_is_durable_before_the_flush_has_ended(journal: Wal) -> None:
     found.close()
 
 
-def test_entries_are_read_meanwhile_and_more_follow_them(journal: Wal) -> None:
+def test_entries_are_readable_during_a_sync(journal: Wal) -> None:
     for _ in range(20):
         add(journal, 5)
         os.fdatasync(begin(journal))
@@ -93,7 +93,7 @@ CHANGES: dict[str, Callable[[Wal], object]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-def test_nothing_but_the_head_is_changed_meanwhile(journal: Wal, change: Callable[[Wal], object]) -> None:
+def test_only_compaction_is_allowed_during_a_sync(journal: Wal, change: Callable[[Wal], object]) -> None:
     add(journal, 3)
     begin(journal)
     with pytest.raises(WalError, match="while a sync is in progress"):
@@ -102,7 +102,7 @@ def test_nothing_but_the_head_is_changed_meanwhile(journal: Wal, change: Callabl
     assert journal.durable_index == 4
 
 
-def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Wal) -> None:
+def test_compaction_during_a_sync_waits_for_the_next_sync(journal: Wal) -> None:
     add(journal, 9)
     journal.sync()
     add(journal, 1)
@@ -118,7 +118,7 @@ def test_a_head_that_is_removed_meanwhile_waits_for_the_next_sync(journal: Wal) 
     found.close()
 
 
-def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: Wal) -> None:
+def test_crash_during_a_sync_is_atomic(journal: Wal) -> None:
     """Data already written to the kernel survives a process crash, although nothing relies on that."""
     add(journal, 3)
     begin(journal)
@@ -129,7 +129,7 @@ def test_a_process_that_is_gone_meanwhile_leaves_all_of_it_or_nothing(journal: W
     found.close()
 
 
-def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Wal) -> None:
+def test_segment_rollover_falls_back_to_a_foreground_sync(journal: Wal) -> None:
     """At the end of a segment, the WAL starts the next one and writes an end marker to the previous one."""
     refused = 0
     for _ in range(40):
@@ -150,12 +150,12 @@ def test_where_one_flush_is_not_enough_the_caller_syncs_as_ever(journal: Wal) ->
     found.close()
 
 
-def test_there_is_nothing_to_flush_where_nothing_changed(journal: Wal) -> None:
+def test_begin_sync_does_nothing_without_changes(journal: Wal) -> None:
     assert journal.begin_sync() is None
     assert not journal.dirty
 
 
-def test_after_a_failed_flush_nothing_is_believed(journal: Wal) -> None:
+def test_every_call_fails_after_a_failed_sync(journal: Wal) -> None:
     add(journal, 3)
     begin(journal)
     with pytest.raises(WalError, match=r"Input/output error.*No unsynced write was acknowledged"):
@@ -174,7 +174,7 @@ def end(reason: str, error: BaseException | None = None) -> NoReturn:
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_thread_flushes_while_the_loop_goes_on(
+def test_event_loop_runs_during_a_background_sync(
     loop: LoopFactory, journal: Wal, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -205,7 +205,7 @@ def test_a_thread_flushes_while_the_loop_goes_on(
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Wal, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_sync_stops_the_node(loop: LoopFactory, journal: Wal, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         ended = asyncio.get_running_loop().create_future()
 
@@ -230,7 +230,7 @@ def test_a_flush_that_fails_ends_the_node(loop: LoopFactory, journal: Wal, monke
 
 
 @pytest.mark.parametrize("point", [BEFORE_COMMIT, FLUSH, AFTER_COMMIT])
-def test_a_disk_that_hangs_is_seen_wherever_it_does(tmp_path: Path, point: str) -> None:
+def test_watchdog_detects_a_hang_at_every_step(tmp_path: Path, point: str) -> None:
     """The disk hangs in the write (which may read first), in the fsync, or while removing segments afterwards."""
 
     async def scenario() -> None:
@@ -257,7 +257,7 @@ def _quietly(watch: SyncWatchdog) -> None:
         watch._watch()
 
 
-def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Wal) -> None:
+def test_stalled_event_loop_is_not_a_hung_disk(journal: Wal) -> None:
     async def scenario() -> None:
         watch = SyncWatchdog(end, hangs_s=0.05, look_s=0.01)
         syncs = WalSyncer(journal, watch, DiskThread(end, "journal"))
@@ -277,7 +277,7 @@ def test_a_loop_that_is_late_is_not_taken_for_a_disk_that_hangs(journal: Wal) ->
     asyncio.run(scenario())
 
 
-def test_who_closes_it_waits_for_the_flush_and_the_next_one_may_open_it(journal: Wal) -> None:
+def test_close_waits_for_the_sync(journal: Wal) -> None:
     async def scenario() -> None:
         points, told = Failpoints(), list[float]()
         syncs = WalSyncer(journal, SyncWatchdog(end), DiskThread(end, "journal"), points)

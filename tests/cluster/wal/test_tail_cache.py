@@ -12,7 +12,7 @@ def _filled(count: int, limit_bytes: int = 1 << 20, command: bytes = b"x" * 100)
     return window
 
 
-def test_it_stays_within_its_bound_once_entries_are_durable() -> None:
+def test_shrinks_to_its_limit_once_entries_are_durable() -> None:
     window = _filled(1000, limit_bytes=30_000)
     assert window.size_bytes == 300_000
     window.shrink(durable_index=1000)
@@ -21,7 +21,7 @@ def test_it_stays_within_its_bound_once_entries_are_durable() -> None:
     assert window.first_index + len(window) == 1001
 
 
-def test_it_keeps_what_is_not_durable() -> None:
+def test_keeps_entries_that_are_not_durable() -> None:
     window = _filled(1000, limit_bytes=30_000)
     window.shrink(durable_index=10)
     assert window.first_index == 11
@@ -29,14 +29,14 @@ def test_it_keeps_what_is_not_durable() -> None:
     assert window.first_index == 11
 
 
-def test_it_keeps_the_last_entry_whatever_its_size() -> None:
+def test_keeps_the_last_entry_of_any_size() -> None:
     window = _filled(3, limit_bytes=1, command=b"y" * 5000)
     window.shrink(durable_index=3)
     assert len(window) == 1
     assert window[3][1] == 3
 
 
-def test_truncation_and_removal_of_the_head_give_their_bytes_back() -> None:
+def test_truncation_and_compaction_reduce_the_size() -> None:
     window = _filled(10)
     window.truncate(6)
     window.drop_before(3)
@@ -49,7 +49,7 @@ def test_truncation_and_removal_of_the_head_give_their_bytes_back() -> None:
     assert window.last_term == 0
 
 
-def test_a_range_before_the_window_is_a_mistake() -> None:
+def test_rejects_a_range_before_the_cache() -> None:
     window = _filled(10)
     window.drop_before(5)
     with pytest.raises(AssertionError):

@@ -110,7 +110,7 @@ def test_a_rolled_back_change_returns_the_record_to_its_segment(node: SegmentedN
 
 
 @pytest.mark.parametrize("change", ["delete", "update", "reopen"])
-def test_a_waiting_record_changes_in_the_write_that_fills_its_segment(node: SegmentedNode, change: str) -> None:
+def test_pending_record_can_change_in_the_write_that_fills_its_segment(node: SegmentedNode, change: str) -> None:
     last = 9000  # its name sorts after those that fill the segment
     node.change([task(last)])
     node.write()
@@ -200,7 +200,7 @@ def test_columns_of_another_build_are_ignored_and_then_replaced(
     assert_equal(node.machine.store, expected)
 
 
-def test_builds_are_alike_only_if_their_source_is_present_and_equal(tmp_path: Path) -> None:
+def test_build_fingerprints_match_only_for_identical_source(tmp_path: Path) -> None:
     (tmp_path / "tables.pyc").write_bytes(b"compiled")
     assert fingerprint_source(tmp_path) != fingerprint_source(tmp_path)
     (tmp_path / "tables.py").write_text("one index")
@@ -223,7 +223,7 @@ def loose(node: SegmentedNode) -> Store:
     return in_memory(node.machine.store)
 
 
-def test_nothing_moves_until_the_disk_has_room(node: SegmentedNode, loose: Store) -> None:
+def test_migration_waits_for_free_disk_space(node: SegmentedNode, loose: Store) -> None:
     node.has_room = False
     for _ in range(5):
         node.write()
