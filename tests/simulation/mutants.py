@@ -65,7 +65,7 @@ UNGUARDED = {
     "wins-before-the-sync": (Consensus, "_is_term_durable", lambda *_: True),
     "removed-members-elect": (Consensus, "_is_electorate_current", lambda *_: True),
     "any-candidate-raises-the-term": (Consensus, "_is_disruptive", lambda *_: False),
-    "repeated-vote-request-refused": (Consensus, "_is_repeated_request", lambda *_: False),
+    "duplicate-vote-request-rejected": (Consensus, "_is_repeated_request", lambda *_: False),
     "late-entries-truncate": (Consensus, "_skip_stored_entries", lambda _, sent: (sent.prev_index, sent.prev_term)),
     "late-heartbeats-truncate": (Consensus, "_must_keep_tail", lambda *_: False),
     "compacted-entries-mismatch": (Consensus, "_is_compacted", lambda *_: False),
@@ -73,7 +73,7 @@ UNGUARDED = {
     "reads-the-whole-tail": (log_view, "TAIL_READ_ENTRIES", 1 << 62),
     "stale-acknowledgements-count": (Dispatcher, "_on_append_response", _acknowledged_in_any_term),
     "match-survives-a-lost-disk": (Consensus, "reset_match_index", lambda *_: None),
-    "leader-counts-what-it-has-not-synced": (Consensus, "_is_log_durable", lambda *_: True),
+    "leader-counts-unsynced-entries": (Consensus, "_is_log_durable", lambda *_: True),
     "any-disk-acknowledges": (Consensus, "_voter_or_placeholder", lambda _, member, voting: Peer(member)),
     "removed-node-counts-itself": (
         Consensus,
@@ -96,7 +96,7 @@ def unlisted_disks_count(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def stands_before_it_has_applied(patch: pytest.MonkeyPatch) -> None:
+def campaigns_before_applying(patch: pytest.MonkeyPatch) -> None:
     """A node campaigns with a member list that may be outdated."""
     patch.setattr(Election, "_is_membership_current", lambda election: True)
 
@@ -114,7 +114,7 @@ def no_check_quorum(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def hands_over_to_one_that_lags(patch: pytest.MonkeyPatch) -> None:
+def transfers_to_a_lagging_follower(patch: pytest.MonkeyPatch) -> None:
     """The target of a transfer campaigns before it has caught up."""
     patch.setattr(Replication, "is_caught_up", lambda replication, node_id: True)
 
@@ -237,7 +237,7 @@ def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def late_refusals_move_back(patch: pytest.MonkeyPatch) -> None:
+def stale_rejections_lower_next_index(patch: pytest.MonkeyPatch) -> None:
     """A stale rejection moves the next index below the match index."""
 
     def disagreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
@@ -247,7 +247,7 @@ def late_refusals_move_back(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def late_refusals_expel(patch: pytest.MonkeyPatch) -> None:
+def stale_rejections_expel(patch: pytest.MonkeyPatch) -> None:
     """A stale rejection below the match index is mistaken for lost entries."""
     disagreed = Replication._on_rejection
 
@@ -259,7 +259,7 @@ def late_refusals_expel(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def match_falls(patch: pytest.MonkeyPatch) -> None:
+def match_index_decreases(patch: pytest.MonkeyPatch) -> None:
     """The latest acknowledgement sets the match index, instead of the highest."""
 
     def agreed(replication: Any, node_id: str, progress: Progress, frame: Any) -> None:
@@ -276,7 +276,7 @@ def match_falls(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
+def installs_below_the_commit_index(patch: pytest.MonkeyPatch) -> None:
     """A snapshot is installed even if the node already has its entries."""
     on_install = snapshotting_installer.SnapshotInstaller.on_install
 
@@ -291,7 +291,7 @@ def installs_below_what_is_committed(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def an_install_clears_a_log_that_holds_its_entry(patch: pytest.MonkeyPatch) -> None:
+def an_install_clears_a_matching_log(patch: pytest.MonkeyPatch) -> None:
     """An install also deletes the entries after the snapshot, which may have been acknowledged."""
 
     def begin_log(journal: Any, mark: Any) -> None:
@@ -318,7 +318,7 @@ def rounds_of_another_term_count(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def numbers_of_reads_begin_at_zero(patch: pytest.MonkeyPatch) -> None:
+def read_numbers_start_at_zero(patch: pytest.MonkeyPatch) -> None:
     """Read requests are numbered from 0, so a response to a previous process matches a new request."""
     make = ReadQueue.__init__
 
@@ -329,7 +329,7 @@ def numbers_of_reads_begin_at_zero(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def a_replaced_connection_is_heard(patch: pytest.MonkeyPatch) -> None:
+def a_replaced_connection_delivers(patch: pytest.MonkeyPatch) -> None:
     """Messages from a replaced connection are delivered after those of the new one."""
 
     def receive(transport: Any, peer_id: str, connection: object, message: Any) -> None:
@@ -343,7 +343,7 @@ def a_replaced_connection_is_heard(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
+def lease_time_ignores_heartbeats(patch: pytest.MonkeyPatch) -> None:
     """A new leader resumes lease time from its log and ignores the last heartbeat."""
 
     def lead(clock: Any, logged_ms: int, now: float) -> None:
@@ -354,13 +354,13 @@ def lease_time_begins_at_zero(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutant
-def no_standstill(patch: pytest.MonkeyPatch) -> None:
+def no_lease_grace_period(patch: pytest.MonkeyPatch) -> None:
     """Lease time advances immediately after an election, before clients can renew."""
     patch.setattr("runstate_cluster.raft.clocks.LEASE_GRACE_S", 0.0)
 
 
 @mutant
-def lease_time_runs_while_the_leader_sleeps(patch: pytest.MonkeyPatch) -> None:
+def lease_time_runs_during_a_stall(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseClock, "skip_stall", lambda clock, now: None)
 
 

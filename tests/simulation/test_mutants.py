@@ -30,7 +30,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "wins-before-the-sync": test_consensus.test_a_sole_voter_wins_only_after_its_term_is_durable,
     "removed-members-elect": test_consensus.test_a_membership_change_voids_the_election,
     "any-candidate-raises-the-term": test_election.test_follower_with_a_live_leader_denies_votes_and_keeps_its_term,
-    "repeated-vote-request-refused": test_consensus.test_rejecting_a_duplicate_request_does_not_free_the_vote,
+    "duplicate-vote-request-rejected": test_consensus.test_rejecting_a_duplicate_request_does_not_free_the_vote,
     "late-entries-truncate": test_faults.test_f5_late_append_does_not_truncate_the_log,
     "late-heartbeats-truncate": test_faults.test_f5_late_append_does_not_truncate_the_log,
     "compacted-entries-mismatch": test_follower.test_append_before_the_first_entry_matches_but_commits_nothing,
@@ -45,10 +45,10 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "library-checks-the-quorum": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
     "library-applies-entries": test_consensus.test_the_library_neither_steps_down_nor_pickles_after_an_hour,
     "unlisted-disks-count": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,
-    "stands-before-it-has-applied": test_election.test_pending_timeout_now_is_dropped_in_a_new_term,
+    "campaigns-before-applying": test_election.test_pending_timeout_now_is_dropped_in_a_new_term,
     "no-sticky-leader": test_one_way.test_follower_cut_off_from_the_leader_causes_no_election,
     "no-check-quorum": test_election.test_leader_without_a_quorum_steps_down_within_an_election_timeout,
-    "hands-over-to-one-that-lags": test_leadership_transfer.test_timeout_now_is_sent_only_after_the_target_catches_up,
+    "transfers-to-a-lagging-follower": test_leadership_transfer.test_timeout_now_is_sent_only_after_the_target_catches_up,
     "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
     "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
     "requests-go-before-the-current-change": partial(
@@ -66,22 +66,20 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "commits-entries-of-earlier-terms": (
         test_replication.test_earlier_terms_commit_only_with_an_entry_of_the_current_term
     ),
-    "leader-counts-what-it-has-not-synced": test_replication.test_commit_needs_a_majority_and_the_leaders_own_sync,
-    "late-refusals-move-back": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
-    "late-refusals-expel": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
-    "match-falls": test_replication.test_late_acknowledgement_does_not_lower_the_match_index,
-    "installs-below-what-is-committed": (test_installer.test_skips_a_snapshot_at_or_below_the_commit_index),
-    "an-install-clears-a-log-that-holds-its-entry": (
-        test_installer.test_skips_a_snapshot_whose_last_entry_is_in_the_log
-    ),
+    "leader-counts-unsynced-entries": test_replication.test_commit_needs_a_majority_and_the_leaders_own_sync,
+    "stale-rejections-lower-next-index": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
+    "stale-rejections-expel": test_faults.test_f4_stale_rejection_below_the_match_index_is_ignored,
+    "match-index-decreases": test_replication.test_late_acknowledgement_does_not_lower_the_match_index,
+    "installs-below-the-commit-index": (test_installer.test_skips_a_snapshot_at_or_below_the_commit_index),
+    "an-install-clears-a-matching-log": (test_installer.test_skips_a_snapshot_whose_last_entry_is_in_the_log),
     "rounds-of-another-term-count": (test_follower.test_response_to_a_stale_term_does_not_echo_its_round),
-    "numbers-of-reads-begin-at-zero": test_read_index.test_ignores_a_response_to_a_request_from_before_a_restart,
-    "lease-time-begins-at-zero": (test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period),
-    "no-standstill": test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period,
-    "lease-time-runs-while-the-leader-sleeps": test_leadership.test_lease_time_stops_while_all_nodes_are_paused,
+    "read-numbers-start-at-zero": test_read_index.test_ignores_a_response_to_a_request_from_before_a_restart,
+    "lease-time-ignores-heartbeats": (test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period),
+    "no-lease-grace-period": test_clocks.test_new_leader_resumes_the_latest_lease_time_after_a_grace_period,
+    "lease-time-runs-during-a-stall": test_leadership.test_lease_time_stops_while_all_nodes_are_paused,
 }
 # The Raft loop tolerates these: rounds, sequence numbers and terms identify stale frames on any connection.
-HARMLESS = {"a-replaced-connection-is-heard"}
+HARMLESS = {"a-replaced-connection-delivers"}
 
 
 def test_each_mutant_has_its_test() -> None:
