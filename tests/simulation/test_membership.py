@@ -261,7 +261,7 @@ def test_a_removed_leader_votes_for_the_follower_that_missed_the_commit() -> Non
     simulate(lambda cluster: crash_removed_leader(cluster, longer_log=False), size=1)
 
 
-def test_a_removed_leader_with_the_longest_log_is_elected_and_transfers_leadership() -> None:
+def test_removed_leader_with_the_longest_log_is_elected_then_exits() -> None:
     simulate(lambda cluster: crash_removed_leader(cluster, longer_log=True), size=1)
 
 

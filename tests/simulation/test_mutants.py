@@ -48,7 +48,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     "campaigns-before-applying": test_election.test_pending_timeout_now_is_dropped_in_a_new_term,
     "no-sticky-leader": test_one_way.test_follower_cut_off_from_the_leader_causes_no_election,
     "no-check-quorum": test_election.test_leader_without_a_quorum_steps_down_within_an_election_timeout,
-    "transfers-to-a-lagging-follower": test_leadership_transfer.test_timeout_now_is_sent_only_after_the_target_catches_up,
+    "transfers-to-a-lagging-follower": test_leadership_transfer.test_timeout_now_waits_for_the_target_to_catch_up,
     "no-membership-lane": test_changes.test_only_one_of_two_simultaneous_removals_succeeds,
     "changes-overlap": test_changes.test_two_additions_during_a_partition_do_not_create_a_second_quorum,
     "requests-go-before-the-current-change": partial(
@@ -56,7 +56,7 @@ NOTICED_BY: dict[str, Callable[[], None]] = {
     ),
     "a-lagging-learner-is-promoted": test_changes.test_a_lagging_learner_is_promoted_only_when_it_keeps_up,
     "removal-in-one-step": test_changes.test_a_removed_leader_votes_for_the_follower_that_missed_the_commit,
-    "a-leaving-node-never-campaigns": test_changes.test_a_removed_leader_with_the_longest_log_is_elected_and_transfers_leadership,
+    "a-leaving-node-never-campaigns": test_changes.test_removed_leader_with_the_longest_log_is_elected_then_exits,
     "a-learner-keeps-leading": test_changes.test_a_leader_that_is_added_again_after_its_own_drop_is_promoted,
     "no-member-exchange": test_changes.test_a_member_that_knows_no_current_member_is_needed_for_an_election,
     "no-joined-index": test_changes.test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_removed,

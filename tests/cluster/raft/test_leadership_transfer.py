@@ -70,7 +70,7 @@ def test_writes_pause_during_a_transfer_and_resume_when_it_aborts() -> None:
     alone(scenario)
 
 
-def test_timeout_now_is_sent_only_after_the_target_catches_up() -> None:
+def test_timeout_now_waits_for_the_target_to_catch_up() -> None:
     """F10: a transfer neither overrides stickiness nor waits for its target to catch up."""
 
     async def scenario(node: SingleNode) -> None:
