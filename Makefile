@@ -7,6 +7,8 @@ VENV ?= .venv
 # Parallel workers, sized for two cores. Tests of real processes mostly wait, so `make test-slow` runs more of them.
 JOBS ?= 4
 SLOW_JOBS ?= 6
+# `make test` warns if it takes longer than this after installation.
+TEST_BUDGET_SECONDS ?= 300
 # Flags of `runstate up`, for example: make up UP="--nodes 1 --port 8080"
 UP ?=
 # Arguments of pytest, for example: make test TESTS=tests/cluster
@@ -33,7 +35,7 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install demo up test test-slow check simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install demo up test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -66,23 +68,31 @@ demo: $(VENV)/.installed
 up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)
 
-test: check
-	$(TYPESCRIPT) build
-	$(PYTEST) -n $(JOBS) --tier fast $(TESTS)
+test: $(VENV)/.installed-dev
+	@$(TYPESCRIPT) install
+	@since=$$(date +%s) && $(MAKE) --no-print-directory check && \
+		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
 # Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	$(BIN)/mypy ops/docgen/conf.py ops/release.py
 	$(TYPESCRIPT) build
-	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow $(TESTS)
+	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow --since $$(date +%s) $(TESTS)
 
 check: $(VENV)/.installed-dev
+	@$(MAKE) --no-print-directory -j 2 check-python check-typescript
+
+check-python: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check --quiet .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
 	$(BIN)/python -m ops.generate --check
-	$(TYPESCRIPT) check
+
+# The build checks the types.
+check-typescript: $(VENV)/.installed-dev
+	$(TYPESCRIPT) build
+	$(TYPESCRIPT) lint
 
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)

@@ -6,7 +6,6 @@ import gc
 import os
 import signal
 import sys
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import pytest
 from chaos.harness.cluster import Cluster
 from runstate import _env_file
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.costs", "tests.tiers"]
 
 # Containers often set this variable. The suite starts thousands of processes, and without bytecode caching each node
 # spends 1.5 s of CPU compiling its imports.
@@ -68,22 +67,3 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite", action="store_true", help="regenerate the expected output of the golden scripts; review the diff"
     )
-    parser.addoption("--costs", action="store_true", help="print the total test duration of each directory")
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if terminalreporter.config.getoption("--costs"):
-        terminalreporter.section("seconds by directory, summed over all processes")
-        for folder, seconds in _seconds(terminalreporter).most_common():
-            terminalreporter.write_line(f"{seconds:6.0f}  {folder}")
-
-
-def _seconds(terminalreporter: pytest.TerminalReporter) -> Counter[str]:
-    """Sum test and fixture durations by directory. Top-level test files count under `tests`."""
-    seconds: Counter[str] = Counter()
-    reports = [report for some in terminalreporter.stats.values() for report in some]
-    for report in reports:
-        if isinstance(report, pytest.TestReport):
-            *folders, _ = report.nodeid.partition("::")[0].split("/")
-            seconds["/".join(folders[:2])] += report.duration
-    return seconds

@@ -1,10 +1,11 @@
 """Install and build the TypeScript SDK, and let Node programs import it.
 
     python -m chaos.harness.node_sdk node      exit with status 1 unless a supported Node and npm are on PATH
+    python -m chaos.harness.node_sdk install   install the development dependencies if they are outdated
     python -m chaos.harness.node_sdk build     build the package if it is outdated
     python -m chaos.harness.node_sdk SCRIPT    run a script of package.json, such as `check`
 
-Without a supported Node, the last two print that they are skipped and succeed.
+Without a supported Node, the last three print that they are skipped and succeed.
 """
 
 import fcntl
@@ -122,6 +123,8 @@ def main(task: str) -> str | None:
     try:
         if problem:
             print(f"skipped the TypeScript SDK's {'build and tests' if task == 'build' else task}: {problem}")
+        elif task == "install":
+            ensure_installed()
         elif task == "build":
             ensure_built()
         else:
