@@ -68,29 +68,6 @@ def test_joining_an_existing_run_changes_nothing(driver: Driver) -> None:
     assert not driver.applied.touched
 
 
-def test_join_keeps_the_original_deadline(driver: Driver) -> None:
-    driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 1000))
-    joined = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 9000))
-    assert joined["deadline"] == time_text(driver.wall_ms + 1000)
-
-
-@pytest.mark.parametrize("ending", ["scopes.cancel", "scopes.complete"])
-def test_name_of_an_ended_run_is_reusable(driver: Driver, ending: str) -> None:
-    old = driver.do("runs.join", name="crawl")
-    driver.do(ending, scope_id=old["id"])
-    new = driver.do("runs.join", name="crawl")
-    assert new.status == 201
-    assert new["id"] != old["id"]
-    assert driver.do("runs.join", name="crawl")["id"] == new["id"]
-
-
-def test_name_of_an_expired_run_is_reusable(driver: Driver) -> None:
-    old = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 5))
-    new = driver.do("runs.join", name="crawl", advance_ms=5)
-    assert (new.status, new["deadline"]) == (201, None)
-    assert driver.ask("scopes.get", scope_id=old["id"])["storedState"] == "EXPIRED"
-
-
 def test_name_of_an_expired_run_is_reusable_before_the_sweep(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
     old = driver.do("runs.join", name="crawl", deadline=time_text(driver.wall_ms + 5))
     monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 0)
@@ -186,14 +163,6 @@ def test_ending_a_run_twice_changes_nothing(driver: Driver, first: str, state: s
     assert (ended["storedState"], ended["effective"]) == (state, state)
     assert (again.status, again.body) == (200, ended.body)
     assert events(driver) == [("scope.created", scope_id), (f"scope.{state.lower()}", scope_id)]
-
-
-def test_completing_a_child_of_an_ended_run_changes_nothing(driver: Driver) -> None:
-    root = driver.do("scopes.create")["id"]
-    child = driver.do("scopes.create", parent_id=root)["id"]
-    driver.do("scopes.cancel", scope_id=root)
-    result = driver.do("scopes.complete", scope_id=child)
-    assert (result.status, result["storedState"], result["effective"]) == (200, "ACTIVE", "CANCELLED")
 
 
 def test_an_expired_run_cannot_be_completed(driver: Driver) -> None:

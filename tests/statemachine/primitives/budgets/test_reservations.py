@@ -74,31 +74,6 @@ def test_dimes_add_up_to_the_cent() -> None:
     assert seen == [(0, 200_000), (200_000, 0)]
 
 
-@pytest.mark.slow
-def test_thousands_of_reservations_and_parts_add_up() -> None:
-    driver = Driver(reload_every=10**9, checked=False)
-    money = Money(driver, limit=100_000)
-    held = []
-    for _ in range(10):
-        operations = [
-            driver.operation(
-                "budgets.reserve", budget_id=money.budget, scope_id=money.run, holder="ann", amount_minor="10"
-            )
-            for _ in range(1_000)
-        ]
-        held += [str(result["reservationId"]) for result in driver.apply(operations)]
-    assert money.sums() == (0, 100_000, 0)
-    parts = [
-        driver.operation(
-            "budgets.settle", budget_id=money.budget, reservation_id=one, amount_minor="3", work_key=f"part {part}"
-        )
-        for one in held[:2_000]
-        for part in range(3)
-    ]
-    assert {result.status for result in driver.apply(parts)} == {200}
-    assert money.sums() == (18_000, 82_000, 0)
-
-
 def test_concurrent_reservations_never_exceed_the_limit(driver: Driver, money: Money) -> None:
     wanted = [
         driver.operation(

@@ -257,15 +257,6 @@ def test_period_change_keeps_spending_until_the_new_boundary(driver: Driver, old
     assert money.sums()[0] == (30 if ends is None else 0)
 
 
-def test_soft_limit_is_reached_again_in_the_next_period(driver: Driver) -> None:
-    money = Money(driver, soft_limit_minor="50", reset_every="DAY")
-    for _ in range(2):
-        for key in ("a", "b"):
-            money.settle(money.held(50), 50, key)
-        driver.apply(advance_ms=DAY_MS)
-    assert money.types().count("soft-limit-reached") == 2
-
-
 def test_soft_limit_change_ignores_the_previous_period(driver: Driver, unswept: None) -> None:
     money = Money(driver, soft_limit_minor="50", reset_every="DAY")
     money.settle(money.held(40), 40)

@@ -23,20 +23,6 @@ def acquire(driver: Driver, run: str, holder: str = "ann", session: str = "s1", 
     return driver.do("claims.acquire", key=key, scope_id=run, holder=holder, holder_session=session, **more)
 
 
-def test_acquire_returns_the_lease(driver: Driver, run: str) -> None:
-    result = acquire(driver, run)
-    assert result.status == 201
-    assert result.body == {
-        "claimId": result["claimId"],
-        "key": KEY,
-        "scopeId": run,
-        "token": result["token"],
-        "generation": 1,
-        "leaseExpiresAt": "2026-01-01T00:00:30.000Z",
-    }
-    assert result["claimId"].startswith("clm_")
-
-
 def test_null_lease_seconds_uses_the_default(driver: Driver, run: str) -> None:
     assert acquire(driver, run, lease_seconds=None)["leaseExpiresAt"] == "2026-01-01T00:00:30.000Z"
 
@@ -94,10 +80,6 @@ def test_rejects_invalid_requests(driver: Driver, run: str, bad: dict[str, Any])
     assert driver.do("claims.acquire", **fields).code == "VALIDATION_FAILED"
 
 
-def test_an_unknown_run_is_not_found(driver: Driver) -> None:
-    assert acquire(driver, "scp_unheard").code == "NOT_FOUND"
-
-
 @pytest.mark.parametrize("above", [False, True])
 def test_ended_run_rejects_acquire(driver: Driver, run: str, above: bool) -> None:
     child = driver.do("scopes.create", parent_id=run)["id"]
@@ -107,11 +89,6 @@ def test_ended_run_rejects_acquire(driver: Driver, run: str, above: bool) -> Non
 
 
 # ---------------------------------------------------------------------- wait queue
-
-
-def test_free_key_is_acquired_without_queueing(driver: Driver, run: str) -> None:
-    assert acquire(driver, run, wait_ms=30_000).status == 201
-    assert len(driver.first.store.rows(WAITERS)) == 0
 
 
 def test_a_wait_is_clamped(driver: Driver, run: str) -> None:

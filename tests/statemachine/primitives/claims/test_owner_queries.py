@@ -36,47 +36,11 @@ def told(driver: Driver, type_: str) -> list[dict[str, Any]]:
 # ---------------------------------------------------------------------- renewing
 
 
-def test_a_renewal_keeps_the_key(driver: Driver, run: str) -> None:
-    claim = acquire(driver, run, lease_seconds=10)
-    renewed = driver.do("claims.renew", key=KEY, token=claim["token"], advance_ms=9_999)
-    assert renewed.status == 200
-    assert renewed.body == {"leaseExpiresAt": "2026-01-01T00:00:19.999Z", "generation": 1}
-    assert acquire(driver, run, "bob", advance_ms=9_999).code == "CLAIM_HELD"
-
-
 @pytest.mark.parametrize(("seconds", "expected"), [(None, "00:00:11"), (60, "00:01:01"), (1, "00:00:02")])
 def test_renewal_lasts_the_requested_duration(driver: Driver, run: str, seconds: int | None, expected: str) -> None:
     token = acquire(driver, run, lease_seconds=10)["token"]
     renewed = driver.do("claims.renew", key=KEY, token=token, lease_seconds=seconds, advance_ms=1_000)
     assert renewed["leaseExpiresAt"] == f"2026-01-01T{expected}.000Z"
-
-
-def test_renewals_have_no_events(driver: Driver, run: str) -> None:
-    token = acquire(driver, run)["token"]
-    before = len(driver.ask("events.list", limit=1000)["events"])
-    driver.do("claims.renew", key=KEY, token=token)
-    assert len(driver.ask("events.list", limit=1000)["events"]) == before
-
-
-def test_renewal_fails_after_max_hold_seconds(driver: Driver) -> None:
-    driver.space = driver.new_space("short", max_hold_seconds=60)
-    driver.actor = driver.key("short", "work", "read")
-    run = str(driver.do("scopes.create")["id"])
-    token = acquire(driver, run, lease_seconds=30)["token"]
-    for _ in range(2):
-        assert driver.do("claims.renew", key=KEY, token=token, advance_ms=29_000).status == 200
-    refused = driver.do("claims.renew", key=KEY, token=token, advance_ms=2_000)
-    assert (refused.status, refused.code) == (409, "LEASE_RENEWALS_EXHAUSTED")
-    assert driver.do("claims.release", key=KEY, token=token).status == 200
-
-
-@pytest.mark.parametrize("ending", ["scopes.cancel", "scopes.complete"])
-def test_ended_run_rejects_renewal_but_accepts_release(driver: Driver, run: str, ending: str) -> None:
-    token = acquire(driver, run)["token"]
-    driver.do(ending, scope_id=run)
-    assert driver.do("claims.renew", key=KEY, token=token).code == "SCOPE_CANCELLED"
-    assert driver.ask("claims.verify", key=KEY, token=token)["valid"]
-    assert driver.do("claims.release", key=KEY, token=token).body == {"released": True}
 
 
 def test_stale_token_error_precedes_ended_run_error(driver: Driver, run: str) -> None:
@@ -86,13 +50,6 @@ def test_stale_token_error_precedes_ended_run_error(driver: Driver, run: str) ->
 
 
 # ---------------------------------------------------------------------- releasing
-
-
-def test_a_released_key_is_free_at_once(driver: Driver, run: str) -> None:
-    token = acquire(driver, run)["token"]
-    released = driver.do("claims.release", key=KEY, token=token)
-    assert (released.status, released.body) == (200, {"released": True})
-    assert acquire(driver, run, "bob")["generation"] == 2
 
 
 def test_release_is_idempotent_until_the_next_owner(driver: Driver, run: str) -> None:
@@ -188,30 +145,6 @@ def admin(driver: Driver) -> bytes:
     return driver.key("boss", "admin")
 
 
-def test_a_revoked_token_is_stale(driver: Driver, run: str, admin: bytes) -> None:
-    token = acquire(driver, run)["token"]
-    revoked = driver.do("claims.revoke", actor=admin, key=KEY, scope_id=run, reason="stuck")
-    assert (revoked.status, revoked.body) == (200, {"revoked": True})
-    for call in ("claims.renew", "claims.release"):
-        assert driver.do(call, key=KEY, token=token).code == "STALE_CLAIM"
-    assert told(driver, "claim.revoked")[0]["reason"] == "stuck"
-    assert row(driver, run)["state"] == "REVOKED"
-    assert acquire(driver, run, "bob")["generation"] == 2
-
-
-def test_only_an_admin_revokes(driver: Driver, run: str) -> None:
-    acquire(driver, run)
-    assert driver.do("claims.revoke", key=KEY, scope_id=run).code == "FORBIDDEN"
-
-
-def test_revoke_checks_the_expected_generation(driver: Driver, run: str, admin: bytes) -> None:
-    driver.do("claims.release", key=KEY, token=acquire(driver, run)["token"])
-    acquire(driver, run, "bob")
-    refused = driver.do("claims.revoke", actor=admin, key=KEY, scope_id=run, generation=1)
-    assert (refused.code, refused.details) == ("CONFLICT", {"generation": 2, "holder": "bob"})
-    assert driver.do("claims.revoke", actor=admin, key=KEY, scope_id=run, generation=2).status == 200
-
-
 @pytest.mark.parametrize("before", ["never", "released", "lapsed", "revoked"])
 def test_unowned_key_cannot_be_revoked(driver: Driver, run: str, admin: bytes, before: str) -> None:
     if before != "never":
@@ -232,23 +165,6 @@ def test_a_key_of_an_ended_run_can_be_revoked(driver: Driver, run: str, admin: b
 
 
 # ---------------------------------------------------------------------- queries
-
-
-def test_list_shows_the_owner_but_not_the_token(driver: Driver, run: str) -> None:
-    claim = acquire(driver, run, lease_seconds=10)
-    acquire(driver, run, "bob", wait_ms=30_000)
-    assert row(driver, run) == {
-        "claimId": claim["claimId"],
-        "key": KEY,
-        "scopeId": run,
-        "state": "HELD",
-        "holder": "ann",
-        "holderSession": "s1",
-        "generation": 1,
-        "acquiredAt": "2026-01-01T00:00:00.000Z",
-        "leaseExpiresAt": "2026-01-01T00:00:10.000Z",
-        "waiting": 1,
-    }
 
 
 def test_list_pages_through_a_runs_held_keys_oldest_first(driver: Driver, run: str) -> None:

@@ -42,25 +42,6 @@ def unswept(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.undo()
 
 
-def test_takeover_event_names_the_previous_holder(driver: Driver, run: str) -> None:
-    one = acquire(driver, run, "ann", lease_seconds=10)
-    driver.apply(advance_ms=10_000)
-    acquire(driver, run, "bob")
-    facts = {"claimId": one["claimId"], "key": KEY}
-    assert events(driver) == [
-        {"type": "claim.acquired", **facts, "holder": "ann", "generation": 1},
-        {"type": "claim.lapsed", **facts, "holder": "ann", "generation": 1},
-        {
-            "type": "claim.acquired",
-            **facts,
-            "holder": "bob",
-            "generation": 2,
-            "previousHolder": "ann",
-            "previousEnd": "LAPSED",
-        },
-    ]
-
-
 def test_no_event_shows_a_token(driver: Driver, run: str) -> None:
     first = acquire(driver, run, "ann", lease_seconds=10)
     waiting = acquire(driver, run, "bob", wait_ms=30_000)

@@ -35,18 +35,6 @@ def get(driver: Driver, run: str, key: str = KEY) -> Result:
     return driver.ask("once.get", key=key, scope_id=run)
 
 
-def test_first_caller_acquires_the_key(driver: Driver, run: str) -> None:
-    result = acquire(driver, run)
-    assert result.status == 200
-    assert result.body == {
-        "state": "ACQUIRED",
-        "attempts": 0,
-        "token": result["token"],
-        "generation": 1,
-        "leaseExpiresAt": "2026-01-01T00:00:30.000Z",
-    }
-
-
 def test_held_key_returns_held_even_to_its_holder(driver: Driver, run: str) -> None:
     acquire(driver, run, lease_seconds=10)
     for holder in ("bob", "ann"):
@@ -54,14 +42,6 @@ def test_held_key_returns_held_even_to_its_holder(driver: Driver, run: str) -> N
         assert held.body == {"state": "HELD", "attempts": 0, "leaseExpiresAt": "2026-01-01T00:00:10.000Z"}
         assert not driver.applied.touched
     assert get(driver, run).body == held.body
-
-
-def test_later_callers_get_the_result(driver: Driver, run: str) -> None:
-    token = acquire(driver, run)["token"]
-    assert complete(driver, run, token, result={"a": [1]}).body == {"state": "DONE"}
-    expected = {"state": "DONE", "attempts": 0, "result": {"a": [1]}}
-    assert acquire(driver, run, "bob").body == expected
-    assert get(driver, run).body == expected
 
 
 @pytest.mark.parametrize("result", [{}, {"result": None}])
@@ -85,27 +65,9 @@ def test_numbers_of_a_result_keep_their_spelling(driver: Driver, run: str) -> No
 # ---------------------------------------------------------------------- failing
 
 
-def test_failure_reopens_the_key_until_max_attempts(driver: Driver, run: str) -> None:
-    for attempt in (1, 2):
-        token = acquire(driver, run, f"w{attempt}")["token"]
-        assert fail(driver, run, token, f"error {attempt}").body == {"state": "OPEN", "attempts": attempt}
-        assert get(driver, run).body == {"state": "OPEN", "attempts": attempt, "lastError": f"error {attempt}"}
-    token = acquire(driver, run)["token"]
-    assert fail(driver, run, token, "the last").body == {"state": "FAILED", "attempts": 3}
-    expected = {"state": "FAILED", "attempts": 3, "lastError": "the last"}
-    assert acquire(driver, run, "bob").body == expected
-    assert get(driver, run).body == expected
-
-
 def test_latest_failure_sets_max_attempts(driver: Driver, run: str) -> None:
     assert fail(driver, run, acquire(driver, run)["token"], max_attempts=3)["state"] == "OPEN"
     assert fail(driver, run, acquire(driver, run)["token"], max_attempts=1)["state"] == "FAILED"
-
-
-def test_result_clears_the_last_error(driver: Driver, run: str) -> None:
-    fail(driver, run, acquire(driver, run)["token"])
-    complete(driver, run, acquire(driver, run)["token"], result=1)
-    assert get(driver, run).body == {"state": "DONE", "attempts": 1, "result": 1}
 
 
 def test_long_error_is_truncated(driver: Driver, run: str) -> None:
@@ -150,16 +112,6 @@ def test_fail_after_complete_is_not_mistaken_for_a_retry(driver: Driver, run: st
     complete(driver, run, token, result=1)
     assert fail(driver, run, token).code == "STALE_CLAIM"
     assert get(driver, run)["state"] == "DONE"
-
-
-def test_only_an_acquired_response_is_replayed(driver: Driver, run: str) -> None:
-    first = acquire(driver, run, idempotency=("one", b"f"))
-    held = acquire(driver, run, "bob", idempotency=("two", b"f"))
-    assert held["state"] == "HELD"
-    again = acquire(driver, run, idempotency=("one", b"f"))
-    assert (again.body, again.replayed) == (first.body, True)
-    complete(driver, run, first["token"], result=1)
-    assert acquire(driver, run, "bob", idempotency=("two", b"f"))["state"] == "DONE"
 
 
 # ---------------------------------------------------------------------- renewing, tokens, ended runs

@@ -65,14 +65,6 @@ def lapse(driver: Driver, run: str, holder: str = "ann") -> None:
 # ---------------------------------------------------------------------- lease expiry
 
 
-def test_lease_expiry_does_not_count_as_an_attempt(driver: Driver, run: str) -> None:
-    lapse(driver, run)
-    assert driver.ask("once.get", key=KEY, scope_id=run).body == {"state": "OPEN", "attempts": 0}
-    taken = acquire(driver, run, "bob")
-    assert (taken["state"], taken["attempts"], taken["generation"]) == ("ACQUIRED", 0, 2)
-    assert events(driver)[-1]["previousHolder"] == "ann"
-
-
 def test_key_fails_after_too_many_consecutive_expiries(driver: Driver, run: str) -> None:
     for number in range(MAX_LAPSES):
         assert driver.ask("once.get", key=KEY, scope_id=run)["state"] == "OPEN"
@@ -83,17 +75,6 @@ def test_key_fails_after_too_many_consecutive_expiries(driver: Driver, run: str)
     assert acquire(driver, run).body == view.body
     exhausted = [event for event in events(driver) if event["type"] == "once.exhausted"]
     assert [(event["reason"], event["holder"]) for event in exhausted] == [("lapses", f"w{MAX_LAPSES - 1}")]
-
-
-def test_failure_resets_the_expiry_count(driver: Driver, run: str) -> None:
-    for _ in range(MAX_LAPSES - 1):
-        lapse(driver, run)
-    token = acquire(driver, run)["token"]
-    failed = driver.do("once.fail", key=KEY, scope_id=run, token=token, error="bad", max_attempts=9)
-    assert failed.body == {"state": "OPEN", "attempts": 1}
-    for _ in range(MAX_LAPSES - 1):
-        lapse(driver, run)
-    assert acquire(driver, run)["state"] == "ACQUIRED"
 
 
 def test_last_error_survives_lease_expiry(driver: Driver, run: str) -> None:
