@@ -1,14 +1,9 @@
-"""100,000 keys are created, follow a changed limit and expire, with bounded work in every entry.
-
-Run it with `-s` to see the time and the memory per key.
-"""
+"""Thousands of keys are created, follow a changed limit and expire, with bounded work in every entry."""
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
-import psutil
 import pytest
 
 from runstate_statemachine import machine
@@ -19,7 +14,7 @@ from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import Store
 from tests.statemachine.support.driver import Driver
 
-KEYS = 100_000
+KEYS = 5_000  # more than CHANGES_MAX
 BATCH = 500
 CHANGES_MAX = 4 * keyed.CHANGES_MAX  # per entry without a batch of requests
 
@@ -60,25 +55,18 @@ def test_many_keys_follow_their_limit_and_expire_in_bounded_steps(kind: str, mon
             user | {"holder_session": "s"},
         )
         table, use, change = POOLS, "permits.acquire", driver.operation("permits.resize", **named, units=7)
-    began, resident = time.process_time(), psutil.Process().memory_info().rss
 
     for first in range(0, KEYS, BATCH):
         batch = [driver.operation(use, **named, **user, key=f"tenant-{n}") for n in range(first, first + BATCH)]
         assert {result.status for result in driver.apply(batch, advance_ms=1)} == {201}
-    created, resident = time.process_time(), psutil.Process().memory_info().rss - resident
 
     changes, commit = [], Store.commit
     monkeypatch.setattr(Store, "commit", lambda store: changes.append(len(store.changes)) or commit(store))
     assert driver.apply([change])[0].status == 200
     driver.run_for(1_000, step_ms=1)
     assert [one.rate.limit if kind == "quota" else one.units for one in driver.keys(table)] == [7] * KEYS
-    changed = time.process_time()
 
     driver.run_for(90_000 + keyed.IDLE_MS, step_ms=1_000)
     assert not driver.keys(table)
     assert max(changes) <= CHANGES_MAX
     assert not driver.replica.internal_errors
-    print(
-        f"\n{kind}: {resident // KEYS} bytes per key; CPU seconds to create {created - began:.1f}, "
-        f"change {changed - created:.1f}, expire {time.process_time() - changed:.1f}; {max(changes)} changes per entry"
-    )

@@ -71,7 +71,7 @@ class Queue:
         driver.advance(until_ms - driver.lease_ms)
 
 
-@pytest.mark.parametrize("dead", [1, 500])
+@pytest.mark.parametrize("dead", [1, waiter_probes.PROBED_AT_ONCE + 10])
 def test_live_waiters_are_served_in_order_after_one_timeout(form: str, dead: int) -> None:
     queue = Queue(form, Driver(checked=False, reload_every=253))
     for _ in range(2):

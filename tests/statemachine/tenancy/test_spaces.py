@@ -88,12 +88,12 @@ def test_rejects_invalid_settings(driver: Driver, settings: dict[str, Any]) -> N
 def test_event_retention_follows_the_event_count_setting() -> None:
     driver = Driver(checked=False, reload_every=50)
     where = small(driver, eventCount=1)
-    for _ in range(300):
-        driver.do("scopes.create", **where)
+    for _ in range(30):
+        driver.apply([driver.operation("scopes.create", **where)] * 10)
     assert len(driver.ask("events.list", limit=1000, **where)["events"]) < 260
     driver.do("spaces.change", space_id=where["space"], settings={"eventCount": 1000})
-    for _ in range(300):
-        driver.do("scopes.create", **where)
+    for _ in range(30):
+        driver.apply([driver.operation("scopes.create", **where)] * 10)
     assert len(driver.ask("events.list", limit=1000, **where)["events"]) >= 300
 
 

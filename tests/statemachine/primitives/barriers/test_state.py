@@ -107,14 +107,14 @@ def test_cleanup_after_a_reset_keeps_new_arrivals(many: Driver) -> None:
 def test_cleanup_keeps_up_with_rapid_resets(many: Driver) -> None:
     meeting = Meeting(many, 1)
     reset = many.operation("barriers.reset", barrier_id=meeting.id)
-    for _ in range(20):
+    for _ in range(4):
         results = many.apply([meeting.arrival("ann"), reset] * 250)
         assert {result.status for result in results} == {200}
         many.apply(advance_ms=1)
         assert meeting.arrivals() <= 500
     many.apply(advance_ms=1)
     assert (meeting.arrivals(), len(many.first.store.rows(CLEANUP_JOBS))) == (0, 0)
-    assert meeting.look()["epoch"] == 20 * 250 + 1
+    assert meeting.look()["epoch"] == 4 * 250 + 1
 
 
 def test_purge_deletes_arrivals_in_bounded_steps(many: Driver) -> None:

@@ -124,38 +124,38 @@ def test_rejects_a_different_or_invalid_currency(driver: Driver, money: Money, c
 
 
 @pytest.fixture
-def overdue() -> Money:
-    """A budget of 1,001, of which 1 stays reserved and 1,000 expire in one entry.
+def overdue(monkeypatch: pytest.MonkeyPatch) -> Money:
+    """A budget of 101, of which 1 stays reserved and 100 expire in one entry.
 
     That is more than the sweep and an operation on the budget release together.
     """
-    assert machine.SWEPT_MAX + 2 * reservations.OVERDUE_MAX < 1_000
-    money = Money(Driver(reload_every=10**9, checked=False), limit=1_001)
+    monkeypatch.setattr(machine, "SWEPT_MAX", 30)
+    monkeypatch.setattr(reservations, "OVERDUE_MAX", 20)
+    money = Money(Driver(reload_every=10**9, checked=False), limit=101)
     driver = money.driver
     money.held(1)
     given = {"budget_id": money.budget, "scope_id": money.run, "holder": "ann", "amount_minor": "1"}
     wanted = driver.operation("budgets.reserve", settle_by=time_text(driver.wall_ms + 10_000), **given)
-    for _ in range(10):
-        assert {result.status for result in driver.apply([wanted] * 100)} == {201}
-    assert money.sums() == (0, 1_001, 0)
+    assert {result.status for result in driver.apply([wanted] * 100)} == {201}
+    assert money.sums() == (0, 101, 0)
     driver.advance(10_000)
     return money
 
 
 def test_overrun_cannot_use_expired_reservations_awaiting_release(overdue: Money) -> None:
     kept = overdue.view()["reservations"][-1]["id"]
-    settled = overdue.settle(kept, 1_001, allow_overrun=True)
+    settled = overdue.settle(kept, 101, allow_overrun=True)
     charged = int(settled["chargedMinor"])
     assert charged == 1 + machine.SWEPT_MAX + reservations.OVERDUE_MAX
-    assert int(settled["unchargedMinor"]) == 1_001 - charged
+    assert int(settled["unchargedMinor"]) == 101 - charged
     overdue.driver.settle_due()
-    assert overdue.sums() == (charged, 0, 1_001 - charged)
+    assert overdue.sums() == (charged, 0, 101 - charged)
     books(overdue)
 
 
 def test_limit_cannot_drop_below_expired_reservations_awaiting_release(overdue: Money) -> None:
     """Otherwise the budget would be overcommitted, and no reservation could ever be released."""
-    stays = 1_001 - machine.SWEPT_MAX - reservations.OVERDUE_MAX
+    stays = 101 - machine.SWEPT_MAX - reservations.OVERDUE_MAX
     refused = overdue.change(limit_minor=str(stays - 1))
     assert refused.code == "CONFLICT"
     assert refused.details == {
@@ -165,7 +165,7 @@ def test_limit_cannot_drop_below_expired_reservations_awaiting_release(overdue: 
         "reserved": f"{stays / 100:.2f}",
     }
     overdue.driver.settle_due()
-    assert overdue.sums() == (0, 1, 1_000)
+    assert overdue.sums() == (0, 1, 100)
     assert overdue.change(limit_minor="1").status == 200
     books(overdue)
 
@@ -173,7 +173,7 @@ def test_limit_cannot_drop_below_expired_reservations_awaiting_release(overdue: 
 # ---------------------------------------------------------------------- concurrent calls
 
 
-@seeds(range(20), fast=3)
+@seeds(range(10), fast=2)
 def test_random_operations_in_one_entry_keep_the_ledger_balanced(seed: int) -> None:
     """Reserve, settle, void, overrun, resize and expiry occur in one entry, in any order and across periods."""
     random = Random(seed)

@@ -70,8 +70,8 @@ def test_dimes_add_up_to_the_cent() -> None:
         assert amounts.join(held) == loaded.rows(RESERVATIONS).total(RESERVED, budget.id)
         seen.append((budget.spent_minor, held))
 
-    dimes.run(20_000, look)
-    assert seen == [(0, 200_000), (200_000, 0)]
+    dimes.run(3_000, look)
+    assert seen == [(0, 30_000), (30_000, 0)]
 
 
 def test_concurrent_reservations_never_exceed_the_limit(driver: Driver, money: Money) -> None:

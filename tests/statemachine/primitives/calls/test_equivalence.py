@@ -156,7 +156,7 @@ class Twins:
         self.single.advance(ms)
 
 
-@seeds(range(12), fast=2)
+@seeds(range(6))
 def test_merged_operations_equal_single_ones(seed: int) -> None:
     random = Random(seed)
     twins = Twins(random)

@@ -9,7 +9,6 @@ import pytest
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.events import EVENTS
-from runstate_statemachine.machine import SWEPT_MAX
 from runstate_statemachine.primitives.groups import notifications
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import MEMBERS, Counts
@@ -193,10 +192,11 @@ def test_a_group_has_a_bounded_number_of_members(work: Work, monkeypatch: pytest
 # ---------------------------------------------------------------------- effective state before the sweep
 
 
-def test_deadline_decides_the_group_before_the_sweep(many: Work) -> None:
+def test_deadline_decides_the_group_before_the_sweep(many: Work, monkeypatch: pytest.MonkeyPatch) -> None:
     """More groups are due than one sweep handles. The unswept ones must look the same as the swept ones."""
     driver = many.driver
-    made = [many.group("FIRST_ACCEPTED", ms=1_000) for _ in range(SWEPT_MAX + 20)]
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", 8)
+    made = [many.group("FIRST_ACCEPTED", ms=1_000) for _ in range(12)]
     tasks = [many.submit(group, "a") for group in made]
     caller: dict[str, Any] = {"scope_id": many.run, "holder": "w", "holder_session": "s", "include_descendants": True}
     calls = [
@@ -225,11 +225,14 @@ def test_deadline_decides_the_group_before_the_sweep(many: Work) -> None:
     assert {many.stored(group) for group in made} == {FINALIZED}
 
 
-def test_deadline_during_cleanup_does_not_change_the_cancellation_reason(many: Work) -> None:
+def test_deadline_during_cleanup_does_not_change_the_cancellation_reason(
+    many: Work, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The group's deadline passes during the long cleanup of its parent run, and changes nothing."""
     driver = many.driver
     big, made = many.group(), many.group("FIRST_ACCEPTED", ms=1_000)
-    many.fill(big, 5 * STEP_RECORDS)
+    monkeypatch.setattr("runstate_statemachine.runs.state.STEP_RECORDS", 16)
+    many.fill(big, 5 * 16)
     task_id = many.submit(made, "a")
     driver.do("scopes.cancel", scope_id=many.run)
     expected = (FINALIZED, FAILED, "scope_cancelled"), ("CANCELLED", "scope_cancelled")

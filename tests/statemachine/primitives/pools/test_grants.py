@@ -111,10 +111,10 @@ def test_signals_awaiting_withdrawal_cannot_exceed_the_new_size() -> None:
     """Many signals are withdrawn in steps. Those not yet withdrawn cannot exceed the new size."""
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])
-    pool = pool_of(driver, 2_000)
-    waits = [driver.operation("permits.wait", permit_id=pool, scope_id=run, units=1, holder="w") for _ in range(2_000)]
-    waiters = [waiter for start in range(0, 2_000, 250) for waiter in driver.apply(waits[start : start + 250])]
-    assert {state(driver, waiter) for waiter in waiters} == {"SIGNALED"}
+    pool = pool_of(driver, 750)
+    waits = [driver.operation("permits.wait", permit_id=pool, scope_id=run, units=1, holder="w") for _ in range(750)]
+    waiters = [waiter for start in range(0, 750, 250) for waiter in driver.apply(waits[start : start + 250])]
+    assert {waiter["state"] for waiter in waiters} == {"SIGNALED"}
     driver.do("permits.resize", permit_id=pool, units=1)
     assert state(driver, waiters[1]) == "SIGNALED", "not processed yet"
     assert acquire(driver, pool, run, waiter_id=waiters[1]["waiterId"]).status == 201

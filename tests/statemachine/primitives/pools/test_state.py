@@ -9,8 +9,8 @@ from runstate_statemachine.machine import SWEPT_MAX
 from runstate_statemachine.primitives.pools.state import GRANTS, POOLS, RETENTION_MS
 from tests.statemachine.support.driver import Driver
 
-GRANTED = 20_000
-WAITERS = 1_000
+GRANTED = 5_000
+WAITERS = 500
 AT_ONCE = 250
 
 

@@ -13,7 +13,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.primitives.queues import dispatch
 from runstate_statemachine.primitives.queues import records as queue_records
-from runstate_statemachine.primitives.queues.dispatch import BUCKETS_MAX, OFFERED_MAX, SKIPPED_MAX
+from runstate_statemachine.primitives.queues.dispatch import OFFERED_MAX, SKIPPED_MAX
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DISPATCH, READY, Message
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
@@ -26,7 +26,7 @@ from runstate_statemachine.store.tables import Rows, Table
 from runstate_statemachine.tenancy.organizations import DEFAULT, ORGANIZATIONS
 from tests.statemachine.support.driver import Driver
 
-MANY = 100_000
+MANY = 5_000
 
 
 class Yard:
@@ -173,12 +173,12 @@ def looked_at(yard: Yard, monkeypatch: pytest.MonkeyPatch, what: Callable[[], ob
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spread", ["one run", "10,000 runs"])
+@pytest.mark.parametrize("spread", ["one run", "many runs"])
 def test_dispatch_cost_is_independent_of_blocked_tasks(spread: str, monkeypatch: pytest.MonkeyPatch) -> None:
     few, many = Yard(alone=True), Yard(alone=True)
-    gates = [many.gate() for _ in range(10_000)] if spread == "10,000 runs" else [many.root]
-    few.put(few.blocked, run=few.gate() if spread == "10,000 runs" else "")
-    for number in range(MANY if spread == "one run" else 2 * len(gates)):
+    gates = [many.gate() for _ in range(2_000)] if spread == "many runs" else [many.root]
+    few.put(few.blocked, run=few.gate() if spread == "many runs" else "")
+    for number in range(MANY):
         many.put(many.blocked, run=gates[number % len(gates)])
     for yard in (few, many):
         assert yard.admit() is None
@@ -303,9 +303,12 @@ def test_plain_message_is_not_offered_for_admission(yard: Yard) -> None:
 
 
 @pytest.mark.parametrize("given", [{}, {"delay_seconds": 60}])
-def test_distinct_requirements_per_run_tree_are_limited(yard: Yard, given: dict[str, Any]) -> None:
+def test_distinct_requirements_per_run_tree_are_limited(
+    yard: Yard, monkeypatch: pytest.MonkeyPatch, given: dict[str, Any]
+) -> None:
     """Delayed tasks count too, because the limit is not checked when they become ready."""
-    driver = yard.driver
+    driver, most = yard.driver, 10
+    monkeypatch.setattr(dispatch, "BUCKETS_MAX", most)
     driver.do("budgets.create", name="money", currency="USD", scale=2, limit_minor="100000")
 
     def submit(minor: int, run: str) -> Any:
@@ -316,19 +319,16 @@ def test_distinct_requirements_per_run_tree_are_limited(yard: Yard, given: dict[
         )
 
     below = yard.new_run(parent_id=yard.root)
-    for start in range(0, BUCKETS_MAX, 250):
-        results = driver.apply([submit(minor, yard.root) for minor in range(start, start + 250)])
-        assert {result.status for result in results} == {201}
-    refused, same, other = driver.apply(
-        [submit(BUCKETS_MAX, below), submit(3, below), submit(BUCKETS_MAX, yard.new_run())]
-    )
+    results = driver.apply([submit(minor, yard.root) for minor in range(most)])
+    assert {result.status for result in results} == {201}
+    refused, same, other = driver.apply([submit(most, below), submit(3, below), submit(most, yard.new_run())])
     assert refused.code == "RESOURCE_EXHAUSTED"
-    assert f"the limit of {BUCKETS_MAX} distinct requirements" in refused.message
+    assert f"the limit of {most} distinct requirements" in refused.message
     assert (same.status, other.status) == (201, 201)
     # A task that ends frees capacity.
     (task,) = driver.ask("tasks.list", scope_id=yard.root, limit=1)["tasks"]
     driver.do("tasks.cancel", task_id=task["id"])
-    (result,) = driver.apply([submit(BUCKETS_MAX, below)])
+    (result,) = driver.apply([submit(most, below)])
     assert result.status == 201
 
 

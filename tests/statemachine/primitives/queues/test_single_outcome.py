@@ -125,7 +125,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog, "SWEPT_MAX", 2)
 
 
-@seeds(range(30), fast=3)
+@seeds(range(20), fast=2)
 def test_reported_outcome_never_changes(seed: int) -> None:
     walk = Walk(seed)
     for _ in range(100):

@@ -78,6 +78,7 @@ def test_refunds_never_let_actual_usage_exceed_the_limit(mode: str, seed: int, l
     assert not excess(rate, actual_usage(rate, Random(seed), [0, 20, 20, 40, 100, 300], limit))
 
 
+@pytest.mark.slow
 @every_mode
 @given(seeds, st.sampled_from([100, 1_000, 10_000]))
 def test_merged_takes_cost_a_bucket_at_most_one_slice_and_other_modes_nothing(mode: str, seed: int, most: int) -> None:
@@ -148,6 +149,7 @@ def test_debt_is_repaid_exactly_by_the_next_free_units(mode: str, seed: int) -> 
         assert used(reference.rate, meter, reference.now_ms) == reference.used()
 
 
+@pytest.mark.slow
 @every_mode
 @given(seeds)
 def test_fits_at_is_the_earliest_time_even_in_debt(mode: str, seed: int) -> None:

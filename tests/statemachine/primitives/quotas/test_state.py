@@ -102,7 +102,7 @@ def test_waiting_writes_nothing_however_many_wait(driver: Driver, mode: str) -> 
     driver.checked = driver.first.checked = False
     quota = QuotaClient(driver, limit=1, window_seconds=600, mode=mode)
     quota.consume()
-    driver.apply([quota.waiting() for _ in range(1_000)])
+    driver.apply([quota.waiting()] * (PASSED_MAX + 1))
     before = driver.first.index
     assert driver.first.due_wall_ms == driver.wall_ms + 600_000
     driver.advance(599_999)
@@ -111,17 +111,14 @@ def test_waiting_writes_nothing_however_many_wait(driver: Driver, mode: str) -> 
     driver.advance(1)
     driver.settle_due()
     assert driver.first.index == before + 1
-    assert len(driver.first.store.rows(WAITERS)) == 999
+    assert len(driver.first.store.rows(WAITERS)) == PASSED_MAX
 
 
 def test_many_waiters_are_served_in_bounded_entries(driver: Driver) -> None:
     driver.checked = driver.first.checked = False
-    driver.reload_every = 5
-    quota = QuotaClient(driver, limit=5_000)
+    quota, count = QuotaClient(driver, limit=5_000), 3 * SERVE_BATCH_MAX + 10
     quota.consume(5_000)
-    for _ in range(4):
-        results = driver.apply([quota.waiting() for _ in range(750)])
-    last = results[-1]["waiterId"]
+    last = driver.apply([quota.waiting()] * count)[-1]["waiterId"]
     driver.advance(60_000)
     entries = 0
     while quota.state(last) == "WAITING":
@@ -130,8 +127,8 @@ def test_many_waiters_are_served_in_bounded_entries(driver: Driver) -> None:
         entries += 1
         assert 0 < before - len(driver.first.store.rows(WAITERS)) <= SERVE_BATCH_MAX
         assert quota.consume().code == ("ALLOWANCE_EXHAUSTED" if quota.state(last) == "WAITING" else "")
-    assert entries == -(-3_000 // SERVE_BATCH_MAX)
-    assert quota.look()["consumed"] == 3_001
+    assert entries == 4
+    assert quota.look()["consumed"] == count + 1
     assert all(ended.state == "GRANTED" for ended in driver.first.store.rows(OUTCOMES).all())
 
 

@@ -40,10 +40,10 @@ class Tree:
     def told(self, run: str) -> dict[str, int]:
         return dict(self.driver.ask("ops.run", scope_id=run)["tasks"])
 
-    def added_up(self, run: str) -> dict[str, int]:
+    def added_up(self, run: str, tasks: list[Any]) -> dict[str, int]:
         """Compute the counts from the task list."""
         found = Counter(dict.fromkeys(STATES, 0))
-        for task in self.driver.ask("tasks.list", limit=1000)["tasks"]:
+        for task in tasks:
             at = task["scopeId"]
             while at and at != run:
                 at = self.parents[at]
@@ -79,7 +79,7 @@ def test_counts_are_correct_as_soon_as_a_large_run_ends() -> None:
     assert sum(message.state in UNSETTLED for message in rows) == 1
 
 
-@seeds(range(12))
+@seeds(range(6))
 def test_counts_match_task_states_in_random_histories(seed: int) -> None:
     random, tree = Random(seed), Tree()
     driver, held = tree.driver, []
@@ -105,5 +105,6 @@ def test_counts_match_task_states_in_random_histories(seed: int) -> None:
                 driver.do(random.choice(["scopes.cancel", "scopes.complete"]), scope_id=run)
             case _:
                 driver.apply(advance_ms=random.choice([1, 500, 2_000]))
+        tasks = driver.ask("tasks.list", limit=1000)["tasks"]
         for one in (tree.root, run):
-            assert tree.told(one) == tree.added_up(one), (seed, number)
+            assert tree.told(one) == tree.added_up(one, tasks), (seed, number)

@@ -14,6 +14,7 @@ from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver
 
 MANY = 3 * max(SWEPT_MAX, STEP_RECORDS)
+FEW = 48
 SECOND = 1_000
 
 
@@ -93,43 +94,52 @@ def test_cancellations_are_recorded_in_bounded_steps(runs: Runs) -> None:
 # ---------------------------------------------------------------------- readers see one outcome
 
 
+@pytest.fixture
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the sweep and the cleanup of a run take three entries for FEW tasks."""
+    monkeypatch.setattr("runstate_statemachine.machine.SWEPT_MAX", FEW // 3)
+    monkeypatch.setattr("runstate_statemachine.runs.state.STEP_RECORDS", FEW // 3)
+
+
 def statuses(runs: Runs, tasks: list[str]) -> set[tuple[str, str | None]]:
     return {runs.told(task) for task in tasks}
 
 
+@pytest.mark.usefixtures("small_steps")
 def test_cancelled_task_does_not_expire_before_the_sweep(runs: Runs) -> None:
-    tasks = runs.submit(MANY, deadline=runs.in_seconds(1))
+    tasks = runs.submit(FEW, deadline=runs.in_seconds(1))
     runs.driver.do("scopes.cancel", scope_id=runs.run)
     cancelled = {("CANCELLED", "scope_cancelled")}
     assert statuses(runs, tasks) == cancelled
     runs.driver.apply(advance_ms=SECOND)
-    assert 0 < runs.unswept() < MANY
+    assert 0 < runs.unswept() < FEW
     assert statuses(runs, tasks) == cancelled, "its deadline came later than that"
     runs.driver.settle_due()
     assert statuses(runs, tasks) == cancelled
     assert {message.state for message in runs.driver.first.store.rows(MESSAGES).all()} == {CANCELLED}
 
 
+@pytest.mark.usefixtures("small_steps")
 def test_expired_task_is_not_cancelled_before_the_sweep(runs: Runs) -> None:
-    tasks = runs.submit(MANY, deadline=runs.in_seconds(1))
+    tasks = runs.submit(FEW, deadline=runs.in_seconds(1))
     runs.driver.advance(2 * SECOND)
     runs.driver.do("scopes.cancel", scope_id=runs.run)
     expired = {("EXPIRED", "deadline")}
-    assert 0 < runs.unswept() < MANY
+    assert 0 < runs.unswept() < FEW
     assert statuses(runs, tasks) == expired
     runs.driver.settle_due()
     assert statuses(runs, tasks) == expired
     assert {message.state for message in runs.driver.first.store.rows(MESSAGES).all()} == {EXPIRED}
 
 
+@pytest.mark.usefixtures("small_steps")
 def test_simultaneous_lease_and_deadline_expiry_give_one_outcome(runs: Runs) -> None:
     """A lease and a deadline expire in one entry. A reader sees the same outcome before and after the sweep."""
-    tasks = runs.submit(MANY, deadline=runs.in_seconds(30))
-    for _ in range(MANY // 128):
-        admit = runs.driver.operation(
-            "tasks.admit", scope_id=runs.run, mailbox_id=runs.box, holder="a", holder_session="s", lease_seconds=30
-        )
-        runs.driver.apply([admit] * 128)
+    tasks = runs.submit(FEW, deadline=runs.in_seconds(30))
+    admit = runs.driver.operation(
+        "tasks.admit", scope_id=runs.run, mailbox_id=runs.box, holder="a", holder_session="s", lease_seconds=30
+    )
+    runs.driver.apply([admit] * FEW)
     runs.driver.apply(advance_ms=30 * SECOND)
     first = [runs.told(task) for task in tasks]
     runs.driver.settle_due()
@@ -137,15 +147,15 @@ def test_simultaneous_lease_and_deadline_expiry_give_one_outcome(runs: Runs) -> 
 
 
 @pytest.mark.parametrize("then", ["its run ends", "its deadline passes", "it has another attempt after all"])
+@pytest.mark.usefixtures("small_steps")
 def test_outcome_reported_after_mass_lease_expiry_never_changes(runs: Runs, then: str) -> None:
     driver = runs.driver
     driver.do("mailboxes.change", mailbox_id=runs.box, max_attempts=1)
-    tasks = runs.submit(MANY, deadline=runs.in_seconds(6))
+    tasks = runs.submit(FEW, deadline=runs.in_seconds(6))
     admit = driver.operation(
         "tasks.admit", scope_id=runs.run, mailbox_id=runs.box, holder="a", holder_session="s", lease_seconds=5
     )
-    for _ in range(MANY // 128):
-        driver.apply([admit] * 128)
+    driver.apply([admit] * FEW)
     driver.apply(advance_ms=5 * SECOND)
     first = {task: end for task in tasks if (end := runs.told(task))[0] != "PENDING"}
     assert first

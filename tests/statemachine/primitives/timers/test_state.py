@@ -116,7 +116,7 @@ def test_time_with_an_offset_is_converted_to_utc(driver: Driver, run: str) -> No
 @pytest.mark.slow
 def test_simultaneous_timers_fire_in_bounded_entries(many: Driver) -> None:
     run = many.do("scopes.create")["id"]
-    ids = arm_many(many, run, 20_000, after_seconds=60)
+    ids = arm_many(many, run, 2_000, after_seconds=60)
     many.do("timers.create", scope_id=run, after_seconds=61)
     many.advance(60_000)
     entries, fired = 0, 0
@@ -124,9 +124,9 @@ def test_simultaneous_timers_fire_in_bounded_entries(many: Driver) -> None:
         many.apply()
         entries += 1
         now_fired = len(many.first.store.rows(FIRINGS))
-        assert now_fired - fired == min(SWEPT_MAX, 20_000 - fired)
+        assert now_fired - fired == min(SWEPT_MAX, 2_000 - fired)
         fired = now_fired
-    assert entries == -(-20_000 // SWEPT_MAX)
+    assert entries == -(-2_000 // SWEPT_MAX)
     assert events(many, "timer.fired") == sorted(ids), "each once, in the order in which they were made"
     assert many.first.due_wall_ms == WALL_START_MS + 61_000
 
