@@ -2,18 +2,37 @@
 
 from __future__ import annotations
 
+from typing import Self
+from unittest.mock import patch
+
 import msgspec
 
+from runstate_statemachine import machine
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Machine, Outcome
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Command, decode_operation
 from tests.statemachine.support.conformance import conforms
-from tests.statemachine.support.state import differences, snapshot
+from tests.statemachine.support.state import SparseStore, differences, snapshot
 
 
-class CheckedMachine(Machine):
+class Replica(Machine):
+    """A state machine with a sparse store."""
+
+    def __init__(self) -> None:
+        with patch.object(machine, "Store", SparseStore):
+            super().__init__()
+
+    def load(self, other: Machine, dump: dict[str, dict[bytes, bytes]]) -> Self:
+        """Take over the state of another machine from its dump, as after a restart."""
+        self.store.load(dump)
+        self.index, self.chain = other.index, other.chain
+        self.lease_now_ms, self.wall_now_ms = other.lease_now_ms, other.wall_now_ms
+        return self
+
+
+class CheckedMachine(Replica):
     """A state machine that checks outcomes against their declarations, and that rejected operations change nothing.
 
     Attributes:
@@ -87,11 +106,7 @@ class CheckedMachine(Machine):
 
     def reloaded(self) -> CheckedMachine:
         """Return a copy of the state machine that is loaded from its dump."""
-        other = CheckedMachine(checked=self.checked)
-        other.store.load(self.store.dump())
-        other.index, other.chain = self.index, self.chain
-        other.lease_now_ms, other.wall_now_ms = self.lease_now_ms, self.wall_now_ms
-        return other
+        return CheckedMachine(checked=self.checked).load(self, self.store.dump())
 
 
 def _leaves(command: Command, outcome: Outcome) -> bool:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from functools import cache
 from typing import Any, get_args, get_type_hints
 
 import msgspec
@@ -76,6 +77,7 @@ def allowed_codes(declared: Operation | Query) -> set[str]:
     return allowed
 
 
+@cache
 def in_line(declared: Operation | Query) -> type:
     """Return the type of the 202 response to a client that joined a wait queue."""
     assert isinstance(declared, Operation)

@@ -27,10 +27,10 @@ from runstate_statemachine.schema.log_entry import (
     encode_operation,
     genesis_entry,
 )
-from tests.statemachine.support.checked import CheckedMachine
+from tests.statemachine.support.checked import CheckedMachine, Replica
 from tests.statemachine.support.conformance import conforms
 from tests.statemachine.support.result import Result, decoded
-from tests.statemachine.support.state import derived, differences
+from tests.statemachine.support.state import derived, differences, records
 
 WALL_START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 TIME_ALONE = 10  # for empty entries, the reload interval is this many times longer
@@ -51,7 +51,7 @@ class Driver:
         self, *, reload_every: int = 1, checked: bool = True, begun: bool = True, feature_level: int | None = None
     ) -> None:
         self.first = CheckedMachine(checked=checked)
-        self.second = CheckedMachine(checked=False)
+        self.second = Replica()
         self.reload_every = reload_every
         self.checked = checked
         self.log: list[tuple[int, bytes]] = []
@@ -79,9 +79,7 @@ class Driver:
         self._check(entry)
         every = self.reload_every if entry.operations else self.reload_every * TIME_ALONE
         if len(self.log) % every == 0:
-            if self.checked:
-                self._check_replicas()
-            self.second = self.second.reloaded()
+            self._reload()
         return self.applied.outcomes
 
     def apply(
@@ -172,6 +170,7 @@ class Driver:
         actor = self._actor_of(QUERIES[name]) if actor is None else actor
         outcomes = [_answer(machine, name, space, actor, data) for machine in (self.first, self.second)]
         assert outcomes[0] == outcomes[1], outcomes
+        conforms(QUERIES[name], outcomes[0])
         return decoded(name, outcomes[0])
 
     def resume(self, waiting: Result, *, leave: bool = False, **envelope: Any) -> Result:
@@ -239,11 +238,14 @@ class Driver:
         if first.met:
             raise AssertionError(f"internal error at entry {first.index}") from first.met[0]
         if self.checked:
-            assert not (found := differences(_records(first), _records(self.second))), (first.index, found)
+            assert not (found := differences(records(first.store), records(self.second.store))), (first.index, found)
 
-    def _check_replicas(self) -> None:
-        assert self.first.store.dump() == self.second.store.dump()
-        assert not (found := differences(derived(self.first.store), derived(self.second.store))), found
+    def _reload(self) -> None:
+        dump = self.second.store.dump()
+        if self.checked:
+            assert self.first.store.dump() == dump
+            assert not (found := differences(derived(self.first.store), derived(self.second.store))), found
+        self.second = Replica().load(self.second, dump)
 
     def _actor_of(self, declared: Any) -> bytes:
         match declared.access:
@@ -266,10 +268,6 @@ def _space_of(declared: Any, space: str) -> str:
     return "" if declared.access is Access.OPERATOR else space
 
 
-def _records(machine: Machine) -> dict[str, Any]:
-    return {rows.table.name: rows._records for rows in machine.store._rows.values()}
-
-
 def _answer(machine: Machine, name: str, space: str, actor: bytes, data: bytes) -> Outcome:
     declared = QUERIES[name]
     try:
@@ -282,7 +280,6 @@ def _answer(machine: Machine, name: str, space: str, actor: bytes, data: bytes) 
     except ApiError as refused:
         outcome = error_outcome(refused, machine.index, 0)
     assert not machine.store.changes, f"the query {name} changed state"
-    conforms(declared, outcome)
     return outcome
 
 

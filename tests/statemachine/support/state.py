@@ -5,16 +5,44 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from runstate_statemachine.store.agent_index import AgentLeasesIndex, SpaceOwnerIndex
 from runstate_statemachine.store.deadline_index import DeadlineIndex
 from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.indexes import OrderedIndex, UniqueIndex
 from runstate_statemachine.store.sorted_set import SortedSet
-from runstate_statemachine.store.tables import Rows, Store, Usage, encode_record
+from runstate_statemachine.store.tables import TABLES, Rows, Store, Table, Usage, encode_record
+
+
+class SparseStore(Store):
+    """A store that builds each table on first use.
+
+    The driver rebuilds and compares whole stores after every entry, and most tests use only a few tables.
+    """
+
+    def __post_init__(self) -> None:
+        self._rows = _RowsOnDemand(self)
+
+    def dump(self) -> dict[str, dict[bytes, bytes]]:
+        return {name: {} for name in sorted(TABLES)} | super().dump()
+
+
+class _RowsOnDemand(dict[Table[Any], Rows[Any]]):
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def __missing__(self, table: Table[Any]) -> Rows[Any]:
+        self[table] = rows = Rows(table, self._store)
+        return rows
+
+
+def records(store: Store) -> dict[str, dict[Any, Any]]:
+    """Return the records of each non-empty table in their stored form."""
+    return {rows.table.name: rows._records for rows in store._rows.values() if rows._records}
 
 
 def snapshot(store: Store) -> dict[str, Any]:
     """Return the records and all derived data. Records are immutable, so they are not copied."""
-    state: dict[str, Any] = {f"records {rows.table.name}": dict(rows._records) for rows in store._rows.values()}
+    state: dict[str, Any] = {f"records {name}": dict(found) for name, found in records(store).items()}
     state.update(derived(store))
     return state
 
@@ -29,6 +57,8 @@ def derived(store: Store) -> dict[str, Any]:
     }
     for clock, items in store.due.items():
         state[f"due {clock}"] = _due(items)
+    state["agents"] = {agent: dict(sessions) for agent, sessions in store.agents.held.items()}
+    state["agents per organization"] = dict(store.agents.per_organization)
     state["usage"] = {space: (usage.records, usage.bytes) for space, usage in store.usage.items()}
     return state
 
@@ -51,7 +81,7 @@ def _due(items: DeadlineIndex) -> set[tuple[int, str, Any]]:
 
 def rebuilt(store: Store) -> dict[str, Any]:
     """Return the expected value of `derived`, rebuilt from the records by a new store."""
-    fresh = Store()
+    fresh = SparseStore()
     fresh.load(store.dump())
     return derived(fresh)
 
@@ -119,6 +149,8 @@ def _index(index: Any) -> dict[Any, Any]:
         return found | {("kinds", place): dict(kinds) for place, kinds in index._kinds.items()}
     if isinstance(index, OrderedIndex):
         return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
+    if isinstance(index, AgentLeasesIndex | SpaceOwnerIndex):  # their counters belong to the store
+        return {}
     found = index.keys if isinstance(index, UniqueIndex) else index.sums
     # Some sums have several parts, which are updated in place.
     return {key: dict(sum_) if isinstance(sum_, dict) else sum_ for key, sum_ in found.items()} if found else {}
