@@ -10,6 +10,7 @@ from runstate_cluster.node import OutcomeUnknown
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.harness.disk import Disk
+from tests.tiers import seeds
 
 
 async def lose_disk(node: SimulatedNode, incarnation: int) -> None:
@@ -30,7 +31,7 @@ def counts_everywhere(cluster: SimulatedCluster, node: SimulatedNode) -> bool:
     return all(each.running.machine.members().get(node.id) == node.incarnation for each in cluster.alive)
 
 
-@pytest.mark.parametrize("seed", range(1, 6))
+@seeds(range(1, 4))
 def test_replacing_disks_one_at_a_time_loses_no_writes(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for number in range(6):

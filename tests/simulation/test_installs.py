@@ -17,7 +17,7 @@ from tests.tiers import seeds
 class Load:
     """Sequential writers on some nodes, which run until they are stopped."""
 
-    def __init__(self, cluster: SimulatedCluster, node_ids: list[str], pause_s: float = 0.005) -> None:
+    def __init__(self, cluster: SimulatedCluster, node_ids: list[str], pause_s: float = 0.02) -> None:
         self._cluster = cluster
         self._pause_s = pause_s
         self._going = True

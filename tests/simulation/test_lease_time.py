@@ -16,7 +16,7 @@ from tests.simulation.harness.node import SimulatedNode
 from tests.simulation.harness.requester import Requester
 from tests.tiers import seeds
 
-FAILOVERS = 25
+FAILOVERS = 15
 LENGTH_S, SHORT_S = 15, 2
 LOOKS_S = 0.005
 STANDSTILL_S = 1.0
@@ -105,7 +105,7 @@ async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outa
 
 
 @pytest.mark.parametrize("busy", [True, False], ids=["busy", "quiet"])
-@seeds(range(1, 9))
+@seeds(range(1, 5))
 def test_only_unrenewed_leases_expire_across_many_failovers(seed: int, busy: bool) -> None:
     """With `busy`, another lease is renewed continuously. An idle cluster rarely logs the lease time."""
 

@@ -52,7 +52,7 @@ def test_follower_cut_off_from_the_leader_causes_no_election() -> None:
         term = leader.core.state.term
         cluster.network.block(leader.id, victim)
         cluster.network.block(victim, leader.id)
-        await asyncio.sleep(CUT_S / 2)  # no writes, so its log stays up to date
+        await asyncio.sleep(10)  # no writes, so its log stays up to date
         assert (leader.core.is_active_leader(), leader.core.state.term) == (True, term)
         for number in range(5):
             await cluster.write(third, b"w%d" % number, seconds=WITHOUT_A_LEADER_S)

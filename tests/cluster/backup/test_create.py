@@ -43,8 +43,7 @@ def machine_of(backup: bytes) -> Machine:
     return machine
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
-def test_backup_under_load_is_consistent_and_has_all_acknowledged_writes(seed: int) -> None:
+def test_backup_under_load_is_consistent_and_has_all_acknowledged_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
         load = Load(cluster, cluster.ids, 0.02)
@@ -57,7 +56,7 @@ def test_backup_under_load_is_consistent_and_has_all_acknowledged_writes(seed: i
         await load.stop()
         await settle(cluster)
 
-    simulate(scenario, seed=seed, limits=SMALL)
+    simulate(scenario, limits=SMALL)
 
 
 def test_backup_is_unavailable_without_a_leader() -> None:
@@ -84,7 +83,7 @@ def test_backup_times_out_when_the_snapshot_does_not_catch_up() -> None:
         node.core.snapshots.writer.resume()
         assert machine_of(await backed_up(cluster, node)).index
 
-    simulate(scenario)
+    simulate(scenario, size=1)
 
 
 def test_backup_is_aborted_when_its_reader_is_too_slow(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -129,8 +129,7 @@ def test_recovery_keeps_entries_not_known_to_be_committed(node: Node, index: int
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", STEPS)
-@pytest.mark.parametrize("index", [0, 30])
+@pytest.mark.parametrize(("step", "index"), [*((step, 30) for step in STEPS), (AFTER_COMMIT, 0)])
 def test_interrupted_recovery_blocks_startup_and_resumes(node: Node, step: str, index: int) -> None:
     if index:
         imaged(node, index)

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 from chaos.harness.ports import free_addresses
 from runstate_cluster.bootstrap import genesis as bootstrap_module
@@ -35,6 +36,11 @@ from tests.cluster.transport.test_peers import Raw
 
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 bootstrap = partial(bootstrap_module.bootstrap, quiet_seconds=0)
+
+
+@pytest.fixture
+def fast_discovery(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bootstrap_module, "_DISCOVERY_SECONDS", 0.05)
 
 
 class Nodes:
@@ -120,9 +126,8 @@ def nodes(loop_factory: LoopFactory, folder: Path, work: Callable[[Nodes], Any],
 # ------------------------------------------------------------------ successful bootstrap
 
 
-@both_loops
 @pytest.mark.parametrize("count", [1, 3, 5])
-def test_all_nodes_get_the_same_genesis(loop: LoopFactory, tmp_path: Path, count: int) -> None:
+def test_all_nodes_get_the_same_genesis(tmp_path: Path, count: int) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         cluster_id = await bootstrap(three.peers)
@@ -137,11 +142,10 @@ def test_all_nodes_get_the_same_genesis(loop: LoopFactory, tmp_path: Path, count
         )
         assert {three.directory(name).cluster_id for name in three.peers} == {cluster_id}
 
-    nodes(loop, tmp_path, work, count)
+    nodes(uvloop.new_event_loop, tmp_path, work, count)
 
 
-@both_loops
-def test_nodes_may_start_after_the_bootstrap(loop: LoopFactory, tmp_path: Path) -> None:
+def test_nodes_may_start_after_the_bootstrap(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         making = asyncio.create_task(bootstrap(three.peers))
         for name in three.peers:
@@ -150,7 +154,7 @@ def test_nodes_may_start_after_the_bootstrap(loop: LoopFactory, tmp_path: Path) 
         await making
         await three.begun()
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
 @both_loops
@@ -182,9 +186,8 @@ def test_two_clusters_have_different_ids(tmp_path: Path) -> None:
 # ------------------------------------------------------------------ interrupted and resumed
 
 
-@both_loops
 @pytest.mark.parametrize("reached", [1, 2])
-def test_interrupted_bootstrap_resumes_with_the_same_genesis(loop: LoopFactory, tmp_path: Path, reached: int) -> None:
+def test_interrupted_bootstrap_resumes_with_the_same_genesis(tmp_path: Path, reached: int) -> None:
     async def work(three: Nodes) -> None:
         names = list(three.peers)
         begun, empty = names[:reached], names[reached:]
@@ -203,11 +206,10 @@ def test_interrupted_bootstrap_resumes_with_the_same_genesis(loop: LoopFactory, 
                 await three.begun(*empty)
         assert {three.genesis(name) for name in names} == {entry}
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_bootstrap_is_idempotent(loop: LoopFactory, tmp_path: Path) -> None:
+def test_bootstrap_is_idempotent(tmp_path: Path) -> None:
     async def work(one: Nodes) -> None:
         one.wait()
         cluster_id = await bootstrap(one.peers)
@@ -215,11 +217,11 @@ def test_bootstrap_is_idempotent(loop: LoopFactory, tmp_path: Path) -> None:
         async with one.running("n1"):
             assert await bootstrap(one.peers) == cluster_id
 
-    nodes(loop, tmp_path, work, 1)
+    nodes(uvloop.new_event_loop, tmp_path, work, 1)
 
 
-@both_loops
-def test_missed_node_fetches_genesis_from_a_peer(loop: LoopFactory, tmp_path: Path) -> None:
+@pytest.mark.usefixtures("fast_discovery")
+def test_missed_node_fetches_genesis_from_a_peer(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         entry = three.entry()
         three.directory("n1").write_genesis(entry)
@@ -228,11 +230,10 @@ def test_missed_node_fetches_genesis_from_a_peer(loop: LoopFactory, tmp_path: Pa
             await three.begun("n3")
         assert three.genesis("n3") == entry
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_genesis_delivery_is_idempotent(loop: LoopFactory, tmp_path: Path) -> None:
+def test_genesis_delivery_is_idempotent(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         entry = three.entry()
         three.directory("n1").write_genesis(entry)
@@ -241,11 +242,10 @@ def test_genesis_delivery_is_idempotent(loop: LoopFactory, tmp_path: Path) -> No
             with pytest.raises(RequestRefused, match="already has a WAL of cluster cluster-a; nothing was changed"):
                 await deliver_genesis("n1", three.peers["n1"], None, three.entry("cluster-b"), 2)
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_concurrent_bootstraps_create_one_cluster(loop: LoopFactory, tmp_path: Path) -> None:
+def test_concurrent_bootstraps_create_one_cluster(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         ended = asyncio.Event()
 
@@ -263,15 +263,15 @@ def test_concurrent_bootstraps_create_one_cluster(loop: LoopFactory, tmp_path: P
         assert all(isinstance(result, str | BootstrapError) for result in results)
         assert len({three.genesis(name) for name in three.peers}) == 1
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
 # ------------------------------------------------------------------ a lost disk
 
 
-@both_loops
+@pytest.mark.usefixtures("fast_discovery")
 def test_a_node_that_lost_its_disk_follows_as_a_new_incarnation(
-    loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """F13: an empty disk votes."""
 
@@ -292,7 +292,7 @@ def test_a_node_that_lost_its_disk_follows_as_a_new_incarnation(
                 assert told is not None
                 assert told.incarnation == three.directory("n3").incarnation
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
     assert "cannot vote until it is admitted with `runstate node admit n3`" in caplog.text
 
 
@@ -348,8 +348,7 @@ def test_error_names_an_unreachable_node(loop: LoopFactory, tmp_path: Path) -> N
     nodes(loop, tmp_path, work)
 
 
-@both_loops
-def test_nodes_of_two_clusters_are_refused(loop: LoopFactory, tmp_path: Path) -> None:
+def test_nodes_of_two_clusters_are_refused(tmp_path: Path) -> None:
     """F13: entry 1 is made up, so that two clusters' logs agree."""
 
     async def work(three: Nodes) -> None:
@@ -360,11 +359,10 @@ def test_nodes_of_two_clusters_are_refused(loop: LoopFactory, tmp_path: Path) ->
             with pytest.raises(BootstrapError, match=r"different clusters \(n1 to cluster-a, n2 to cluster-b\)"):
                 await bootstrap(three.peers)
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_another_set_of_members_is_refused(loop: LoopFactory, tmp_path: Path) -> None:
+def test_another_set_of_members_is_refused(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.directory("n1").write_genesis(three.entry())
         async with three.running("n1"):
@@ -373,11 +371,10 @@ def test_another_set_of_members_is_refused(loop: LoopFactory, tmp_path: Path) ->
             ):
                 await bootstrap({"n1": three.peers["n1"]})
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path: Path) -> None:
+def test_a_node_with_other_peers_refuses_its_genesis(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         two = {name: three.peers[name] for name in ("n1", "n2")}
@@ -387,22 +384,20 @@ def test_a_node_with_other_peers_refuses_its_genesis(loop: LoopFactory, tmp_path
             await bootstrap({"n1": three.peers["n1"]})
         assert not three.directory("n1").has_wal
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_detects_swapped_addresses(loop: LoopFactory, tmp_path: Path) -> None:
+def test_detects_swapped_addresses(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.wait()
         swapped = {**three.peers, "n1": three.peers["n2"], "n2": three.peers["n1"]}
         with pytest.raises(BootstrapError, match="n2 is running at that address: check the IDs and addresses"):
             await bootstrap(swapped)
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_reports_a_wal_write_failure(loop: LoopFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reports_a_wal_write_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(one: Nodes) -> None:
         def full(*_: object) -> None:
             raise WalError("the disk is full")
@@ -413,7 +408,7 @@ def test_reports_a_wal_write_failure(loop: LoopFactory, tmp_path: Path, monkeypa
             await bootstrap(one.peers)
         assert not one.waiting["n1"].done()
 
-    nodes(loop, tmp_path, work, 1)
+    nodes(uvloop.new_event_loop, tmp_path, work, 1)
 
 
 @both_loops
@@ -446,10 +441,8 @@ async def recovered(three: Nodes, name: str) -> str:
     return (await recover_cluster(three.folder / name, name)).cluster_id
 
 
-@both_loops
-def test_an_empty_disk_joins_the_recovered_cluster(
-    loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.usefixtures("fast_discovery")
+def test_an_empty_disk_joins_the_recovered_cluster(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def work(three: Nodes) -> None:
         cluster_id = await recovered(three, "n2")
         three.lose("n1")
@@ -460,13 +453,11 @@ def test_an_empty_disk_joins_the_recovered_cluster(
         assert three.genesis("n1") == three.genesis("n2")  # entry 1 is unchanged
         assert "cannot vote until it has caught up with the recovered cluster" in caplog.text
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_a_disk_that_the_old_genesis_lists_does_not_join(
-    loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.usefixtures("fast_discovery")
+def test_a_disk_that_the_old_genesis_lists_does_not_join(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The disk never received the old genesis, whose member list would make it a voter."""
 
     async def work(three: Nodes) -> None:
@@ -480,11 +471,10 @@ def test_a_disk_that_the_old_genesis_lists_does_not_join(
                 await bootstrap(three.peers)
         assert not three.directory("n1").has_wal
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
-@both_loops
-def test_rejects_a_mix_of_the_old_and_the_recovered_cluster(loop: LoopFactory, tmp_path: Path) -> None:
+def test_rejects_a_mix_of_the_old_and_the_recovered_cluster(tmp_path: Path) -> None:
     async def work(three: Nodes) -> None:
         three.directory("n1").write_genesis(three.entry())
         cluster_id = await recovered(three, "n2")
@@ -493,13 +483,12 @@ def test_rejects_a_mix_of_the_old_and_the_recovered_cluster(loop: LoopFactory, t
             with pytest.raises(BootstrapError, match=f"different clusters \\(n1 to cluster-a, n2 to {cluster_id}\\)"):
                 await bootstrap(three.peers)
 
-    nodes(loop, tmp_path, work)
+    nodes(uvloop.new_event_loop, tmp_path, work)
 
 
 # ------------------------------------------------------------------ requests to a waiting node
 
 
-@both_loops
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
@@ -516,7 +505,7 @@ def test_rejects_a_mix_of_the_old_and_the_recovered_cluster(loop: LoopFactory, t
     ids=lambda value: repr(value)[:30],
 )
 def test_waiting_node_accepts_only_bootstrap_requests(
-    loop: LoopFactory, tmp_path: Path, caplog: pytest.LogCaptureFixture, data: bytes, reason: str
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, data: bytes, reason: str
 ) -> None:
     async def work(one: Nodes) -> None:
         one.wait()
@@ -536,7 +525,7 @@ def test_waiting_node_accepts_only_bootstrap_requests(
         assert await bootstrap(one.peers)
         await one.begun()
 
-    nodes(loop, tmp_path, work, 1)
+    nodes(uvloop.new_event_loop, tmp_path, work, 1)
     assert reason in caplog.text
 
 

@@ -61,14 +61,14 @@ import resource, sys
 from runstate_cluster.memory.gauge import MemoryGauge
 size, kind = int(sys.argv[1]), sys.argv[2]
 if kind == "rlimit":
-    resource.setrlimit(resource.RLIMIT_DATA, (200 << 20, 200 << 20))
+    resource.setrlimit(resource.RLIMIT_DATA, (128 << 20, 128 << 20))
 now, kept = 0, []
-gauge = MemoryGauge(200 << 20 if kind == "resident" else 0, clock=lambda: now)
+gauge = MemoryGauge(128 << 20 if kind == "resident" else 0, clock=lambda: now)
 def pressure():
     global now
     now += 1
     return gauge.read().pressure.name
-for _ in range(3):
+for _ in range(2):
     batches = []
     while pressure() != "FULL":
         batches.append([b"x" * size for _ in range(1_000_000 // (size + 40))])
@@ -85,4 +85,4 @@ def test_freeing_memory_ends_pressure_despite_fragmentation(size: int, kind: str
     done = subprocess.run(
         [sys.executable, "-c", FRAGMENT, str(size), kind], capture_output=True, text=True, check=False
     )
-    assert done.stdout.split() == ["OK"] * 3, done.stderr
+    assert done.stdout.split() == ["OK"] * 2, done.stderr

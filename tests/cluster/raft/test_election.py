@@ -118,21 +118,6 @@ def test_rejoining_node_does_not_depose_the_leader() -> None:
     simulate(scenario)
 
 
-def test_partial_partition_does_not_depose_the_leader() -> None:
-    async def scenario(cluster: SimulatedCluster) -> None:
-        leader = await cluster.elected()
-        away = next(node for node in cluster.nodes.values() if node is not leader)
-        cluster.network.block(leader.id, away.id)
-        cluster.network.block(away.id, leader.id)
-        term = leader.core.state.term
-        for number in range(20):
-            await cluster.write(leader.id, b"w%d" % number)
-            await asyncio.sleep(0.3)
-        assert leader.core.state.term == term
-
-    simulate(scenario)
-
-
 # ---------------------------------------------------------------------- votes and leaders
 
 

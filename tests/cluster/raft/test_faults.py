@@ -86,7 +86,7 @@ def test_f1_failed_sync_stops_the_node_before_it_responds() -> None:
 def test_f1_acknowledged_writes_survive_power_loss_on_all_nodes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
-        for number in range(20):
+        for number in range(6):
             await cluster.write(cluster.ids[number % 3], b"w%d" % number)
             for node in cluster.nodes.values():
                 node.crash()

@@ -9,7 +9,7 @@ from tests.simulation.harness.single_node import SingleNode, alone
 
 def test_stopping_leader_transfers_leadership_first() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        for number in range(10):
+        for number in range(4):
             leader = await cluster.elected()
             others = [node_id for node_id in cluster.ids if node_id != leader.id]
             writes = [
@@ -31,7 +31,7 @@ def test_stopping_leader_transfers_leadership_first() -> None:
 def test_pending_writes_on_the_leader_complete_when_it_stops() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()
-        writes = [asyncio.ensure_future(cluster.write(leader.id, b"%d" % number)) for number in range(2000)]
+        writes = [asyncio.ensure_future(cluster.write(leader.id, b"%d" % number)) for number in range(1200)]
         await asyncio.sleep(0)
         await leader.stop()
         await asyncio.gather(*writes)

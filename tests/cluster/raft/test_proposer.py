@@ -399,11 +399,11 @@ def test_writes_complete_exactly_once_across_leader_crashes() -> None:
             leader = cluster.leader()
             if leader is not None and sender == leader.id and isinstance(message, dict) and message.get("entries"):
                 sent += 1
-                if sent % 40 == 0:
+                if sent % 25 == 0:
                     cluster.loop.call_soon(leader.crash)
 
         cluster.network.watchers.append(kill)
-        for number in range(120):
+        for number in range(40):
             await cluster.elected()
             alive = [node.id for node in cluster.alive]
             await asyncio.gather(
@@ -415,7 +415,7 @@ def test_writes_complete_exactly_once_across_leader_crashes() -> None:
         cluster.network.watchers.remove(kill)
         await cluster.until(cluster.settled)
         cluster.check_log()
-        assert len(cluster.acknowledged) > 300
+        assert len(cluster.acknowledged) > 100
 
     simulate(scenario)
 

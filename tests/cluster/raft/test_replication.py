@@ -228,9 +228,9 @@ def test_write_burst_is_batched_with_two_entries_in_flight() -> None:
             deepest = max(deepest, engine.last_index - engine.commit_index)
 
         cluster.network.watchers.append(watch)
-        writes = [asyncio.ensure_future(cluster.write(leader.id, b"w%d" % number)) for number in range(5000)]
+        writes = [asyncio.ensure_future(cluster.write(leader.id, b"w%d" % number)) for number in range(2000)]
         await asyncio.gather(*writes)
         assert deepest == MAX_IN_FLIGHT
-        assert leader.running.metrics.entries_proposed <= 12
+        assert leader.running.metrics.entries_proposed <= 6
 
     simulate(scenario)

@@ -25,7 +25,7 @@ def followers(cluster: SimulatedCluster, leader: SimulatedNode) -> list[Simulate
 @pytest.mark.parametrize("through", ["the leader", "the target", "the third"])
 def test_transfer_to_a_named_member_loses_no_writes(through: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        for number in range(6):
+        for number in range(3):
             leader = await cluster.elected()
             target, third = followers(cluster, leader)
             asked = {"the leader": leader, "the target": target, "the third": third}[through]

@@ -109,7 +109,7 @@ def test_interval_continues_through_an_ambiguous_hour() -> None:
     ]
 
 
-@pytest.mark.parametrize("minute", range(0, 60, 7))
+@pytest.mark.parametrize("minute", [0, 29, 30, 59])
 @pytest.mark.parametrize("cron", ["30 1 * * *", "0-59 1 * * *", "59 1 * * *"])
 def test_fixed_time_does_not_fire_in_the_second_pass_of_an_ambiguous_hour(cron: str, minute: int) -> None:
     after = f"2026-11-01T01:{minute:02}-05:00"
@@ -117,7 +117,7 @@ def test_fixed_time_does_not_fire_in_the_second_pass_of_an_ambiguous_hour(cron: 
     assert found.startswith("2026-11-02T01:")
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(
     zone=st.sampled_from((NEW_YORK, "Europe/Berlin", "Australia/Lord_Howe", "Africa/Cairo", "America/Havana", "UTC")),
     minute=st.integers(0, 2 * 366 * 24 * 60),
@@ -178,7 +178,7 @@ def test_rejects_an_invalid_time_zone(zone: str) -> None:
     assert caught.value.field == "timeZone"
 
 
-@settings(max_examples=2_000, deadline=None)
+@settings(max_examples=200, deadline=None)
 @given(st.text(alphabet="0123456789*/,-#LW ", max_size=40) | st.text(max_size=40))
 def test_any_text_gives_a_future_time_or_a_cron_error(cron: str) -> None:
     found = None

@@ -21,6 +21,7 @@ from tests.simulation.harness.single_node import SingleNode, alone
 from tests.simulation.test_random import EARLY
 
 MINUTE_MS = 60_000
+SLOWDOWN = 10  # a heartbeat every 0.5 s, and an election within 6 s
 ACTOR = sha256(b"secret").digest()
 
 
@@ -88,12 +89,12 @@ def test_fires_once_per_minute_without_delay() -> None:
         clockwork = Clockwork(cluster)
         await clockwork.begin()
         timer = await clockwork.arm("CATCH_UP")
-        await clockwork.until_minute(4)
-        assert clockwork.minutes(timer) == list(range(5))
+        await clockwork.until_minute(2)
+        assert clockwork.minutes(timer) == list(range(3))
         assert all(firing.fired_at_ms - firing.fire_at_ms < 100 for firing in clockwork.firings(timer))
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 @pytest.mark.slow
@@ -115,7 +116,7 @@ def test_skip_policy_fires_again_only_after_an_ack() -> None:
         assert clockwork.minutes(timer) == [6]
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 @pytest.mark.slow
@@ -151,7 +152,7 @@ def test_next_leader_schedules_a_timer_after_a_crash(seed: int) -> None:
         assert clockwork.minutes(timer) == list(range(7))
         await clockwork.settle()
 
-    simulate(scenario, seed=seed)
+    simulate(scenario, seed=seed, slowdown=SLOWDOWN)
 
 
 @pytest.mark.slow
@@ -168,7 +169,7 @@ def test_leadership_transfers_do_not_duplicate_firings() -> None:
         assert clockwork.minutes(timer) == list(range(5))
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 def test_hour_long_outage_is_caught_up_or_skipped() -> None:
@@ -194,7 +195,7 @@ def test_hour_long_outage_is_caught_up_or_skipped() -> None:
         assert (clockwork.minutes(catches_up)[-1], clockwork.minutes(skips)) == (60, [60])
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 def test_timers_continue_after_a_snapshot_install() -> None:
@@ -233,7 +234,7 @@ def test_timers_continue_after_a_snapshot_install() -> None:
         ]
         await clockwork.settle()
 
-    simulate(scenario, limits=EARLY)
+    simulate(scenario, limits=EARLY, slowdown=SLOWDOWN)
 
 
 def test_many_timers_are_scheduled_in_bounded_entries() -> None:
@@ -254,7 +255,7 @@ def test_many_timers_are_scheduled_in_bounded_entries() -> None:
         assert sum(told) == 2 * len(timers), "each time must be proposed once"
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 def test_timer_without_a_next_time_is_cancelled() -> None:
@@ -267,7 +268,7 @@ def test_timer_without_a_next_time_is_cancelled() -> None:
         assert clockwork.minutes(timer) == [0]
         await clockwork.settle()
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 @pytest.mark.slow
@@ -297,7 +298,7 @@ def test_unparsable_expression_is_retried_without_blocking_other_timers(
         assert next_fire_ms(clockwork.record(strange[0])) is not None
         await cluster.until(cluster.settled)
 
-    simulate(scenario)
+    simulate(scenario, slowdown=SLOWDOWN)
 
 
 def test_next_time_is_proposed_once_after_the_firing_commits() -> None:

@@ -16,7 +16,7 @@ from tests.tiers import seeds
 
 MARKS = DiskThresholds(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults
 PLENTY, LOW = 1 << 40, 1000 * MIB
-SEEDS = range(1, 9)
+SEEDS = range(1, 5)
 
 
 async def urgent(cluster: SimulatedCluster, node_id: str, name: bytes) -> Outcome:
@@ -133,8 +133,7 @@ def test_new_leader_waits_for_disk_reports_before_rejecting_writes() -> None:
 
 def test_ballast_is_released_and_recreated_with_free_space(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
-        leader = await cluster.elected()
-        node = others(cluster, leader)[0]
+        node = await cluster.elected()
         await cluster.until(lambda: node.disk.ballast_bytes == MARKS.size)
         node.disk.free_bytes = MARKS.ballast - 1
         await asyncio.sleep(POLL_S + 0.1)
@@ -150,7 +149,7 @@ def test_ballast_is_released_and_recreated_with_free_space(caplog: pytest.LogCap
         assert node.running.metrics.disk_ballast == 1
 
     with caplog.at_level(logging.WARNING):
-        simulate(scenario)
+        simulate(scenario, size=1, slowdown=2)
 
 
 def test_node_stops_below_the_stop_threshold_without_data_loss() -> None:

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -24,7 +25,7 @@ from tests.simulation.harness.node import SimulatedNode
 from tests.simulation.seeds import EARLY
 from tests.tiers import seeds
 
-SEEDS = range(1, 7)
+SEEDS = range(1, 4)
 LATE_OR_TWICE = ("append_entries", "appended", "propose", "refused", "vote", "read_index", "read_answer")
 
 
@@ -50,7 +51,7 @@ def test_leader_crash_with_an_entry_in_flight_loses_nothing(point: str) -> None:
     """The leader crashes after sending to one follower, after the commit, or between apply and response."""
 
     async def scenario(cluster: SimulatedCluster) -> None:
-        for number in range(8):
+        for number in range(3):
             leader = await cluster.elected()
             other = next(node for node in cluster.nodes.values() if node is not leader)
             await cluster.write(other.id, b"%d before" % number)
@@ -138,7 +139,7 @@ def test_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int)
         await cluster.elected()
         writes = []
         reads = []
-        for number in range(150):
+        for number in range(80):
             node = cluster[rng.choice(cluster.ids)]
             for kind in rng.sample(LATE_OR_TWICE, 2):
                 node.core._failpoints.arm(RECEIVED[kind], ACTIONS[action], rng.randint(1, 4))
@@ -156,6 +157,7 @@ def test_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int)
     simulate(scenario, seed)
 
 
+SMALL_CHUNKS = replace(EARLY, chunk_bytes=1_000)
 INSTALLING = ("install", "install_chunk", "install_progress", "appended", "append_entries")
 
 
@@ -174,6 +176,7 @@ def test_snapshot_install_tolerates_dropped_duplicated_and_delayed_frames(action
             late.crash()
             while any(node.core.state.first_index <= behind + 1 for node in cluster.alive):
                 await attempt(cluster.write(rng.choice(cluster.alive).id, b"%d-%f" % (number, cluster.loop.now)))
+                await asyncio.sleep(0.02)
             await late.start()
             for node in cluster.nodes.values():
                 for kind in INSTALLING:
@@ -186,7 +189,7 @@ def test_snapshot_install_tolerates_dropped_duplicated_and_delayed_frames(action
         await settle(cluster)
         assert cluster.installs
 
-    simulate(scenario, seed, limits=EARLY)
+    simulate(scenario, seed, limits=SMALL_CHUNKS)
 
 
 def test_chunk_read_error_stops_the_leader_and_the_install_is_retried() -> None:

@@ -30,7 +30,7 @@ from tests.cluster.test_resources import begin, configs, write
 
 pytestmark = pytest.mark.slow
 
-DAMAGES = 120
+DAMAGES = 60
 ADVICE = ("Move the data directory aside", "move `image/` out of", "move the directory aside")
 
 

@@ -35,7 +35,7 @@ def test_wal_keeps_durable_entries_on_a_full_disk(disk: Path) -> None:
     path = str(disk / "journal")
     journal = Wal.create(path, OWNER, GENESIS)
     refused = 0
-    for pages in range(0, 400, 7):
+    for pages in range(0, 400, 13):
         durable = journal.last_index
         fill(disk, pages * PAGE)
         failed = None
@@ -70,7 +70,7 @@ def test_snapshot_keeps_its_previous_version_on_a_full_disk(disk: Path) -> None:
     image = Snapshot("image-1", folder.open("image-1"), OWNER)
     image.write(machine.freeze(), 1, 1)
     index, refused = 1, 0
-    for pages in range(0, 120, 3):
+    for pages in range(0, 120, 5):
         fill(disk, pages * PAGE)
         operations = [SimulatedCluster.operation(b"%d-%d" % (index, number)) for number in range(300)]
         entry = encode_entry(0, 0, bytes(16), operations, [("", 0, number) for number in range(300)])

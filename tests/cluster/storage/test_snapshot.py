@@ -20,8 +20,6 @@ from runstate_statemachine.machine import Machine
 from runstate_statemachine.store.snapshot import content_of
 from tests.cluster.support.snapshots import OWNER, history, loaded, run, same
 
-ROOT = Path(__file__).resolve().parents[3]
-
 
 @pytest.fixture
 def folder(tmp_path: Path) -> SnapshotDirectory:
@@ -164,17 +162,21 @@ def test_failed_write_keeps_the_previous_snapshot(folder: SnapshotDirectory, fil
 SAVES = """
 import sys
 from pathlib import Path
+import msgspec
 from runstate_cluster.runtime.failpoints import Failpoints
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_cluster.wal.records import WalIdentity
 from runstate_statemachine.machine import Machine
-from tests.cluster.support.snapshots import OWNER, history, run
+from runstate_statemachine.schema.log_entry import decode_entry
 
-folder, log, machine = SnapshotDirectory(Path(sys.argv[1])), history(), Machine()
-snapshot = Snapshot("image-1", folder.open("image-1"), OWNER, Failpoints([sys.argv[2]]))
+owner, log = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=tuple[WalIdentity, list])
+folder, machine = SnapshotDirectory(Path(sys.argv[1])), Machine()
+snapshot = Snapshot("image-1", folder.open("image-1"), owner, Failpoints([sys.argv[2]]))
 machine.freeze()
 for place in range(0, len(log), 10):
-    run(machine, log[place : place + 10])
+    for index, data in log[place : place + 10]:
+        machine.apply(index, decode_entry(data))
     snapshot.write(machine.freeze(), machine.index, 2)
     print(machine.index, flush=True)
 """
@@ -184,7 +186,11 @@ for place in range(0, len(log), 10):
 @pytest.mark.parametrize("point", [f"{RECORD}=kill@25", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
 def test_kill_during_a_write_leaves_a_complete_snapshot(folder: SnapshotDirectory, point: str) -> None:
     run_ = subprocess.run(
-        [sys.executable, "-c", SAVES, str(folder.path), point], cwd=ROOT, capture_output=True, timeout=60, check=False
+        [sys.executable, "-c", SAVES, str(folder.path), point],
+        input=msgspec.msgpack.encode((OWNER, history())),
+        capture_output=True,
+        timeout=60,
+        check=False,
     )
     assert run_.returncode == -signal.SIGKILL, run_.stderr.decode()
     told = [int(line) for line in run_.stdout.split()]

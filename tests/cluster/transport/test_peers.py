@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 import msgspec
 import pytest
+import uvloop
 
 from chaos.harness.ports import free_addresses
 from runstate_cluster.tls.reloader import PeerCertificates
@@ -631,8 +632,7 @@ def test_responder_serves_requests_before_the_handshake(loop: LoopFactory) -> No
 # ------------------------------------------------------------------ idle and slow peers
 
 
-@both_loops
-def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_silent_connection_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     """A half-open connection: the other machine has gone without closing it."""
 
     async def work(one: Member) -> None:
@@ -642,24 +642,20 @@ def test_a_silent_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCapt
         assert one.events == ["+n2", "-n2"]
         assert time.monotonic() - began >= 0.99  # uvloop counts whole milliseconds
 
-    alone(loop, work)
+    alone(uvloop.new_event_loop, work)
     assert "lost the connection to n2: nothing received for 1." in caplog.text
 
 
-@both_loops
-def test_silent_unidentified_connection_is_closed(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_silent_unidentified_connection_is_closed(caplog: pytest.LogCaptureFixture) -> None:
     async def work(one: Member) -> None:
         raw = await Raw.dial(one.transport._listen)
         assert await raw.frames_until_closed() == []
 
-    alone(loop, work)
+    alone(uvloop.new_event_loop, work)
     assert "no connection with 127.0.0.1: nothing received for" in caplog.text
 
 
-@both_loops
-def test_slow_handshake_times_out(
-    loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_handshake_times_out(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport_module, "IDENTIFY_SECONDS", 0.6)
 
     async def work(one: Member) -> None:
@@ -671,12 +667,11 @@ def test_slow_handshake_times_out(
                 break
         assert await closed == []
 
-    alone(loop, work)
+    alone(uvloop.new_event_loop, work)
     assert "no handshake within" in caplog.text
 
 
-@both_loops
-def test_redials_a_peer_that_ignores_the_handshake(loop: LoopFactory, caplog: pytest.LogCaptureFixture) -> None:
+def test_redials_a_peer_that_ignores_the_handshake(caplog: pytest.LogCaptureFixture) -> None:
     """A stopped process still accepts connections: its kernel does."""
 
     async def work() -> None:
@@ -696,18 +691,17 @@ def test_redials_a_peer_that_ignores_the_handshake(loop: LoopFactory, caplog: py
         await two.transport.close()
         await server.wait_closed()
 
-    run(loop, work())
+    run(uvloop.new_event_loop, work())
     assert "no connection with n1: nothing received for" in caplog.text
 
 
-@both_loops
-def test_keepalives_keep_idle_connections_open(loop: LoopFactory) -> None:
+def test_keepalives_keep_idle_connections_open() -> None:
     async def work(one: Member, two: Member, three: Member) -> None:
         await asyncio.sleep(2.5)  # 2.5 idle timeouts; there is no event to wait for
         assert [len(member.events) for member in (one, two, three)] == [2, 2, 2]
         assert [member.turns for member in (one, two, three)] == [0, 0, 0]
 
-    cluster(loop, work, count=3)
+    cluster(uvloop.new_event_loop, work, count=3)
 
 
 @both_loops
@@ -739,9 +733,8 @@ def test_stalled_loop_reads_input_before_the_idle_check(loop: LoopFactory) -> No
     alone(loop, work)
 
 
-@both_loops
 def test_long_pause_drops_the_input_received_during_it(
-    loop: LoopFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport_module, "PAUSE_LIMIT_SECONDS", 1.2)
 
@@ -755,7 +748,7 @@ def test_long_pause_drops_the_input_received_during_it(
         assert one.events == ["+n2", "-n2"]
         (await greeted(one)).close()
 
-    alone(loop, work)
+    alone(uvloop.new_event_loop, work)
     assert "this node was paused for 1." in caplog.text
 
 

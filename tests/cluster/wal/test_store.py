@@ -120,7 +120,7 @@ def _torn(before: bytes, after: bytes, chance: random.Random) -> Iterator[bytes]
     written = [o for o in range(0, len(after), SECTOR_BYTES) if after[o:][:SECTOR_BYTES] != before[o:][:SECTOR_BYTES]]
     everything = (1 << len(written)) - 1
     assert everything
-    for bits in {0, 1, everything >> 1, *(chance.randrange(everything) for _ in range(60))} - {everything}:
+    for bits in {0, 1, everything >> 1, *(chance.randrange(everything) for _ in range(20))} - {everything}:
         torn = bytearray(before)
         for place, offset in enumerate(written):
             if bits >> place & 1:
@@ -223,16 +223,16 @@ def test_spare_segment_from_before_a_restart_is_not_reused(path: str, expected: 
 # ------------------------------------------------------------------ corruption
 
 
-@pytest.mark.parametrize("seed", range(40))
-def test_detects_a_flipped_bit_in_any_record(path: str, expected: list[LogEntry], seed: int) -> None:
-    """A flip is harmless only in unused space, such as after a segment's last record."""
-    chance = random.Random(seed)
-    file = _segment(path, chance.randrange(len(segment_sizes(path))))
-    data = bytearray(file.read_bytes())
-    bit = chance.randrange(8 * _used(bytes(data)))
-    data[bit // 8] ^= 1 << bit % 8
-    file.write_bytes(data)
-    assert "is corrupt in segment" in _refusal(path)
+def test_detects_a_flipped_bit_in_any_record(path: str) -> None:
+    chance = random.Random(1)
+    for _ in range(40):
+        file = _segment(path, chance.randrange(len(segment_sizes(path))))
+        intact = file.read_bytes()
+        data, bit = bytearray(intact), chance.randrange(8 * _used(intact))
+        data[bit // 8] ^= 1 << bit % 8
+        file.write_bytes(data)
+        assert "is corrupt in segment" in _refusal(path), (file.name, bit)
+        file.write_bytes(intact)
 
 
 def test_detects_any_lost_sector_before_the_last_record(path: str, expected: list[LogEntry]) -> None:

@@ -47,6 +47,7 @@ __all__ = [
 
 T = TypeVar("T")
 
+HEARTBEAT_MS = 50
 ELECTION_TIMEOUT_MS = (300, 600)
 WRITE = "organizations.create"  # the operation that simulated clients use for writes
 
@@ -57,6 +58,7 @@ class SimulatedCluster:
     Attributes:
         nodes: The machines in service, which faults and clients use. `ids` lists them.
         machines: All machines, including those that were taken out of service.
+        slowdown: The factor on the heartbeat interval and the election timeouts of nodes that start from now on.
         elastic: Whether the random faults add and remove members.
     """
 
@@ -77,6 +79,7 @@ class SimulatedCluster:
         self.machines = dict(self.nodes)
         self.members = MemberHistory(incarnations)
         self.incarnations = itertools.count(5_000)  # for empty disks
+        self.slowdown = 1
         self.elastic = False
         self._ports = {node_id: 10 + place for place, node_id in enumerate(self.ids)}
         self.leaders: dict[int, str] = {}  # the leader of every term so far
@@ -119,7 +122,8 @@ class SimulatedCluster:
             advertise=f"http://{node_id}.test",
             peers={peer: self.address(peer) for peer in self[node_id].peers},
             data=Path("/nowhere"),
-            election_timeout_ms=ELECTION_TIMEOUT_MS,
+            heartbeat_ms=HEARTBEAT_MS * self.slowdown,
+            election_timeout_ms=(ELECTION_TIMEOUT_MS[0] * self.slowdown, ELECTION_TIMEOUT_MS[1] * self.slowdown),
         )
 
     # ------------------------------------------------------------------ invariants
@@ -189,11 +193,11 @@ class SimulatedCluster:
             self.network.blocked |= {(inside, outside), (outside, inside)}
 
     async def until(self, condition: Callable[[], bool], seconds: float = 10.0, what: str = "") -> None:
-        """Let virtual time pass until the condition holds."""
+        """Let virtual time pass until the condition holds. It is checked within a millisecond of every event."""
         ends_at = self.loop.now + seconds
         while not condition():
             assert self.loop.now < ends_at, f"not within {seconds} s: {what or condition}"
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(self.loop.idle_s + 0.001)
 
     @property
     def alive(self) -> list[SimulatedNode]:
@@ -312,12 +316,17 @@ def simulate(
     size: int = 3,
     start: bool = True,
     limits: SnapshotSettings | None = None,
+    slowdown: int = 1,
 ) -> T:
-    """Run a scenario on a new cluster in virtual time. By default, the nodes are started first."""
+    """Run a scenario on a new cluster in virtual time. By default, the nodes are started first.
+
+    Heartbeats are most of an idle cluster's cost. A scenario that waits for minutes can space them out with `slowdown`.
+    """
     loop = VirtualLoop()
 
     async def run() -> T:
         cluster = SimulatedCluster(loop, seed, size, limits)
+        cluster.slowdown = slowdown
         try:
             if start:
                 await cluster.start()

@@ -44,6 +44,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.now
 
+    @property
+    def idle_s(self) -> float:
+        """The time until the next callback. Nothing can change before then."""
+        return 0.0 if self._ready or not self._scheduled else max(self._scheduled[0].when() - self.now, 0.0)
+
     def _cancel_all(self) -> None:
         """Cancel all tasks and wait for them. A leftover task would cause a warning during a later test."""
         for _ in range(ROUNDS_TO_END):

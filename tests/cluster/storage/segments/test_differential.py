@@ -18,6 +18,7 @@ from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import Store, Table
 from tests.cluster.support.segments import SegmentedNode, assert_equal, in_segments, new_machine, once, task
 from tests.cluster.support.snapshots import history, loaded
+from tests.tiers import seeds
 
 Change = tuple[Table[Any], Any, bool]  # the table, a record, and whether to delete its key instead of putting it
 
@@ -46,7 +47,7 @@ def apply(store: Store, changes: list[Change], kept: int) -> list[Any]:
     return replaced
 
 
-@pytest.mark.parametrize("seed", range(8))
+@seeds(range(4), fast=2)
 def test_random_changes_give_the_same_records_and_indexes(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
