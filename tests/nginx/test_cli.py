@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import run
 from chaos.harness.cluster import OPERATOR_KEY, Space
 from chaos.harness.ports import free_addresses
 from chaos.harness.waiting import eventually
 from runstate import Runstate
+from tests.api.support.cli import run
 from tests.nginx.conftest import NAMES, Front
 from tests.nginx.server import serving
 from tests.sdk.support.settings import options

@@ -1,5 +1,6 @@
 """`runstate demo`: its checks fail on bad evidence, it passes on a real cluster, and it always cleans up."""
 
+import asyncio
 import io
 import re
 import signal
@@ -26,6 +27,7 @@ from runstate_api.cli.demo.checks import Check, Evidence, Failover, Result, chec
 from runstate_api.cli.demo.display import Display
 from runstate_api.cli.demo.records import CallFinished, CallStarted, Grant, Record, append_record, read_records
 from runstate_api.cli.demo.workload import CALLS_PER_WINDOW, JOBS, NODES, RESERVE_USD, WORKERS
+from runstate_api.cli.local import supervisor
 
 # Two jobs. The first attempt at job 2 was killed during its model call.
 GOOD = Evidence(
@@ -131,6 +133,33 @@ def test_failed_check_is_printed_and_sets_the_exit_status(
     assert "1 of 4 checks failed." in output
 
 
+@pytest.mark.parametrize(
+    ("script", "status", "message"),
+    [
+        ("kill -TERM $PPID; exec sleep 600", 128 + signal.SIGTERM, "was interrupted by SIGTERM and has cleaned up"),
+        ("exit 3", EXIT_FAILED, "stopped because a process failed: n2 died: exit status 3"),
+    ],
+    ids=["SIGTERM", "process failure"],
+)
+def test_early_end_removes_all_processes_and_files(script, status, message, tmp_path, monkeypatch, capsys):
+    before, children = set(psutil.Process().children()), set()
+
+    async def scenario(local, processes, display):
+        processes.start(supervisor.Program("n1", ("sleep", "600"), local.directory / "n1.log"))
+        while not children:
+            await asyncio.sleep(0.01)
+            children.update(set(psutil.Process().children()) - before)
+        processes.start(supervisor.Program("n2", ("sh", "-c", script), local.directory / "n2.log"))
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(session, "run_scenario", scenario)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert main(["demo"]) == status
+    assert f"runstate: the demo {message}" in capsys.readouterr().err
+    assert not any(map(is_running, children))
+    assert not list(tmp_path.iterdir())
+
+
 def test_terminal_keeps_the_progress_bar_below_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     class Terminal(io.StringIO):
         def isatty(self) -> bool:
@@ -209,16 +238,14 @@ def test_demo_survives_both_faults_and_cleans_up(demo: Program, tmp_path: Path) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
-def test_interrupt_removes_all_processes_and_files(demo: Program, tmp_path: Path, number: signal.Signals) -> None:
+def test_ctrl_c_removes_all_processes_and_files(demo: Program, tmp_path: Path) -> None:
     children = children_at_work(demo)
-    demo.send(number)
-    if number == signal.SIGINT:  # Ctrl-C reaches the whole process group
-        for child in children:
-            with suppress(psutil.NoSuchProcess):
-                child.send_signal(number)
-    assert demo.wait(HANG_SECONDS) == 128 + number, demo.log_tail()
-    assert demo.output().endswith(f"runstate: the demo was interrupted by {number.name} and has cleaned up\n")
+    demo.send(signal.SIGINT)
+    for child in children:  # Ctrl-C reaches the whole process group
+        with suppress(psutil.NoSuchProcess):
+            child.send_signal(signal.SIGINT)
+    assert demo.wait(HANG_SECONDS) == 128 + signal.SIGINT, demo.log_tail()
+    assert demo.output().endswith("runstate: the demo was interrupted by SIGINT and has cleaned up\n")
     assert "Traceback" not in demo.output()
     assert not any(map(is_running, children))
     assert not list((tmp_path / "tmp").iterdir())
@@ -229,13 +256,3 @@ def test_no_process_outlives_a_killed_demo(demo: Program) -> None:
     children = children_at_work(demo)
     demo.kill()
     eventually(lambda: not any(map(is_running, children)), within_seconds=HANG_SECONDS, what="all children exit")
-
-
-@pytest.mark.slow
-def test_unexpected_exit_of_a_process_stops_the_demo(demo: Program, tmp_path: Path) -> None:
-    children = children_at_work(demo)
-    min(children, key=psutil.Process.create_time).kill()
-    assert demo.wait(HANG_SECONDS) == EXIT_FAILED, demo.log_tail()
-    assert "runstate: the demo stopped because a process failed: n" in demo.output()
-    assert not any(map(is_running, children))
-    assert not list((tmp_path / "tmp").iterdir())

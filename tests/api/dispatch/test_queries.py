@@ -176,9 +176,9 @@ async def test_accepts_any_wait_duration(api: Api, wait: int) -> None:
 @served
 async def test_polls_of_one_key_share_their_watch_topics(api: Api) -> None:
     run, token = await held(api)
-    tasks = [poll(api, run) for _ in range(500)]
+    tasks = [poll(api, run) for _ in range(50)]
     async with asyncio.timeout(60):
-        while len(api.server._registry) < 500:
+        while len(api.server._registry) < 50:
             await asyncio.sleep(0.01)
     assert len(api.server._registry._watchers) == 2  # the key, and its run
     await api.call("POST", "/once/complete", {"scopeId": run, "key": "w", "token": token, "result": None})

@@ -67,7 +67,10 @@ async def test_expect_header_gets_100_continue(api: Api) -> None:
 
 
 @served
-async def test_expect_header_with_an_oversized_body_is_rejected_at_once(api: Api) -> None:
+async def test_expect_header_with_an_oversized_body_is_rejected_at_once(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("runstate_api.core.limits.LINGER_SECONDS", 0.05)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 9999999\r\nExpect: 100-continue\r\n\r\n".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")
@@ -77,6 +80,7 @@ async def test_expect_header_with_an_oversized_body_is_rejected_at_once(api: Api
 @served
 async def test_incomplete_body_times_out(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.05)
+    monkeypatch.setattr("runstate_api.core.limits.LINGER_SECONDS", 0.05)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     answer = await api.wire(f"{head}Content-Length: 100\r\n\r\n{{".encode())
     assert answer.startswith(b"HTTP/1.1 400 ")

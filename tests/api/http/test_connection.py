@@ -15,10 +15,19 @@ from aiohttp import web
 from runstate_api.core import limits
 from runstate_api.http import body as http_body
 from runstate_api.http.connection import Connection
+from runstate_api.http.response import Page
+from runstate_api.openapi.document import OpenApiPages
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import Api, served
 
 QUEUED = 32  # pipelined requests that aiohttp parses ahead
+
+
+@pytest.fixture
+def large_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Serve 250 KB at /openapi.json without generating the document."""
+    page = Page(200, "application/json", b"{}".ljust(250_000))
+    monkeypatch.setattr(OpenApiPages, "_render", lambda _: (page, page))
 
 
 def envelope(answer: bytes) -> dict[str, str]:
@@ -145,6 +154,7 @@ async def test_header_timeout_applies_per_request(api: Api, monkeypatch: pytest.
     writer.close()
 
 
+@pytest.mark.usefixtures("large_page")
 @served
 async def test_client_that_does_not_read_is_disconnected(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READER_SECONDS", 0.3)
@@ -194,6 +204,7 @@ async def test_sockets_have_keepalive_and_a_user_timeout(api: Api) -> None:
 @served
 async def test_late_malformed_chunk_gets_400_by_the_body_timeout(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
+    monkeypatch.setattr(limits, "LINGER_SECONDS", 0.05)
     head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
     reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
     writer.write(f"{head}Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n\r\n".encode())
@@ -323,6 +334,7 @@ async def test_malformed_pipelined_chunk_gets_400_by_the_body_timeout(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_body, "BODY_SECONDS", 0.3)
+    monkeypatch.setattr(limits, "LINGER_SECONDS", 0.05)
     reader, writer, connection = await _waiting(api, await api.run(), 1000)
     writer.write(post(api, "Transfer-Encoding: chunked") + b"2\r\n{")
     await eventually(lambda: connection._read_ahead._bytes > 0)
@@ -371,6 +383,7 @@ async def test_a_head_larger_than_the_read_ahead_is_served(api: Api) -> None:
     assert (await api.wire(post(api, f"{headers}Connection: close"))).startswith(b"HTTP/1.1 201 ")
 
 
+@pytest.mark.usefixtures("large_page")
 @served
 async def test_finished_requests_are_not_kept_for_a_slow_reader(api: Api) -> None:
     """Each may have more than a megabyte of headers."""

@@ -81,18 +81,16 @@ def test_a_path_is_declared_once() -> None:
         Router([FakeEndpoint("GET", "/a/{x}"), FakeEndpoint("GET", "/a/{y}")])
 
 
-@pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)
-def test_every_declaration_matches_its_path(declared: object) -> None:
+def test_every_declaration_matches_its_path() -> None:
     spots = [
         FakeEndpoint(d.method, PREFIXES[d.access] + d.path, d.name)
         for d in (*OPERATIONS.values(), *QUERIES.values())
         if d.path
     ]
-    wanted = [spot for spot in spots if spot.name == getattr(declared, "name", "")]
-    for spot in wanted:
+    router = Router(spots)
+    for spot in spots:
         parts = [f"<{part[1:-1]}>" if part[:1] == "{" else part for part in spot.template.split("/")[1:]]
-        found = Router(spots).match(spot.method, parts)
-        assert found == (spot, [f"<{name}>" for name in fields_of(spot.template)])
+        assert router.match(spot.method, parts) == (spot, [f"<{name}>" for name in fields_of(spot.template)])
 
 
 def test_access_of_an_unknown_path_follows_its_prefix() -> None:

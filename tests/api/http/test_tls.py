@@ -16,13 +16,13 @@ import pytest
 import uvloop
 
 import runstate
-from chaos.harness.cli import run
 from runstate_api.app import serve_http
 from runstate_api.http.listener import listen
 from runstate_api.http.tls import load_certificate
 from runstate_cluster.config.node_config import NodeConfig
 from runstate_cluster.tls.ca import CLIENTS, Authority
 from runstate_cluster.tls.contexts import CertificateError
+from tests.api.support.cli import run
 from tests.api.support.replica import LocalReplica
 
 

@@ -32,7 +32,7 @@ async def naming(api: Api) -> AsyncIterator[None]:
         yield
     finally:
         api.url = url
-        await server.stop(1.0)
+        await server.stop(0.0)
 
 
 async def told(api: Api, key: str | None = None) -> dict[str, dict[tuple[str, ...], float]]:

@@ -6,7 +6,7 @@ one status. The test here shows that the endpoints that declare several return t
 
 from collections import defaultdict
 
-from tests.api.openapi.test_document import document, operations
+from tests.api.support.documented import RESPONSES
 from tests.api.support.server import Api, served
 
 
@@ -74,8 +74,8 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
     await call("GET", "/console/")
 
     declared = {
-        name: {int(status) for status in described["responses"] if int(status) < 400}
-        for name, described in operations(await document(api)).items()
+        name: {int(status) for status in RESPONSES[name] if int(status) < 400}
+        for name in (endpoint.name for endpoint in api.server.endpoints)
     }
     several = {name: statuses for name, statuses in declared.items() if len(statuses) > 1}
     assert {name: seen[name] for name in several} == several

@@ -23,7 +23,7 @@ UNDOCUMENTED_HEADERS = {
     "x-content-type-options",
 }
 
-_responses: dict[str, Any] = {}  # by endpoint name; generating them is slow, so the servers of a process share them
+RESPONSES: dict[str, Any] = {}  # by endpoint name; generating them is slow, so the servers of a process share them
 
 
 class Documented:
@@ -31,8 +31,8 @@ class Documented:
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._router = Router(endpoints)
-        for methods in document(one for one in endpoints if one.name not in _responses)["paths"].values():
-            _responses.update({operation["operationId"]: operation["responses"] for operation in methods.values()})
+        for methods in document(one for one in endpoints if one.name not in RESPONSES)["paths"].values():
+            RESPONSES.update({operation["operationId"]: operation["responses"] for operation in methods.values()})
 
     def name(self, method: str, path: str) -> str | None:
         """Return the name of the endpoint that serves a request, or None."""
@@ -43,7 +43,7 @@ class Documented:
         """Raise AssertionError if the document lacks a success status, or a header of a response that it has."""
         if (name := self.name(method, path)) is None:
             return
-        response = _responses[name].get(str(status))
+        response = RESPONSES[name].get(str(status))
         if response is None:
             assert status >= 400, f"{name} responded with {status}, which the OpenAPI document does not declare"
             return

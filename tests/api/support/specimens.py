@@ -126,7 +126,7 @@ class Specimen:
         return "&".join(f"{name}={_encoded(value)}" for name, value in values.items())
 
     def all_bad(self) -> Iterator[Bad]:
-        """Generate every invalid variant of the request."""
+        """Generate every invalid variant of the request, except `malformed_bodies`."""
         for field in self.fields:
             if field.name in self.in_path:
                 yield from self._bad_in_path(field)
@@ -142,8 +142,7 @@ class Specimen:
         yield self.given("noSuchField", 1, "is unknown", "noSuchField")
         yield self.given("holder_session", "x", "is spelled as in Python", "holder_session")
         if self.takes_body:
-            yield from self._bad_bodies()
-            yield Bad("a body of braces", "a", self.path(), b'{"a":' * 100_000)
+            yield Bad("a body that is a list", "body", self.path(), b"[]")
             yield Bad("a query", "q", self.path() + "?q=1", json.dumps(self.fitting()).encode())
 
     def _bad_in_path(self, field: Field) -> Iterator[Bad]:
@@ -189,10 +188,11 @@ class Specimen:
         query = "&".join(f"{name}={_encoded(value)}" for name, value in left.items())
         return Bad(f"{field.name} is missing", field.name, f"{self.path()}?{query}", None)
 
-    def _bad_bodies(self) -> Iterator[Bad]:
+    def malformed_bodies(self) -> Iterator[Bad]:
+        """Generate bodies that are not a JSON object, or exceed the limits on size and nesting."""
+        yield Bad("a body of braces", "a", self.path(), b'{"a":' * 100_000)
         fitting = json.dumps(self.fitting()).encode()
         for body, why in (
-            (b"[]", "a list"),
             (b"null", "null"),
             (b'"x"', "a text"),
             (b"1", "a number"),

@@ -1,6 +1,7 @@
-"""Invalid input to every declared endpoint gets the declared error, names the field and changes nothing.nnThe requests
-are generated from the declarations (`specimens`): wrong types, values at and beyond each limit, unknown fields,
-Unicode, U+0000, payloads of 64 KiB and one byte more, nesting of 64 and 65, and huge bodies.
+"""Invalid input to every declared endpoint gets the declared error, names the field and changes nothing.
+
+The requests are generated from the declarations (`specimens`): wrong types, values at and beyond each limit, unknown
+fields, Unicode, U+0000, payloads of 64 KiB and one byte more, nesting of 64 and 65, and huge bodies.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from tests.api.support.specimens import Bad, Specimen, example
 assert registry.PRIMITIVES
 
 DECLARED = [declared for declared in (*OPERATIONS.values(), *QUERIES.values()) if declared.path]
+DECLARED_OPERATIONS = [declared for declared in DECLARED if isinstance(declared, Operation)]
+NOT_ACCEPTED = {"VALIDATION_FAILED", "INTERNAL", "UNAUTHENTICATED", "FORBIDDEN", "SPACE_SUSPENDED"}
 ANY_CALL = {"VALIDATION_FAILED", "UNAUTHENTICATED", "FORBIDDEN", "SPACE_SUSPENDED", "UNAVAILABLE", "RESOURCE_EXHAUSTED"}
 
 
@@ -33,16 +36,21 @@ async def all_permissions(api: Api) -> None:
     api.key = await api.make_key("work", "resource_config", "read", "admin")
 
 
-@pytest.mark.parametrize("declared", DECLARED, ids=lambda declared: declared.name)
 @served
-async def test_invalid_request_names_the_field_and_changes_nothing(api: Api, declared: Operation | Query) -> None:
+async def test_invalid_request_names_the_field_and_changes_nothing(api: Api) -> None:
     await all_permissions(api)
-    specimen = Specimen(declared, api.space)
     before, index = api.replica.machine.store.dump(), api.replica.machine.index
-    for bad in specimen.all_bad():
-        reply = await ask(api, declared, bad.path, bad.body)
-        expect_refusal(bad, reply)
-    assert api.replica.machine.index == index, "an invalid request reached the log"
+    kinds = set()
+    for declared in DECLARED:
+        specimen = Specimen(declared, api.space)
+        cases = list(specimen.all_bad())
+        # The handling of a malformed body does not depend on the fields, so one endpoint of each kind gets them.
+        if specimen.takes_body and (kind := (type(declared), declared.access, declared.method)) not in kinds:
+            kinds.add(kind)
+            cases += specimen.malformed_bodies()
+        for bad in cases:
+            expect_refusal(bad, await ask(api, declared, bad.path, bad.body))
+        assert api.replica.machine.index == index, f"an invalid request to {declared.name} reached the log"
     assert api.replica.machine.store.dump() == before
 
 
@@ -52,7 +60,7 @@ def expect_refusal(bad: Bad, reply: Reply) -> None:
     named = {bad.field, "body"} if "surrogate" in bad.why or "is null" in bad.why else {bad.field}
     if any(damage in bad.why for damage in ("NaN", "Infinity", "surrogate")):  # invalid JSON names the outer field
         named.add(bad.field.partition(".")[0])
-    assert any(message.startswith(field) for field in named), (bad.why, bad.field, message)
+    assert any(message.startswith(field) for field in named), (bad.why, bad.path, message)
     assert len(message) < 500, message
 
 
@@ -76,47 +84,37 @@ async def test_valid_request_gets_a_declared_response(api: Api, declared: Operat
         assert reply.code == "" or ERRORS[reply.code].status == reply.status
 
 
-@pytest.mark.parametrize(
-    "declared",
-    [declared for declared in DECLARED if isinstance(declared, Operation)],
-    ids=lambda declared: declared.name,
-)
 @served
-async def test_payload_at_the_limits_is_accepted(api: Api, declared: Operation) -> None:
+async def test_payload_at_the_limits_is_accepted(api: Api) -> None:
     await all_permissions(api)
-    specimen = Specimen(declared, api.space)
     deep: Any = 1
     for _ in range(64):
         deep = [deep]
-    for field in specimen.fields:
-        if isinstance(field.plain, inspect.RawType):
-            for value in ("x" * 65_534, "é" * 32_767, deep, None, {"a": 12345678901234567890123}):
-                body = json.dumps({**specimen.fitting(), field.name: value}).encode()
-                reply = await ask(api, declared, specimen.path(), body)
-                assert reply.code != "VALIDATION_FAILED", (field.name, reply)
-                assert reply.code != "INTERNAL", (field.name, reply)
+    for declared in DECLARED_OPERATIONS:
+        specimen = Specimen(declared, api.space)
+        for field in specimen.fields:
+            if isinstance(field.plain, inspect.RawType):
+                for value in ("x" * 65_534, "é" * 32_767, deep, None, {"a": 12345678901234567890123}):
+                    body = json.dumps({**specimen.fitting(), field.name: value}).encode()
+                    reply = await ask(api, declared, specimen.path(), body)
+                    assert reply.code not in NOT_ACCEPTED, (declared.name, field.name, reply)
 
 
-@pytest.mark.parametrize(
-    "declared",
-    [declared for declared in DECLARED if isinstance(declared, Operation)],
-    ids=lambda declared: declared.name,
-)
 @served
-async def test_null_is_absent_where_a_field_is_optional(api: Api, declared: Operation) -> None:
+async def test_null_is_absent_where_a_field_is_optional(api: Api) -> None:
     await all_permissions(api)
-    specimen = Specimen(declared, api.space)
-    nulls = {f.name: None for f in specimen.fields if not f.required and f.name not in specimen.in_path}
-    if "amountMinor" in nulls:  # either it or `amount` is required
-        nulls["amount"] = "0.0004"
-    if declared.name == "purges.create":  # either it or `scopeId` is required
-        nulls["olderThanSeconds"] = 0
-    if declared.name == "cluster.add-member":
-        nulls["peerAddress"] = "127.0.0.1:7080"
-    if declared.name == "calls.begin":  # a step needs exactly one field
-        nulls["steps"] = [{"once": {"key": "k", "fingerprint": None}, "pool": None}]
-    if declared.name == "calls.end":
-        nulls["steps"] = [{"releaseGrant": {"grantId": "g", "token": "t"}, "failOnce": None}]
-    reply = await ask(api, declared, specimen.path(), json.dumps({**specimen.fitting(), **nulls}).encode())
-    assert reply.code != "VALIDATION_FAILED", reply
-    assert reply.code != "INTERNAL", reply
+    for declared in DECLARED_OPERATIONS:
+        specimen = Specimen(declared, api.space)
+        nulls = {f.name: None for f in specimen.fields if not f.required and f.name not in specimen.in_path}
+        if "amountMinor" in nulls:  # either it or `amount` is required
+            nulls["amount"] = "0.0004"
+        if declared.name == "purges.create":  # either it or `scopeId` is required
+            nulls["olderThanSeconds"] = 0
+        if declared.name == "cluster.add-member":
+            nulls["peerAddress"] = "127.0.0.1:7080"
+        if declared.name == "calls.begin":  # a step needs exactly one field
+            nulls["steps"] = [{"once": {"key": "k", "fingerprint": None}, "pool": None}]
+        if declared.name == "calls.end":
+            nulls["steps"] = [{"releaseGrant": {"grantId": "g", "token": "t"}, "failOnce": None}]
+        reply = await ask(api, declared, specimen.path(), json.dumps({**specimen.fitting(), **nulls}).encode())
+        assert reply.code not in NOT_ACCEPTED, (declared.name, reply)

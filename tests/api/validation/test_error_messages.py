@@ -95,7 +95,7 @@ def test_message_names_the_field_and_its_constraint(body: bytes, message: str) -
     assert format_validation_error(str(error.value), bounds(Sample)) == message
 
 
-@pytest.mark.parametrize("declared", [*OPERATIONS.values(), *QUERIES.values()], ids=lambda d: d.name)
-def test_every_declared_constraint_has_a_description(declared: object) -> None:
-    for name, words in bounds(declared.request).items():  # type: ignore[attr-defined]
-        assert "of the right form" not in words, (name, "a pattern without words")
+def test_every_declared_constraint_has_a_description() -> None:
+    for declared in (*OPERATIONS.values(), *QUERIES.values()):
+        for name, words in bounds(declared.request).items():
+            assert "of the right form" not in words, (declared.name, name)

@@ -11,8 +11,10 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
+from tests.api.support.cli import run
+from tests.forward_proxy import closed_port
 
 pytestmark = pytest.mark.slow
 
@@ -80,7 +82,8 @@ def test_failed_download_reports_the_cause_and_leaves_no_file(shared_cluster: Cl
     shown = run(tmp_path, "backup", "b", "--endpoints", shared_cluster.urls[0], "--operator-key-file", "key")
     assert shown.status == 70
     assert "UNAUTHENTICATED" in shown.err
-    shown = run(tmp_path, "backup", "b", "--endpoints", "http://127.0.0.1:1", "--operator-key-file", "key")
+    with closed_port() as port:
+        shown = run(tmp_path, "backup", "b", "--endpoints", f"http://127.0.0.1:{port}", "--operator-key-file", "key")
     assert (shown.status, shown.err.splitlines()[0]) == (70, "runstate: failed to download a backup from any node:")
     assert list(tmp_path.iterdir()) == [tmp_path / "key"]
 

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from runstate_api.cli.admin.feature_level import describe_upgrade
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

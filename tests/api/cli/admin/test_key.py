@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from chaos.harness.http import call
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

@@ -4,11 +4,12 @@ import json
 
 import pytest
 
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import free_addresses
 from chaos.harness.waiting import eventually
 from runstate_api.cli.core.errors import EXIT_REMOVED, EXIT_USAGE
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

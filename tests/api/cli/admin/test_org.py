@@ -1,26 +1,27 @@
-"""`runstate org` and `runstate usage`, against real nodes."""
+"""`runstate org` and `runstate usage`, against a real node."""
 
 import json
 from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 
 
-def test_plan_is_set_and_usage_is_shown(shared_cluster: Cluster, tmp_path: Path) -> None:
-    operator = operator_flags(shared_cluster)
+def test_plan_is_set_and_usage_is_shown(cluster: Cluster, tmp_path: Path) -> None:
+    operator = operator_flags(cluster)
     made = run(tmp_path, "org", "create", "acme", "--operations", "1000", "--agents", "10", *operator)
     assert (made.status, made.err) == (0, "")
     organization = made.out.strip()
     changed = run(tmp_path, "org", "change", organization, "--agents", "none", "--spaces", "2", *operator)
     assert changed.out == f"{organization}: operationsPerMonth 1000, spaces 2\n"
 
-    space = shared_cluster.space(organization=organization)
-    space.do(shared_cluster.nodes[1], "POST", "/scopes", {})
+    space = cluster.space(organization=organization)
+    space.do(cluster.nodes[0], "POST", "/scopes", {})
     listed = run(tmp_path, "org", "list", *operator).out.splitlines()
     assert listed[0].split() == ["ID", "NAME", "STATE", "OPERATIONS", "AGENTS", "SPACES", "RESETS"]
     (line,) = (line for line in listed if line.startswith(organization))
@@ -35,15 +36,15 @@ def test_plan_is_set_and_usage_is_shown(shared_cluster: Cluster, tmp_path: Path)
     assert run(tmp_path, "usage", "--api-key-file", "api.key", *operator).out == here.out
 
 
-def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Cluster, tmp_path: Path) -> None:
-    operator = operator_flags(shared_cluster)
+def test_spaces_and_organizations_are_suspended_and_resumed(cluster: Cluster, tmp_path: Path) -> None:
+    operator = operator_flags(cluster)
     organization = run(tmp_path, "org", "create", "late payers", *operator).out.strip()
-    space = shared_cluster.space(organization=organization)
+    space = cluster.space(organization=organization)
     for what, id_ in (("org", organization), ("space", space.id)):
         assert run(tmp_path, what, "suspend", id_, *operator).status == 0
-        assert space.call(shared_cluster.nodes[2], "GET", "/usage").code == "SPACE_SUSPENDED"
+        assert space.call(cluster.nodes[0], "GET", "/usage").code == "SPACE_SUSPENDED"
         assert run(tmp_path, what, "resume", id_, *operator).status == 0
-        assert space.call(shared_cluster.nodes[2], "GET", "/usage").status == 200
+        assert space.call(cluster.nodes[0], "GET", "/usage").status == 200
 
 
 @pytest.mark.parametrize(
@@ -57,8 +58,8 @@ def test_spaces_and_organizations_are_suspended_and_resumed(shared_cluster: Clus
     ],
 )
 def test_invalid_arguments_are_reported(
-    shared_cluster: Cluster, tmp_path: Path, arguments: tuple[str, ...], status: int, said: str
+    cluster: Cluster, tmp_path: Path, arguments: tuple[str, ...], status: int, said: str
 ) -> None:
-    refused = run(tmp_path, "org", *arguments, *operator_flags(shared_cluster))
+    refused = run(tmp_path, "org", *arguments, *operator_flags(cluster))
     assert (refused.status, refused.out) == (status, "")
     assert said in refused.err

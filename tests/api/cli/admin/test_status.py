@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cli import operator_flags, run
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
 from runstate_api.cli import main
 from runstate_api.cli.client.readiness import Probe
 from runstate_statemachine.schema.types import time_text
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

@@ -3,8 +3,13 @@
 import json
 from pathlib import Path
 
-from chaos.harness.cli import operator_flags, run
+import pytest
+
+from chaos.harness.cli import operator_flags
 from chaos.harness.cluster import Cluster
+from tests.api.support.cli import run
+
+pytestmark = pytest.mark.slow
 
 
 def test_transfers_to_the_named_or_another_node(shared_cluster: Cluster, tmp_path: Path) -> None:

@@ -28,12 +28,6 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Iterator[ForwardProxy]:
         yield running
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(tmp_path_factory.mktemp("proxied") / "cluster", 1) as nodes:
-        yield nodes.start()
-
-
 @pytest.fixture
 def endpoint(scheme: str, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     authority, files = Authority.for_clients(tmp_path)
@@ -101,8 +95,9 @@ def test_every_kind_of_command_uses_the_proxy(
 @both_schemes
 @pytest.mark.parametrize("status", [404, 502])
 def test_an_error_page_of_the_proxy_causes_a_failover(
-    cluster: Cluster, scheme: str, endpoint: str, proxy: ForwardProxy, status: int
+    cluster: Cluster, scheme: str, endpoint: str, proxy: ForwardProxy, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("runstate_api.cli.client.http.RETRY_DELAY_SECONDS", 0)
     with closed_port() as dead:
         proxy.statuses[dead] = status
         endpoints = (f"{scheme}://127.0.0.1:{dead}", endpoint)

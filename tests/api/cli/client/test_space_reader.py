@@ -9,8 +9,7 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.errors import CommandError
 from tests.api.support.cli_space import Space
-
-NOBODY = "http://127.0.0.1:9"
+from tests.forward_proxy import closed_port
 
 
 def test_api_key_determines_the_space(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,8 +36,10 @@ def test_unknown_key_is_reported_in_one_line(space: Space, monkeypatch: pytest.M
 
 
 def test_responding_endpoint_is_tried_first(space: Space) -> None:
-    reader = SpaceReader(Connection((NOBODY, space.server.url), api_key=space.server.api_key))
-    assert reader.endpoints == (space.server.url, NOBODY)
+    with closed_port() as port:
+        down = f"http://127.0.0.1:{port}"
+        reader = SpaceReader(Connection((down, space.server.url), api_key=space.server.api_key))
+    assert reader.endpoints == (space.server.url, down)
     assert (reader.id, reader.name) == (space.server.space_id, "tests")
 
 
@@ -52,8 +53,8 @@ def test_rows_span_pages_up_to_the_limit(space: Space, monkeypatch: pytest.Monke
 
 
 def test_unreachable_node_is_an_error() -> None:
-    with pytest.raises(CommandError, match="the node is unavailable"):
-        SpaceReader(Connection((NOBODY,), api_key="k"))
+    with closed_port() as port, pytest.raises(CommandError, match="the node is unavailable"):
+        SpaceReader(Connection((f"http://127.0.0.1:{port}",), api_key="k"))
 
 
 def test_user_input_is_quoted_as_one_path_segment() -> None:

@@ -9,15 +9,16 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import run
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 
 
-def test_busy_port_error_suggests_another_range(tmp_path: Path) -> None:
+def test_busy_port_error_suggests_another_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runstate_api.cli.local.up.PORTS_SECONDS", 0.2)
     with PortBlock() as block, socket.create_server(("127.0.0.1", block.ports[1])):
         ran = run(tmp_path, "up", "--port", str(block.ports[0]))
     assert ran.status == 64
@@ -26,7 +27,8 @@ def test_busy_port_error_suggests_another_range(tmp_path: Path) -> None:
     assert not (tmp_path / ".runstate" / "n1").exists()
 
 
-def test_lists_several_busy_ports(tmp_path: Path) -> None:
+def test_lists_several_busy_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runstate_api.cli.local.up.PORTS_SECONDS", 0.2)
     with PortBlock() as block:
         low, high = block.ports[1:3]
         with socket.create_server(("127.0.0.1", low)), socket.create_server(("127.0.0.1", high)):

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import run
 from chaos.harness.cluster import Cluster
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import run
+from chaos.harness.cli import run as run_process
 from runstate_api.http.tls import HttpsCertificate
 from runstate_cluster.tls.contexts import CertificateError, peer_contexts, verify_own_certificate
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +56,7 @@ def test_rejects_invalid_node_ids_and_days(tmp_path: Path) -> None:
 def test_missing_cryptography_error_says_how_to_install_it(tmp_path: Path) -> None:
     """A stub package of that name shadows the real one."""
     (tmp_path / "cryptography.py").write_text("raise ModuleNotFoundError('gone', name='cryptography')\n")
-    refused = run(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
+    refused = run_process(tmp_path, "certs", "n1", environ={"PYTHONPATH": f"{tmp_path}:{tree_environ()['PYTHONPATH']}"})
     assert refused.status == 70
     # The advice targets the environment that runs this command, not the one that `pip` would find.
     install = f"  with pip: {sys.executable} -m pip install '.[certs]'\n  with uv:  uv tool install '.[certs]'\n"

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.builds import tree_environ
-from chaos.harness.cli import CommandResult, run
+from chaos.harness.cli import CommandResult
 from chaos.harness.cluster import Cluster, Node
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate_api.cli import main
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 

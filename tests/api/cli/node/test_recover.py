@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import CommandResult, operator_flags, run
+from chaos.harness.cli import CommandResult, operator_flags
+from chaos.harness.cli import run as run_process
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from runstate_api.cli.node.recover import ACCEPT_FLAG
@@ -14,6 +15,7 @@ from runstate_cluster.bootstrap.force_new_cluster import CHECKED, ENDED, OWNED, 
 from runstate_cluster.storage.data_directory import open_data_directory
 from runstate_cluster.wal.store import AFTER_COMMIT, BEFORE_COMMIT
 from runstate_statemachine.core.cluster_record import GENERATION_SHIFT
+from tests.api.support.cli import run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -127,7 +129,7 @@ def test_resumes_after_a_kill_at_every_step(lost: tuple[Cluster, Space, Node, in
         shutil.rmtree(left.data)
         shutil.copytree(untouched, left.data)
         cluster.configure(left, failpoints=[f"{step}=kill"])
-        assert recover(left, ACCEPT_FLAG).status == -9, step
+        assert run_process(tmp_path, "recover", "--config", str(left.config_path), ACCEPT_FLAG).status == -9, step
         cluster.configure(left)
         if step == ENDED:
             break

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cli import run
 from chaos.harness.cluster import Cluster
 from runstate_cluster.storage.data_directory import cluster_of
+from tests.api.support.cli import run
 
 pytestmark = pytest.mark.slow
 
