@@ -1,13 +1,15 @@
 """Fixtures of the SDK tests. Each file gets its own in-memory server, and a real cluster if it asks for one."""
 
-from collections.abc import Iterator
-from types import SimpleNamespace
+from collections.abc import Callable, Iterator
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Node, Space
+from chaos.harness.cluster import Cluster, Space
+from runstate._runtime import clock
+from runstate._transport import endpoints
 from runstate.testing import Server, server
 from tests.integration.conftest import pytest_runtest_makereport as pytest_runtest_makereport
+from tests.sdk.support.settings import space_of
 
 
 @pytest.fixture(scope="module")
@@ -18,14 +20,29 @@ def memory_server() -> Iterator[Server]:
 
 
 @pytest.fixture(scope="module")
-def shared_space(memory_server: Server, tmp_path_factory: pytest.TempPathFactory) -> Space:
-    """The space of `memory_server`, with all permissions. The server appears as a cluster of one node."""
-    node = Node("memory", memory_server.url, tmp_path_factory.getbasetemp() / "unused.toml")
-    cluster = SimpleNamespace(nodes=[node], urls=[node.url], programs=[])
-    return Space(cluster, memory_server.space_id, memory_server.api_key)
+def shared_space(memory_server: Server) -> Space:
+    """The space of `memory_server`, with all permissions."""
+    return space_of(memory_server)
 
 
 @pytest.fixture(scope="module")
 def cluster_space(shared_cluster: Cluster) -> Space:
     """A space on three real nodes, with all permissions."""
     return shared_cluster.space()
+
+
+@pytest.fixture
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Retry a failed request after milliseconds."""
+    monkeypatch.setattr(endpoints, "BACKOFF_MIN_SECONDS", 0.001)
+
+
+@pytest.fixture
+def advance_client(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Return a function that moves the lease clock of this process forward by some seconds, until the test ends."""
+
+    def advance(seconds: float) -> None:
+        now = clock.now
+        monkeypatch.setattr(clock, "now", lambda: now() + seconds)
+
+    return advance

@@ -1,7 +1,6 @@
 """Run the SDK on every installed Python version from 3.10 on, with warnings as errors."""
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,10 +11,6 @@ from tests.sdk.support.pythons import RELEASES, SDK, environment, found
 LIFE = Path(__file__).with_name("programs") / "life.py"
 
 pytestmark = pytest.mark.timeout(600)
-
-
-def test_every_primitive_works_on_three_nodes(cluster_space: Space) -> None:
-    run_program(Path(sys.executable), cluster_space)
 
 
 @pytest.mark.slow

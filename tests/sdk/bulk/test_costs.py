@@ -28,8 +28,7 @@ async def brief(number: int) -> int:
     return number
 
 
-@pytest.mark.parametrize("handler", [plain, immediate, brief])
-@pytest.mark.parametrize("progress", [None, lambda done, total: None], ids=["silent", "progress"])
+@pytest.mark.parametrize(("handler", "progress"), [(plain, None), (immediate, lambda done, total: None), (brief, None)])
 def test_gather_batches_its_requests(
     client: Runstate, name: str, traffic: Traffic, handler: Any, progress: Any
 ) -> None:

@@ -5,15 +5,17 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from runstate import Runstate
+from runstate.testing import Server, server
 from tests.clients.lookups import row
-from tests.sdk.support.settings import options
+from tests.sdk.support.settings import options, space_of
 
 
 @pytest.fixture(scope="module")
-def other_space(shared_cluster: Cluster) -> Space:
-    return shared_cluster.space("elsewhere")
+def other_space() -> Iterator[Space]:
+    with server() as other:
+        yield space_of(other)
 
 
 @pytest.fixture
@@ -30,18 +32,20 @@ def witness(shared_space: Space) -> Iterator[Runstate]:
 
 
 def test_leases_are_renewed_and_released_in_their_original_space(
-    client: Runstate, witness: Runstate, other_space: Space
+    memory_server: Server, client: Runstate, witness: Runstate, other_space: Space
 ) -> None:
     client.mailboxes.ensure("moving")
     client.budgets.ensure("moving", currency="usd", scale=2, limit=10)
     run = client.scopes.create()
     ticket = run.mailbox("moving").submit(1, key="k")
-    delivery = run.mailbox("moving").receive(lease_seconds=2)
+    delivery = run.mailbox("moving").receive(lease_seconds=60)
     assert delivery is not None
     reservation = run.budget("moving").reserve(amount=3)
-    with run.claim("k").acquire(lease_seconds=2) as lease, delivery:
+    with run.claim("k").acquire(lease_seconds=60) as lease, delivery:
         client.configure(**options(other_space))
-        assert not lease.signal.wait(3)
+        for _ in range(2):  # each step triggers a renewal
+            memory_server.advance(40)
+        assert not lease.is_lost
         assert not delivery.is_lost
         reservation.settle(amount=2, usage_key="work")
     assert witness.scope(run.id).task(ticket.id).result()["state"] == "SUCCEEDED"

@@ -89,6 +89,7 @@ def test_an_unusable_file_is_named(file, content, message):
         resolve_config()
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_a_stopped_local_cluster_is_reported_once_while_the_client_still_retries(file, capsys):
     with PortBlock() as block:
         url = f"http://{HOST}:{block.ports[0]}"

@@ -24,7 +24,7 @@ Start = Callable[..., Program]
 
 
 @pytest.fixture
-def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
+def start(shared_space: Space, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Start]:
     """Return a function that starts an example in this test's run and temporary directory."""
     started: list[Program] = []
 
@@ -32,7 +32,7 @@ def start(cluster_space: Space, tmp_path: Path, request: pytest.FixtureRequest) 
         command = [sys.executable, "-W", "error", str(EXAMPLES / f"{example}.py"), *arguments]
         environ = {
             **tree_environ(),
-            **cluster_space.environ(),
+            **shared_space.environ(),
             "PYTHONPATH": str(SDK),
             "RUNSTATE_RUN": request.node.name,
             "TMPDIR": str(tmp_path),

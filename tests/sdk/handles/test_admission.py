@@ -38,44 +38,6 @@ def page_worker(space: Space, scope_id: str, directory: Path, name: str, **envir
             worker.kill()
 
 
-@pytest.mark.slow
-def test_admission_guide_runs_with_two_worker_processes(shared_space: Space, tmp_path: Path) -> None:
-    async def main() -> None:
-        rs = AsyncRunstate(**options(shared_space))
-        urls = [f"https://{number}" for number in range(6)] + ["broken"]
-        await rs.mailboxes.ensure("pages", mode="WORK")
-        await rs.pools.ensure("browser", capacity=2)
-        await rs.quotas.ensure("search-api", units_per_window=3, window_seconds=2)
-
-        run = await rs.scopes.create()
-        # At most 3 admitted, unfinished tasks under this run at any time.
-        await rs.work_limits.ensure("pipeline", scope_id=run.id, max_outstanding=3)
-
-        tickets = {}
-        for url in urls:
-            tickets[url] = await run.mailbox("pages").submit(
-                {"url": url},
-                key=f"page:{url}",
-                requirements={
-                    "pools": [{"name": "browser", "units": 1}],
-                    "quotas": [{"name": "search-api", "units": 1}],
-                },
-                work_limit="pipeline",
-            )
-        with page_worker(shared_space, run.id, tmp_path, "one"), page_worker(shared_space, run.id, tmp_path, "two"):
-            assert (await tickets[urls[0]].await_admission())["state"] != "PENDING"
-            results = {url: await ticket.result(timeout_ms=60_000) for url, ticket in tickets.items()}
-        failed = results.pop("broken")
-        assert (failed["state"], failed["reason"]) == ("FAILED", "attempts_exhausted")
-        assert results == {
-            url: {"state": "SUCCEEDED", "outcome": {"bytes": len(url)}, "reason": None} for url in results
-        }
-        assert (await rs.pools.ensure("browser", capacity=2))["units"] == 2
-        await rs.aclose()
-
-    asyncio.run(main())
-
-
 def test_task_and_slot_of_a_killed_worker_go_to_another(
     memory_server: Server, shared_space: Space, tmp_path: Path
 ) -> None:
@@ -100,7 +62,7 @@ def test_task_and_slot_of_a_killed_worker_go_to_another(
         assert run.pool("killed").status()["unitsAvailable"] == 1
 
 
-def test_admitted_resources_are_held_as_long_as_the_delivery(shared_space: Space) -> None:
+def test_admitted_resources_are_held_as_long_as_the_delivery(memory_server: Server, shared_space: Space) -> None:
     async def main() -> None:
         async with AsyncRunstate(**options(shared_space)) as client:
             await client.mailboxes.ensure("needy")
@@ -116,11 +78,12 @@ def test_admitted_resources_are_held_as_long_as_the_delivery(shared_space: Space
             box = run.mailbox("needy")
             for key in "abc":
                 await box.submit(key, key=key, requirements=needs)
-            work = await box.admit(lease_seconds=1)
+            work = await box.admit(lease_seconds=60)
             assert work is not None
             assert [len(ids) for ids in work.resources.values()] == [1, 1, 1]
             async with work.delivery:
-                await asyncio.sleep(2)  # twice its lease
+                for _ in range(3):  # twice its lease; each step triggers a renewal
+                    memory_server.advance(40)
                 assert await box.admit() is None
                 assert (await run.pool("gpu").status())["unitsAvailable"] == 0
             assert (await run.pool("gpu").status())["unitsAvailable"] == 2

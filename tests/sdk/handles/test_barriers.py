@@ -1,4 +1,4 @@
-"""Tests for the async and blocking barrier handles, against a real cluster."""
+"""Tests for the async and blocking barrier handles."""
 
 import asyncio
 import threading
@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from runstate import AsyncRunstate, BarrierCancelledError, ConflictError, Runstate, ScopeHandle, WaitTimeoutError
 from tests.clients.program import ClientProgram
-from tests.sdk.support.settings import in_a_run, options
+from tests.sdk.support.settings import empty_space, in_a_run, options
 
 
 @pytest.fixture
@@ -80,14 +80,12 @@ def test_barrier_wait_ends_on_timeout_or_cancelled_run(blocking: Runstate) -> No
 
 
 @pytest.mark.slow
-def test_barrier_program_matches_the_released_client(
-    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path
-) -> None:
-    first, second, _ = shared_cluster.nodes
+def test_barrier_program_matches_the_released_client(tmp_path: Path) -> None:
     seen = []
     for version in ("0.2.0", "ours"):
-        with ClientProgram(
-            version, "barrier_life.py", cluster_space, first, tmp_path, first.url, second.url
-        ) as program:
+        with (
+            empty_space() as (space, node),
+            ClientProgram(version, "barrier_life.py", space, node, tmp_path, node.url, node.url) as program,
+        ):
             seen.append(program.finish())
     assert seen[0] == seen[1]

@@ -1,4 +1,4 @@
-"""Tests for the async and blocking budget and reservation handles, against a real cluster."""
+"""Tests for the async and blocking budget and reservation handles."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
@@ -28,7 +28,7 @@ from runstate.testing import Server
 from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
 from tests.sdk.support.released import answers
-from tests.sdk.support.settings import in_a_run, options
+from tests.sdk.support.settings import empty_space, in_a_run, options
 
 _names = count()
 
@@ -152,12 +152,13 @@ def test_reservation_is_released_at_its_deadline(
 
 
 @pytest.mark.slow
-def test_budget_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
-    first, second, _ = shared_cluster.nodes
+def test_budget_program_matches_the_released_client(tmp_path: Path) -> None:
     seen: list[dict[str, Any]] = []
     for version in ("0.2.0", "ours"):
-        space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
-        with ClientProgram(version, "money_life.py", space, first, tmp_path, first.url, second.url) as program:
+        with (
+            empty_space() as (space, node),
+            ClientProgram(version, "money_life.py", space, node, tmp_path, node.url, node.url) as program,
+        ):
             seen.append(program.finish())
     assert seen[0] == seen[1]
 

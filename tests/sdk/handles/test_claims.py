@@ -1,11 +1,11 @@
-"""Tests for the async and blocking claim handles, against a real cluster."""
+"""Tests for the async and blocking claim handles."""
 
 import asyncio
 import contextlib
 import pickle  # noqa: TID251  users hand handles to other processes
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -22,8 +22,9 @@ from runstate import (
     UnavailableError,
     WaitTimeoutError,
 )
+from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
-from tests.sdk.support.settings import options
+from tests.sdk.support.settings import options, space_of
 
 
 @pytest.fixture
@@ -154,11 +155,15 @@ def test_timed_out_waiter_leaves_the_wait_queue(shared_space: Space, blocking: R
         assert not lease.is_lost
 
 
-def test_claim_is_valid_after_a_wait_longer_than_its_lease(shared_space: Space) -> None:
+def test_claim_is_valid_after_a_wait_longer_than_its_lease(
+    advance_client: Callable[[float], None], shared_space: Space
+) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
-        held = await run.claim("k").acquire()
-        waiting = asyncio.ensure_future(run.claim("k").acquire(lease_seconds=2, wait=True))
-        await asyncio.sleep(2.5)  # the test is about elapsed time
+        held = await run.claim("k").acquire(lease_seconds=600)
+        waiting = asyncio.ensure_future(run.claim("k").acquire(lease_seconds=20, wait=True))
+        while row(shared_space, run.id, "k")["waiting"] != 1:
+            await asyncio.sleep(0.005)
+        advance_client(25)
         await held.release()
         async with await waiting as lease:
             assert not lease.is_lost
@@ -224,7 +229,7 @@ def test_undelivered_release_is_retried(shared_space: Space) -> None:
     """The release is retried immediately on a second call, and otherwise in the background."""
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
-        Runstate(**options(shared_space, [proxy.url], timeout=0.5)) as client,
+        Runstate(**options(shared_space, [proxy.url], retries=0)) as client,
     ):
         run = client.scopes.create()
         again, once = (run.claim(key).acquire(lease_seconds=600) for key in ("again", "once"))
@@ -244,12 +249,12 @@ def test_undelivered_release_is_retried(shared_space: Space) -> None:
         assert row(shared_space, run.id, "once")["observation"] == "seen"
 
 
-def test_revoked_claim_cancels_the_work_and_raises_lease_lost(shared_space: Space) -> None:
+def test_revoked_claim_cancels_the_work_and_raises_lease_lost(memory_server: Server, shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         said: list[str] = []
 
         async def handler(lease: Any) -> None:
-            revoke(shared_space, run.id, "k")
+            revoke(memory_server, run.id)
             try:
                 await asyncio.sleep(30)
             except asyncio.CancelledError:
@@ -257,7 +262,7 @@ def test_revoked_claim_cancels_the_work_and_raises_lease_lost(shared_space: Spac
                 raise
 
         with pytest.raises(LeaseLostError, match="'k' was lost") as caught:
-            await run.claim("k").run(handler, lease_seconds=2)
+            await run.claim("k").run(handler)
         assert said == ["cancelled"]
         assert caught.value.code == "STALE_CLAIM"
         task = asyncio.current_task()
@@ -267,20 +272,23 @@ def test_revoked_claim_cancels_the_work_and_raises_lease_lost(shared_space: Spac
         await asyncio.sleep(0)  # no cancellation is still pending
 
         def plain(lease: Any) -> None:
-            revoke(shared_space, run.id, "k")
+            revoke(memory_server, run.id)
             assert lease.signal.wait(20)
             said.append("seen")
 
         with pytest.raises(LeaseLostError):
-            await run.claim("k").run(plain, lease_seconds=2)
+            await run.claim("k").run(plain)
         while said != ["cancelled", "seen"]:
             await asyncio.sleep(0.01)
 
     in_a_run(shared_space, work)
 
 
-def revoke(space: Space, scope_id: str, key: str) -> None:
-    space.do(space.cluster.nodes[0], "POST", f"/claims/{key}/revoke", {"scopeId": scope_id})
+def revoke(memory: Server, scope_id: str) -> None:
+    """Revoke the claim "k", and trigger the renewal that detects it."""
+    space = space_of(memory)
+    space.do(space.cluster.nodes[0], "POST", "/claims/k/revoke", {"scopeId": scope_id})
+    memory.advance(0)
 
 
 def test_external_cancellation_propagates_and_releases_the_claim(shared_space: Space) -> None:
@@ -302,25 +310,26 @@ def test_external_cancellation_propagates_and_releases_the_claim(shared_space: S
     in_a_run(shared_space, work)
 
 
-def test_blocking_work_sees_the_signal_and_the_block_raises(shared_space: Space, blocking: Runstate) -> None:
+def test_blocking_work_sees_the_signal_and_the_block_raises(memory_server: Server, blocking: Runstate) -> None:
     run = blocking.scopes.create()
     with pytest.raises(LeaseLostError):  # noqa: PT012, SIM117
-        with run.claim("k").acquire(lease_seconds=2) as lease:
-            revoke(shared_space, run.id, "k")
+        with run.claim("k").acquire() as lease:
+            revoke(memory_server, run.id)
             assert lease.signal.wait(20)
             with pytest.raises(LeaseLostError):
                 lease.raise_if_lost()
     with pytest.raises(LookupError):  # noqa: PT012, SIM117
-        with run.claim("k").acquire(lease_seconds=2) as lease:
-            revoke(shared_space, run.id, "k")
+        with run.claim("k").acquire() as lease:
+            revoke(memory_server, run.id)
             assert lease.signal.wait(20)
             raise LookupError
 
 
-def test_cancelled_run_is_the_cause_of_the_lost_lease(shared_space: Space, blocking: Runstate) -> None:
+def test_cancelled_run_is_the_cause_of_the_lost_lease(memory_server: Server, blocking: Runstate) -> None:
     run = blocking.scopes.create()
-    lease = run.claim("k").acquire(lease_seconds=2)
+    lease = run.claim("k").acquire()
     run.cancel()
+    memory_server.advance(0)  # triggers a renewal
     assert lease.signal.wait(20)
     assert isinstance(lease.signal.reason, ScopeCancelledError)
     with pytest.raises(LeaseLostError) as caught:

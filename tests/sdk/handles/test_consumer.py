@@ -1,4 +1,4 @@
-"""Tests for async and blocking consumers against a real cluster: concurrency, errors and shutdown."""
+"""Tests for async and blocking consumers: concurrency, errors and shutdown."""
 
 import asyncio
 import re

@@ -137,9 +137,10 @@ def test_concurrent_readers_get_each_event_once(memory_server: Server) -> None:
     assert sorted(told) == sorted(keys)
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_watch_loses_no_event_in_a_long_outage(memory_server: Server) -> None:
     run = memory_server.client().scopes.create()
-    with Proxy(memory_server.url) as proxy, memory_server.client(endpoints=proxy.url, timeout=0.3) as client:
+    with Proxy(memory_server.url) as proxy, memory_server.client(endpoints=proxy.url, retries=2) as client:
         events = client.events.watch(scope_id=run.id, types=["claim.acquired"])
         proxy.cut_replies(lambda request: True, times=1_000_000)
         reading = threading.Thread(target=lambda: told.append(next(events)["aggregate"]["id"]))

@@ -1,8 +1,7 @@
-"""Tests for the async and blocking queue handles against a real cluster: sending, receiving and ending deliveries."""
+"""Tests for the async and blocking queue handles: sending, receiving and ending deliveries."""
 
 import asyncio
 import contextlib
-import threading
 from collections.abc import Awaitable, Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -25,6 +24,7 @@ from runstate import (
     WaitTimeoutError,
 )
 from runstate._runtime.loop import run_sync
+from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
@@ -153,19 +153,20 @@ def test_a_task_that_is_cancelled_is_lost_to_its_worker(shared_space: Space) -> 
     in_a_run(shared_space, work)
 
 
-def test_delivery_block_renews_then_completes_or_retries(shared_space: Space) -> None:
+def test_delivery_block_renews_then_completes_or_retries(memory_server: Server, shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         box = run.mailbox("jobs")
         ticket = await box.submit({}, key="k")
-        delivery = await box.receive(lease_seconds=1)
+        delivery = await box.receive(lease_seconds=60)
         assert delivery is not None
         with pytest.raises(LookupError):  # noqa: PT012
             async with delivery:
-                await asyncio.sleep(2.5)
+                for _ in range(3):  # twice its lease; each step triggers a renewal
+                    memory_server.advance(40)
                 assert not delivery.is_lost
                 raise LookupError("no such page")
         assert (await ticket.status())["lastError"] == "LookupError: no such page"
-        again = await box.receive(lease_seconds=1)
+        again = await box.receive(lease_seconds=60)
         assert again is not None
         assert again.attempt == 2
         async with again:
@@ -175,42 +176,46 @@ def test_delivery_block_renews_then_completes_or_retries(shared_space: Space) ->
     in_a_run(shared_space, work)
 
 
-def test_a_block_ends_when_its_delivery_is_lost(shared_space: Space, blocking: Runstate) -> None:
+def test_a_block_ends_when_its_delivery_is_lost(memory_server: Server, shared_space: Space, blocking: Runstate) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         ticket = await run.mailbox("jobs").submit({}, key="k")
-        delivery = await run.mailbox("jobs").receive(lease_seconds=1)
+        delivery = await run.mailbox("jobs").receive()
         assert delivery is not None
         with pytest.raises(LeaseLostError):  # noqa: PT012
             async with delivery:
                 await ticket.cancel()
+                memory_server.advance(0)  # triggers a renewal
                 await asyncio.sleep(30)
 
     in_a_run(shared_space, work)
     run = blocking.scopes.create()
     ticket = run.mailbox("jobs").submit({}, key="k")
-    delivery = run.mailbox("jobs").receive(lease_seconds=1)
+    delivery = run.mailbox("jobs").receive()
     assert delivery is not None
     with pytest.raises(LeaseLostError):  # noqa: PT012, SIM117
         with delivery:
             ticket.cancel()
+            memory_server.advance(0)
             assert delivery.signal.wait(20)
 
 
-def test_completion_during_an_outage_is_recorded_afterwards(shared_space: Space, blocking: Runstate) -> None:
+def test_completion_during_an_outage_is_recorded_afterwards(
+    monkeypatch: pytest.MonkeyPatch, shared_space: Space, blocking: Runstate
+) -> None:
+    monkeypatch.setattr("runstate._operations.consuming.deliveries.RETRY_SECONDS", 0.01)
     ticket = blocking.scopes.create().mailbox("jobs").submit({}, key="k")
     run = ticket.status()["scopeId"]
     with (
         Proxy(shared_space.cluster.nodes[0].url) as proxy,
-        Runstate(**options(shared_space, [proxy.url], timeout=2)) as client,
+        Runstate(**options(shared_space, [proxy.url], retries=0)) as client,
     ):
         delivery = client.scope(run).mailbox("jobs").receive(lease_seconds=60)
         assert delivery is not None
         with delivery:
-            proxy.freeze()
-            back = threading.Timer(5, proxy.resume)
-            back.start()
+            outage = iter([True] * 3)
+            proxy.lose(lambda request: next(outage, False))
+        assert not list(outage)
         assert ticket.result()["state"] == "SUCCEEDED"
-        back.join()
 
 
 def test_a_block_that_is_cancelled_leaves_its_delivery_to_others(shared_space: Space) -> None:

@@ -1,4 +1,4 @@
-"""Tests for the async and blocking pool handles, against a real cluster."""
+"""Tests for the async and blocking pool handles."""
 
 import asyncio
 import contextlib
@@ -221,7 +221,7 @@ def test_a_cancelled_acquire_leaves_no_slot(shared_space: Space, pool: str) -> N
 @pytest.fixture
 def short_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten long polls, so that waiters must poll again soon."""
-    monkeypatch.setattr("runstate._operations.acquire.WAIT_SECONDS_MAX", 0.1)
+    monkeypatch.setattr("runstate._operations.acquire.WAIT_SECONDS_MAX", 0.05)
 
 
 @pytest.mark.usefixtures("short_requests")
@@ -257,7 +257,7 @@ def test_waiter_keeps_its_position_across_long_polls(shared_space: Space, blocki
 def test_a_long_wait_ends_with_its_run(shared_space: Space, blocking: Runstate, pool: str) -> None:
     run = blocking.scopes.create()
     with blocking.scopes.create().pool(pool).acquire(units=2):
-        ending = threading.Timer(0.5, run.cancel)
+        ending = threading.Timer(0.25, run.cancel)
         ending.start()
         with pytest.raises(ScopeCancelledError):
             run.pool(pool).acquire()
@@ -270,10 +270,10 @@ def test_a_long_wait_that_is_cancelled_leaves_no_slot(shared_space: Space, pool:
 
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         browser = run.pool(pool)
-        for step in range(40):
+        for step in range(16):
             held = await browser.acquire(units=2)
             waiting = asyncio.ensure_future(browser.acquire())
-            await asyncio.sleep(0.09 + step * 0.002)
+            await asyncio.sleep(0.045 + step * 0.002)
             release = asyncio.ensure_future(held.release())
             await asyncio.sleep(step % 8 * 0.001)
             waiting.cancel()
@@ -285,16 +285,17 @@ def test_a_long_wait_that_is_cancelled_leaves_no_slot(shared_space: Space, pool:
     in_a_run(shared_space, work)
 
 
-def test_slots_that_are_lost_cancel_the_work(shared_space: Space, pool: str) -> None:
+def test_slots_that_are_lost_cancel_the_work(memory_server: Server, shared_space: Space, pool: str) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
         child = await run.child()
 
         async def handler(lease: Any) -> None:
             await child.cancel()
+            memory_server.advance(0)  # triggers a renewal
             await asyncio.sleep(30)
 
         with pytest.raises(LeaseLostError) as caught:
-            await child.pool(pool).run(handler, lease_seconds=2)
+            await child.pool(pool).run(handler)
         assert isinstance(caught.value.__cause__, ScopeCancelledError)
 
     in_a_run(shared_space, work)

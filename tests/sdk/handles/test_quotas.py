@@ -1,4 +1,4 @@
-"""Tests for the async and blocking quota handles, against a real cluster.
+"""Tests for the async and blocking quota handles.
 
 One-day windows keep a window from ending during a test, except at midnight.
 """
@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import (
     AsyncRunstate,
@@ -29,7 +29,7 @@ from runstate import (
 )
 from tests.clients.program import ClientProgram
 from tests.sdk.support.proxy import Proxy
-from tests.sdk.support.settings import in_a_run, options
+from tests.sdk.support.settings import empty_space, in_a_run, options
 
 DAY = 86_400
 
@@ -226,10 +226,11 @@ def test_waiter_is_withdrawn_after_a_lost_response(shared_space: Space, blocking
 
 
 @pytest.mark.slow
-def test_quota_program_of_released_clients_runs(shared_cluster: Cluster, tmp_path: Path) -> None:
-    first, second, _ = shared_cluster.nodes
-    space = shared_cluster.space("life", permissions=("work", "resource_config", "read"))
-    with ClientProgram("ours", "quota_life.py", space, first, tmp_path, first.url, second.url) as program:
+def test_quota_program_of_released_clients_runs(tmp_path: Path) -> None:
+    with (
+        empty_space() as (space, node),
+        ClientProgram("ours", "quota_life.py", space, node, tmp_path, node.url, node.url) as program,
+    ):
         seen = program.finish()
     assert seen == {
         "same": True,

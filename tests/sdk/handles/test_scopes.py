@@ -1,4 +1,4 @@
-"""Tests for the async and blocking run handles, against a real cluster."""
+"""Tests for the async and blocking run handles."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -52,11 +52,10 @@ def test_a_run_is_joined_by_name(shared_space: Space) -> None:
         assert fresh.cancel()["storedState"] == "CANCELLED"
 
 
-def test_with_space_sends_requests_to_the_other_space(cluster_space: Space) -> None:
-    other = cluster_space.cluster.space("other")
-    with Runstate(**options(cluster_space)) as client:
-        view = client.with_space(other.id)
-        assert (view.space_id, client.space_id) == (other.id, cluster_space.id)
+def test_with_space_sends_requests_to_the_other_space(shared_space: Space) -> None:
+    with Runstate(**options(shared_space)) as client:
+        view = client.with_space("spc_other")
+        assert (view.space_id, client.space_id) == ("spc_other", shared_space.id)
         with pytest.raises(AuthenticationError) as caught:
             view.scopes.create()
         assert caught.value.code == "FORBIDDEN"
@@ -64,8 +63,8 @@ def test_with_space_sends_requests_to_the_other_space(cluster_space: Space) -> N
         assert client.scopes.create().id
 
     async def main() -> None:
-        async with AsyncRunstate(**options(cluster_space)) as client:
-            view = client.with_space(other.id)
+        async with AsyncRunstate(**options(shared_space)) as client:
+            view = client.with_space("spc_other")
             with pytest.raises(AuthenticationError):
                 await view.scope("scp_1").status()
 

@@ -1,4 +1,4 @@
-"""Tests for the async and blocking timer handles, against a real cluster."""
+"""Tests for the async and blocking timer handles."""
 
 import asyncio
 import contextlib
@@ -22,6 +22,7 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
+from runstate.testing import Server
 from tests.clients.lookups import events
 from tests.sdk.support.settings import in_a_run, options
 
@@ -32,16 +33,19 @@ def blocking(shared_space: Space) -> Iterator[Runstate]:
         yield client
 
 
-def test_timer_lifecycle(shared_space: Space) -> None:
+def test_timer_lifecycle(memory_server: Server, shared_space: Space) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
-        timer = await run.timers.create(after_seconds=2)
+        timer = await run.timers.create(after_seconds=60)
         assert timer.fire_at is not None
         assert (await timer.status())["state"] == "ARMED"
         with pytest.raises(WaitTimeoutError) as caught:
             await timer.wait(timeout_ms=100)
         assert caught.value.code == "WAIT_TIMEOUT"
         # All waiters wake up, and later waits return too.
-        woken = await asyncio.gather(timer.wait(), run.timers.get(timer.id).wait())
+        waiting = asyncio.gather(timer.wait(timeout_ms=120_000), run.timers.get(timer.id).wait(timeout_ms=120_000))
+        await asyncio.sleep(0.05)
+        memory_server.advance(60)
+        woken = await waiting
         assert woken == [await timer.wait(timeout_ms=0)] * 2
         assert woken[0]["fired_at"] >= timer.fire_at
         assert (await timer.status())["state"] == "ACKED"
@@ -63,29 +67,31 @@ def test_blocking_timer_lifecycle(blocking: Runstate) -> None:
     assert other.status()["state"] == "CANCELLED"
 
 
-def test_recurring_timer_returns_each_firing_once(blocking: Runstate) -> None:
-    timer = blocking.scopes.create().timers.create(every_seconds=1, missed="CATCH_UP")
+def test_recurring_timer_returns_each_firing_once(memory_server: Server, blocking: Runstate) -> None:
+    timer = blocking.scopes.create().timers.create(every_seconds=60, missed="CATCH_UP")
+    memory_server.advance(180)
     fired = [timer.wait()["fired_at"] for _ in range(3)]
     assert fired == sorted(set(fired))
-    assert timer.status()["everySeconds"] == 1
+    assert timer.status()["everySeconds"] == 60
     timer.cancel()
     cron = blocking.scopes.create().timers.create(cron="0 9 * * 1-5", time_zone="Europe/Berlin")
     assert cron.status()["timeZone"] == "Europe/Berlin"
 
 
-def test_the_end_of_the_run_ends_the_wait(shared_space: Space, blocking: Runstate) -> None:
+@pytest.mark.parametrize("error", [ScopeCancelledError, DeadlineExceededError])
+def test_the_end_of_the_run_ends_the_wait(memory_server: Server, shared_space: Space, error: type[Exception]) -> None:
     async def work(client: AsyncRunstate, run: ScopeHandle) -> None:
-        child = await run.child()
-        waiting = asyncio.ensure_future((await child.timers.create(after_seconds=1000)).wait(timeout_ms=60_000))
+        child = await run.child(deadline=datetime.fromisoformat((await run.status())["createdAt"]) + timedelta(hours=1))
+        waiting = asyncio.ensure_future((await child.timers.create(after_seconds=7200)).wait(timeout_ms=60_000))
         await asyncio.sleep(0.1)
-        await run.cancel()
-        with pytest.raises(ScopeCancelledError):
+        if error is ScopeCancelledError:
+            await run.cancel()
+        else:
+            memory_server.advance("61m")
+        with pytest.raises(error):
             await waiting
 
     in_a_run(shared_space, work)
-    run = blocking.scopes.create(deadline=datetime.now(UTC) + timedelta(seconds=1.5))
-    with pytest.raises(DeadlineExceededError):
-        run.timers.create(after_seconds=1000).wait(timeout_ms=60_000)
 
 
 def test_rejects_invalid_schedules(blocking: Runstate) -> None:

@@ -1,4 +1,4 @@
-"""Real server processes, driven by the official stdio client, on a cluster of three nodes."""
+"""Real server processes, driven by the official stdio client."""
 
 import asyncio
 import json
@@ -17,6 +17,7 @@ from mcp.client.stdio import stdio_client
 
 from ops.docgen import pages
 from tests.sdk.mcp.support import Caller, git, in_loop, repository, until
+from tests.sdk.support.settings import empty_space
 
 pytestmark = pytest.mark.slow
 
@@ -30,13 +31,15 @@ git diff --cached --name-only --no-renames -z |
 
 
 @pytest.fixture
-def project(shared_cluster, tmp_path, request):
+def project(tmp_path):
     """A repository with the file that `runstate up` writes, for a key with the default permissions."""
     root = repository(tmp_path / "project")
-    space = shared_cluster.space(request.node.name[:60], ("work", "resource_config", "read"))
     (root / ".runstate").mkdir()
-    (root / ".runstate/env").write_text("".join(f"{name}={value}\n" for name, value in space.environ().items()))
-    return root
+    with empty_space() as (space, _):
+        (root / ".runstate/env").write_text("".join(f"{name}={value}\n" for name, value in space.environ().items()))
+        for name in [name for name in os.environ if name.startswith("RUNSTATE_")]:
+            del os.environ[name]  # subprocesses must use the file
+        yield root
 
 
 @asynccontextmanager

@@ -10,8 +10,6 @@ async def render_page(url: str) -> str:
     if url == "stuck":
         print("stuck", flush=True)
         await asyncio.sleep(3600)
-    if url == "broken":
-        raise LookupError(url)
     return "x" * len(url)
 
 

@@ -6,6 +6,7 @@ import hashlib
 import os
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -24,6 +25,13 @@ from tests.sdk.support.settings import options
 def claim(space: Space, scope_id: str, key: str) -> dict[str, Any]:
     (found,) = space.do(space.cluster.nodes[0], "GET", f"/claims?scopeId={scope_id}&key={key}")["claims"]
     return dict(found)
+
+
+def until_renewed(lease: Any) -> None:
+    """Wait for the next background renewal."""
+    before = lease.expires_at
+    eventually(lambda: lease.is_lost or lease.expires_at != before, within_seconds=10, what="a renewal")
+    assert not lease.is_lost
 
 
 def burn(seconds: float) -> None:
@@ -50,26 +58,25 @@ def test_cpu_bound_work_keeps_its_claim_for_three_leases(shared_space: Space) ->
     asyncio.run(main())
 
 
-def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_cluster: Cluster) -> None:
+def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_space: Space) -> None:
     """In sync and async code, the lost signal is set while the cluster still lists the client as the owner."""
-    space = shared_cluster.space("cut off")
     told: list[dict[str, Any]] = []
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
         lease = run.claim("blocking").acquire(lease_seconds=4)
 
         def wait() -> None:
             assert lease.signal.wait(20)
-            told.append(claim(space, run.id, "blocking"))
+            told.append(claim(shared_space, run.id, "blocking"))
 
         async def main() -> None:
-            other = AsyncRunstate(**options(space, [proxy.url]))
+            other = AsyncRunstate(**options(shared_space, [proxy.url]))
             async with await other.scope(run.id).claim("async").acquire(lease_seconds=4):
                 proxy.freeze()
                 try:
                     await asyncio.sleep(30)
                 finally:
-                    told.append(claim(space, run.id, "async"))
+                    told.append(claim(shared_space, run.id, "async"))
 
         waiting = threading.Thread(target=wait)
         waiting.start()
@@ -82,9 +89,8 @@ def test_partitioned_client_reports_the_loss_before_the_lease_expires(shared_clu
             lease.raise_if_lost()
 
 
-def test_lease_survives_a_short_partition(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("silence")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+def test_lease_survives_a_short_partition(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
         with run.claim("k").acquire(lease_seconds=4) as lease:
             until, deadline = lease.expires_at, lease._lease.deadline
@@ -111,12 +117,11 @@ def test_leases_survive_a_paused_leader(crashable_cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("thousand")
-    with Proxy(shared_cluster.nodes[0].url) as proxy:
+def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
 
         async def main() -> None:
-            async with AsyncRunstate(**options(space, [proxy.url])) as client:
+            async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:
                 run = await client.scopes.create()
                 some = asyncio.Semaphore(32)
 
@@ -136,7 +141,9 @@ def test_a_thousand_leases_of_one_process_are_renewed_in_a_few_requests(shared_c
                 # Batch sizes depend on how quickly the leases were acquired. Without batching there would be 3000
                 # requests.
                 assert 12 <= batches + singles < 300
-                listed = space.do(shared_cluster.nodes[1], "GET", f"/claims?scopeId={run.id}&limit=1000")["claims"]
+                listed = shared_space.do(shared_space.cluster.nodes[0], "GET", f"/claims?scopeId={run.id}&limit=1000")[
+                    "claims"
+                ]
                 assert sum(row["state"] == "HELD" for row in listed) == 1000
                 await run.cancel()
                 await asyncio.wait_for(asyncio.gather(*[lease.signal.wait() for lease in leases]), 10)
@@ -155,7 +162,7 @@ def test_rejected_renewal_in_a_batch_loses_only_its_own_lease(shared_space: Spac
         assert ending.signal.wait(5)
         assert leases[1].signal.reason.code == "STALE_CLAIM"
         assert ending.signal.reason.code == "SCOPE_CANCELLED"
-        assert not leases[0].signal.wait(2.5)
+        until_renewed(leases[0])
         assert not leases[2].is_lost
 
 
@@ -165,7 +172,7 @@ def test_explicit_renewal_changes_the_lease_duration(shared_space: Space) -> Non
         with run.claim("k").acquire(lease_seconds=60) as lease:
             lease.renew(lease_seconds=2)
             assert lease._lease.deadline - clock.now() <= 2 * 0.95
-            assert not lease.signal.wait(4)
+            until_renewed(lease)
             lease.renew(lease_seconds=60)
             # A 2 s renewal may have been in flight, and may complete later.
             eventually(
@@ -180,10 +187,9 @@ def test_explicit_renewal_changes_the_lease_duration(shared_space: Space) -> Non
 
 
 @pytest.mark.slow
-def test_lease_survives_a_delayed_shorter_renewal(shared_cluster: Cluster) -> None:
+def test_lease_survives_a_delayed_shorter_renewal(shared_space: Space) -> None:
     """A 2 s renewal is still in flight when a one-minute renewal completes, and then shortens the lease."""
-    space = shared_cluster.space("late renewal")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
         lease = run.claim("k").acquire(lease_seconds=2)
         proxy.keep_back(lambda request: b'"leaseSeconds":2}' in request)
@@ -191,7 +197,7 @@ def test_lease_survives_a_delayed_shorter_renewal(shared_cluster: Cluster) -> No
         lease.renew(lease_seconds=60)
         proxy.resume()
         assert not lease.signal.wait(4)
-        assert claim(space, run.id, "k")["state"] == "HELD"
+        assert claim(shared_space, run.id, "k")["state"] == "HELD"
         lease.release()
 
 
@@ -215,49 +221,49 @@ def test_shortest_concurrent_renewal_sets_the_deadline(in_doubt: bool) -> None:
     assert answered(60, now + 3) == pytest.approx(9.5 if in_doubt else 57)
 
 
-def test_lease_survives_an_abandoned_shorter_renewal(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("short renewal")
-    with Proxy(shared_cluster.nodes[0].url) as proxy:
+def test_lease_survives_an_abandoned_shorter_renewal(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
 
         async def main() -> None:
-            async with AsyncRunstate(**options(space, [proxy.url])) as client:
+            async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:
                 run = await client.scopes.create()
                 lease = await run.claim("k").acquire(lease_seconds=60)
                 proxy.lose(lambda request: b'"leaseSeconds":2}' in request)
                 with pytest.raises(asyncio.TimeoutError):
                     await asyncio.wait_for(lease.renew(lease_seconds=2), 0.3)
-                assert not await lease.signal.wait(3)
+                for _ in range(2):  # the abandoned renewal may still arrive, so the interval stays short
+                    await asyncio.to_thread(until_renewed, lease)
 
         asyncio.run(main())
 
 
-def test_unrenewed_lease_is_reported_lost_at_expiry(shared_space: Space) -> None:
+def test_unrenewed_lease_is_reported_lost_at_expiry(
+    advance_client: Callable[[float], None], shared_space: Space
+) -> None:
     with Runstate(**options(shared_space)) as client:
         client.mailboxes.ensure("lapsing")
         run = client.scopes.create()
         run.mailbox("lapsing").send(1)
-        delivery = run.mailbox("lapsing").receive(lease_seconds=2)
+        delivery = run.mailbox("lapsing").receive(lease_seconds=60)
         assert delivery is not None
-        lease = run.claim("k").acquire(lease_seconds=2)
+        lease = run.claim("k").acquire(lease_seconds=60)
         lease.close()
+        advance_client(60)
         for held in (delivery, lease):
             assert held.signal.wait(10)
             with pytest.raises(LeaseLostError, match="was not renewed in time"):
                 held.raise_if_lost()
 
 
-def test_deadline_counts_from_the_first_attempt(shared_cluster: Cluster) -> None:
+@pytest.mark.usefixtures("short_backoff")
+def test_deadline_counts_from_the_first_attempt(shared_space: Space, advance_client: Callable[[float], None]) -> None:
     """The first request's response was lost, but the request was applied, so the lease runs from then."""
-    space = shared_cluster.space("first sent")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         run = client.scopes.create()
-        proxy.cut_replies(lambda request: b"/claims " in request, times=4)
-        begun = clock.now()
-        lease = run.claim("k").acquire(lease_seconds=10)
-        took = clock.now() - begun
-        assert proxy.cuts == 4
-        assert took > 0.5
-        assert lease._lease.deadline - begun < 10 * 0.95 + 0.2
+        proxy.cut_replies(lambda request: b"/claims " in request and not advance_client(30), times=2)
+        lease = run.claim("k").acquire(lease_seconds=600)
+        assert proxy.cuts == 2
+        assert lease._lease.deadline - clock.now() <= 600 * 0.95 - 60
         lease.release()
 
 
@@ -279,7 +285,7 @@ def test_a_forked_process_holds_nothing_and_its_parent_loses_nothing(shared_spac
         return True
 
     assert forked(child) == 0
-    assert not lease.signal.wait(4)
+    until_renewed(lease)
     assert claim(shared_space, run.id, "k")["state"] == "HELD"
     assert claim(shared_space, run.id, "childs")["state"] == "RELEASED"
     lease.release()
@@ -309,10 +315,9 @@ def test_forked_child_does_not_end_its_parents_delivery(shared_space: Space) -> 
         assert ticket.result()["state"] == "SUCCEEDED"
 
 
-def test_a_parent_that_forked_still_closes_its_connections(shared_cluster: Cluster) -> None:
+def test_a_parent_that_forked_still_closes_its_connections(shared_space: Space) -> None:
     """If the child kept them open, the server would not notice that the parent abandoned a call."""
-    space = shared_cluster.space("forks")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         client.scopes.create()
         reading, writing = os.pipe()
         thread = threading.Thread(target=forked, args=[lambda: os.read(reading, 1)])
@@ -329,11 +334,10 @@ def test_a_parent_that_forked_still_closes_its_connections(shared_cluster: Clust
 
 @pytest.mark.slow
 def test_garbage_collected_client_stops_renewing_and_disconnects(
-    shared_cluster: Cluster,
+    shared_space: Space,
 ) -> None:
-    space = shared_cluster.space("forgotten")
-    with Proxy(shared_cluster.nodes[0].url) as proxy:
-        client = Runstate(**options(space, [proxy.url]))
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
+        client = Runstate(**options(shared_space, [proxy.url]))
         run_id = client.scopes.create().id
         lease = client.scope(run_id).claim("k").acquire(lease_seconds=4)
         signal = lease.signal
@@ -346,7 +350,8 @@ def test_garbage_collected_client_stops_renewing_and_disconnects(
         eventually(lambda: proxy.open == 0, within_seconds=5, what="closed")
 
 
-def test_renewer_is_idle_without_leases(shared_space: Space) -> None:
+def test_renewer_is_idle_without_leases(monkeypatch: pytest.MonkeyPatch, shared_space: Space) -> None:
+    monkeypatch.setattr("runstate._session.lease_renewer.TICK_SECONDS", 0.05)
     with Runstate(**options(shared_space)) as client:
         run = client.scopes.create()
         for _ in range(20):

@@ -1,11 +1,31 @@
-"""Client settings and runs for tests."""
+"""Spaces, client settings and runs for tests."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
-from chaos.harness.cluster import Space
+from chaos.harness.cluster import Node, Space
 from runstate import AsyncRunstate
+from runstate.testing import Server, server
+
+
+def space_of(memory: Server, key: str | None = None) -> Space:
+    """Return the space of an in-memory server, which appears as a cluster of one node."""
+    node = Node("memory", memory.url, Path("unused.toml"))
+    return Space(SimpleNamespace(nodes=[node], urls=[node.url], programs=[]), memory.space_id, key or memory.api_key)
+
+
+@contextmanager
+def empty_space() -> Iterator[tuple[Space, Node]]:
+    """Yield the space of a new in-memory server, with the default permissions of an API key, and its node."""
+    with server() as memory:
+        admin = space_of(memory)
+        (node,) = admin.cluster.nodes
+        key = admin.do(node, "POST", "/keys", {"permissions": ["work", "resource_config", "read"]})["key"]
+        yield space_of(memory, key), node
 
 
 def options(space: Space, endpoints: Sequence[str] | None = None, **more: Any) -> dict[str, Any]:

@@ -6,12 +6,13 @@ from contextlib import contextmanager
 from typing import Any
 
 from runstate import Runstate
+from runstate.signals import Flag
 
 
 @contextmanager
-def serving(worker: Runstate, **options: Any) -> Iterator[threading.Event]:
-    """Serve the client's queues during the block. Setting the event, as the end of the block does, stops serving."""
-    stop, failures = threading.Event(), list[BaseException]()
+def serving(worker: Runstate, **options: Any) -> Iterator[Flag]:
+    """Serve the client's queues during the block. Setting the flag, as the end of the block does, stops serving."""
+    stop, failures = Flag(), list[BaseException]()
 
     def serve() -> None:
         try:

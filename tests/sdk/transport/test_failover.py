@@ -63,6 +63,7 @@ def test_calls_continue_after_the_loss_of_the_leader(crashable_cluster: Cluster,
         leader.program.resume()
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_lost_response_is_retried_and_applied_once(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("cut")
     node = shared_cluster.nodes[0]
@@ -93,6 +94,7 @@ def test_lost_response_is_retried_through_another_node(shared_cluster: Cluster) 
         assert scopes(space, first) == ["once"]
 
 
+@pytest.mark.usefixtures("short_backoff")
 def test_exhausted_retries_report_an_unknown_outcome_only_for_writes(shared_cluster: Cluster) -> None:
     space = shared_cluster.space("unknown")
     with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url], retries=1)) as client:

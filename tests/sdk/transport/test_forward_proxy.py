@@ -199,6 +199,7 @@ def test_a_rejection_does_not_hide_an_earlier_unknown_outcome(memory_server, sec
     assert (error.outcome_unknown, "HTTP 407" in error.message) == (True, True)
 
 
+@pytest.mark.usefixtures("short_backoff")
 @both_schemes
 def test_an_unreachable_proxy_is_not_mistaken_for_a_stopped_cluster(options, dead, capsys):
     error = failure(**options | {"proxy": f"http://ann:{PASSWORD}@127.0.0.1:{dead}"}, retries=4)

@@ -1,23 +1,24 @@
-"""Request encoding, retries and error responses, against real nodes."""
+"""Request encoding, retries and error responses."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
-from runstate import AsyncRunstate, ConflictError, Runstate, UnavailableError, ValidationError
+from runstate import ConflictError, Runstate, UnavailableError, ValidationError
 from runstate import TimeoutError as RunstateTimeoutError
 from runstate._runtime.loop import run_async, run_sync
 from runstate._transport.http import Response
-from runstate._transport.retrying import _error, drop_none, encode_json, quote_segment
+from runstate._transport.retrying import _error, _RetryLoop, drop_none, encode_json, quote_segment
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
 
-def test_retries_share_an_idempotency_key_and_calls_do_not(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("keys")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+@pytest.mark.usefixtures("short_backoff")
+def test_retries_share_an_idempotency_key_and_calls_do_not(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         proxy.cut_replies(lambda request: True, times=2)
         client.scopes.create()
         client.scopes.create()
@@ -33,14 +34,14 @@ def test_retries_share_an_idempotency_key_and_calls_do_not(shared_cluster: Clust
         assert not any(b"Idempotency-Key" in request for request in proxy.requests if request.startswith(b"GET"))
 
 
-def test_connections_are_reused(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("connections")
-    with Proxy(shared_cluster.nodes[0].url) as proxy, Runstate(**options(space, [proxy.url])) as client:
+def test_connections_are_reused(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy, Runstate(**options(shared_space, [proxy.url])) as client:
         for _ in range(20):
             client.scopes.create()
         assert proxy.open == 1
 
 
+@pytest.mark.slow
 def test_calls_survive_a_rolling_restart(crashable_cluster: Cluster) -> None:
     """Stop each node in turn, with calls at varying intervals, so that some use a connection as it closes."""
     space = crashable_cluster.space()
@@ -111,22 +112,13 @@ def test_a_closed_client_refuses_calls() -> None:
     client.close()
 
 
-def test_long_poll_outlasts_the_attempt_timeout(shared_space: Space) -> None:
-    """A wait longer than the timeout of an ordinary attempt is still one long poll."""
-
-    async def main(proxy: Proxy) -> None:
-        async with AsyncRunstate(**options(shared_space, [proxy.url])) as client:
-            run = await client.scopes.create()
-            held = await run.claim("k").acquire()
-            waiting = asyncio.ensure_future(run.claim("k").acquire(wait=True))
-            await asyncio.sleep(4)
-            sent = sum(b"waitMs" in request for request in proxy.requests)
-            await held.release()
-            async with await waiting as lease:
-                assert (lease.generation, sent) == (2, 1)
-
-    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
-        asyncio.run(main(proxy))
+def test_attempt_timeout_of_a_long_poll_includes_its_wait(shared_space: Space) -> None:
+    with Runstate(**options(shared_space)) as client:
+        claim = client.scopes.create().claim("k")
+        with patch.object(_RetryLoop, "_attempt", autospec=True, side_effect=_RetryLoop._attempt) as attempt:
+            lease = claim.acquire(wait=True, timeout_ms=20_000)
+        assert attempt.call_args_list[0].args[2] > 20
+        lease.release()
 
 
 def test_unencodable_values_are_rejected_before_sending() -> None:
@@ -152,11 +144,9 @@ def test_retry_after_ms_is_preferred_to_retry_after(headers: dict[str, str], sec
     assert _error(Response(429, headers, b"")).retry_after == seconds
 
 
-def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_cluster: Cluster) -> None:
-    space = shared_cluster.space("closing")
-    with Proxy(shared_cluster.nodes[0].url) as proxy:
-        client = Runstate(**options(space, [proxy.url], timeout=2))
-        client.scopes.create()
+def test_a_frozen_node_does_not_keep_a_client_from_closing(shared_space: Space) -> None:
+    with Proxy(shared_space.cluster.nodes[0].url) as proxy:
+        client = Runstate(**options(shared_space, [proxy.url], timeout=0.3))
         proxy.freeze()
         with pytest.raises(UnavailableError):
             client.scopes.create()

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, ConflictError, NotFoundError, Runstate, StoppedError, TimeoutError
 from runstate.testing import server
 from runstate.verbs import timing
 from tests.clients.program import ClientProgram
-from tests.sdk.support.settings import options
+from tests.sdk.support.settings import empty_space, options
 
 
 @pytest.fixture
@@ -26,9 +26,9 @@ def run(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def client(cluster_space: Space, run: str) -> Iterator[Runstate]:
+def client(shared_space: Space, run: str) -> Iterator[Runstate]:
     """A client in a new run."""
-    with Runstate(**options(cluster_space, run=run)) as made:
+    with Runstate(**options(shared_space, run=run)) as made:
         yield made
 
 
@@ -59,7 +59,7 @@ def arrived(client: Runstate, name: str) -> int:
 
 def test_named_sleep_uses_one_timer(client: Runstate) -> None:
     begun = time.monotonic()
-    timer = client.scope(client.run_id()).timers.create(after_seconds=2, name="nap")
+    timer = client.scope(client.run_id()).timers.create(after_seconds=1, name="nap")
     at_once(lambda: client.sleep("nap", "500s"), lambda: asyncio.run(client.asleep("nap", 500)))
     assert timer.fire_at is not None
     assert timer.wait(timeout_ms=0)["fired_at"] >= timer.fire_at
@@ -72,12 +72,12 @@ def test_named_sleep_uses_one_timer(client: Runstate) -> None:
 
 @pytest.mark.slow
 def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
-    shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
+    shared_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
     """This also holds alongside a released client, and if the process requests a different duration."""
-    first, second, third = shared_cluster.nodes
+    (node,) = shared_space.cluster.nodes
     arguments = ("nap", "8s")
-    with ClientProgram("ours", "sleep_once.py", cluster_space, first, tmp_path, *arguments, RUNSTATE_RUN=run) as dies:
+    with ClientProgram("ours", "sleep_once.py", shared_space, node, tmp_path, *arguments, RUNSTATE_RUN=run) as dies:
         dies.wait_for("sleeps")
         timers = client.scope(client.run_id()).timers
 
@@ -92,9 +92,9 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
     fires_at = timers.create(name="nap").fire_at
     assert fires_at is not None
     woke = []
-    for version, node in (("0.3.0", second), ("ours", third)):
+    for version in ("0.3.0", "ours"):
         again = ClientProgram(
-            version, "sleep_once.py", cluster_space, node, tmp_path, "nap", "1h", name=version, RUNSTATE_RUN=run
+            version, "sleep_once.py", shared_space, node, tmp_path, "nap", "1h", name=version, RUNSTATE_RUN=run
         )
         woke.append(again)
     for program in woke:
@@ -102,9 +102,9 @@ def test_a_process_that_is_restarted_sleeps_only_for_the_rest(
             assert 0 <= program.wait_for("woke", within_seconds=30) - fires_at.timestamp() < 8
 
 
-def test_the_end_of_the_run_wakes_the_sleepers(cluster_space: Space, client: Runstate, run: str) -> None:
-    with Runstate(**options(cluster_space, run=run)) as other:
-        ending = threading.Timer(0.5, other.stop)
+def test_the_end_of_the_run_wakes_the_sleepers(shared_space: Space, client: Runstate, run: str) -> None:
+    with Runstate(**options(shared_space, run=run)) as other:
+        ending = threading.Timer(0.2, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
             client.sleep("long", "1h")
@@ -158,16 +158,16 @@ def test_together_counts_each_thread_and_task(client: Runstate) -> None:
     client.together("all", 8)
 
 
-def test_together_counts_a_returning_worker_once(cluster_space: Space, client: Runstate, run: str) -> None:
+def test_together_counts_a_returning_worker_once(shared_space: Space, client: Runstate, run: str) -> None:
     for _ in range(3):
         with pytest.raises(TimeoutError):
             client.together("two", 2, timeout="100ms")
     assert arrived(client, "two") == 1
     # A worker that restarts under the same name counts once.
-    with Runstate(**options(cluster_space, run=run, worker=client.holder)) as again, pytest.raises(TimeoutError):
+    with Runstate(**options(shared_space, run=run, worker=client.holder)) as again, pytest.raises(TimeoutError):
         again.together("two", 2, timeout=0.1)
     assert arrived(client, "two") == 1
-    with Runstate(**options(cluster_space, run=run, worker="other")) as other:
+    with Runstate(**options(shared_space, run=run, worker="other")) as other:
         other.together("two", 2)
     client.together("two", 2)
 
@@ -205,11 +205,11 @@ def test_cancelled_arrivals_count_once(client: Runstate) -> None:
     assert at_once(*[lambda: client.together("two", 2, timeout="60s")] * 2) == [None, None]
 
 
-def test_together_rejects_a_zero_count_and_ends_with_its_run(cluster_space: Space, client: Runstate, run: str) -> None:
+def test_together_rejects_a_zero_count_and_ends_with_its_run(shared_space: Space, client: Runstate, run: str) -> None:
     with pytest.raises(ConfigError, match="count"):
         client.together("x", 0)
-    with Runstate(**options(cluster_space, run=run)) as other:
-        ending = threading.Timer(0.5, other.stop)
+    with Runstate(**options(shared_space, run=run)) as other:
+        ending = threading.Timer(0.2, other.stop)
         ending.start()
         with pytest.raises(StoppedError):
             client.together("never", 2)
@@ -218,14 +218,23 @@ def test_together_rejects_a_zero_count_and_ends_with_its_run(cluster_space: Spac
 
 @pytest.mark.slow
 def test_workers_with_the_released_client_meet_ours(
-    shared_cluster: Cluster, cluster_space: Space, client: Runstate, run: str, tmp_path: Path
+    shared_space: Space, client: Runstate, run: str, tmp_path: Path
 ) -> None:
     """They meet repeatedly until the run is stopped."""
+    (node,) = shared_space.cluster.nodes
     programs = [
         ClientProgram(
-            version, "together_rounds.py", cluster_space, node, tmp_path, "größe/1 %", 3, name=node.id, RUNSTATE_RUN=run
+            version,
+            "together_rounds.py",
+            shared_space,
+            node,
+            tmp_path,
+            "größe/1 %",
+            3,
+            name=str(number),
+            RUNSTATE_RUN=run,
         )
-        for version, node in zip(("0.3.0", "ours", "0.3.0"), shared_cluster.nodes, strict=True)
+        for number, version in enumerate(("0.3.0", "ours", "0.3.0"))
     ]
     try:
         eventually(
@@ -247,12 +256,13 @@ def test_workers_with_the_released_client_meet_ours(
 
 
 @pytest.mark.slow
-def test_together_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
-    node = shared_cluster.nodes[1]
+def test_together_program_matches_the_released_client(tmp_path: Path) -> None:
     seen = []
     for version in ("0.3.0", "ours"):
-        space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
-        with ClientProgram(version, "together_ends.py", space, node, tmp_path, name=version) as program:
+        with (
+            empty_space() as (space, node),
+            ClientProgram(version, "together_ends.py", space, node, tmp_path, name=version) as program,
+        ):
             seen.append(program.finish())
     assert seen[0] == seen[1]
 

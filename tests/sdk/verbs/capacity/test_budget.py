@@ -11,12 +11,13 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import BudgetExceededError, ConfigError, NotFoundError, Runstate, RunstateError, StoppedError
 from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
-from tests.sdk.support.settings import options
+from tests.sdk.support.proxy import Proxy
+from tests.sdk.support.settings import empty_space, options
 
 _names = count()
 
@@ -175,32 +176,30 @@ def test_work_whose_reservation_was_released_is_charged_late(shared_space: Space
 
 @pytest.mark.slow
 def test_reservation_of_a_killed_worker_is_unspent_and_has_a_deadline(
-    shared_cluster: Cluster, cluster_space: Space, name: str, tmp_path: Path
+    shared_space: Space, name: str, tmp_path: Path
 ) -> None:
     """Killed between the reserve and the settlement."""
     never = tmp_path / "never"
-    for node in shared_cluster.nodes:
-        with ClientProgram(
-            "ours", "budget_late.py", cluster_space, node, tmp_path, name, never, name=f"at {node.id}"
-        ) as program:
-            program.wait_for("runs")
-            program.program.kill()
-    assert sums(cluster_space, name) == (0, 60)
-    budget = row(cluster_space, node, "budgets", name)["id"]
-    left = cluster_space.do(node, "GET", f"/budgets/{budget}")["reservations"]
-    within = [datetime.fromisoformat(held["settleBy"]) - datetime.now(UTC) for held in left]
-    assert timedelta(minutes=50) < min(within) <= max(within) < timedelta(minutes=61)
+    (node,) = shared_space.cluster.nodes
+    with ClientProgram("ours", "budget_late.py", shared_space, node, tmp_path, name, never) as program:
+        program.wait_for("runs")
+        program.program.kill()
+    assert sums(shared_space, name) == (0, 20)
+    budget = row(shared_space, node, "budgets", name)["id"]
+    (held,) = shared_space.do(node, "GET", f"/budgets/{budget}")["reservations"]
+    assert timedelta(minutes=50) < datetime.fromisoformat(held["settleBy"]) - datetime.now(UTC) < timedelta(minutes=61)
 
 
 @pytest.mark.slow
-def test_budget_program_matches_the_released_client(shared_cluster: Cluster, tmp_path: Path) -> None:
-    node = shared_cluster.nodes[2]
+def test_budget_program_matches_the_released_client(tmp_path: Path) -> None:
     seen = []
     for version in ("0.3.0", "ours"):
-        space = shared_cluster.space(version, permissions=("work", "resource_config", "read"))
-        with ClientProgram(version, "budget_life.py", space, node, tmp_path, name=version) as program:
+        with (
+            empty_space() as (space, node),
+            ClientProgram(version, "budget_life.py", space, node, tmp_path, name=version) as program,
+        ):
             seen.append(program.finish())
-        assert sums(space, "größe/1 %") == (100, 0)
+            assert sums(space, "größe/1 %") == (100, 0)
     assert (seen[0].pop("unknown"), seen[1].pop("unknown")) == ("NOT_FOUND", "NotFoundError")
     assert seen[0] == seen[1]
 
@@ -248,16 +247,18 @@ def test_setup_checks_everything_before_it_sends_anything(shared_space: Space, c
 
 
 @pytest.mark.slow
-def test_call_that_ends_during_an_outage_is_charged_afterwards(crashable_cluster: Cluster, name: str) -> None:
-    space = crashable_cluster.space()
-    with Runstate(**options(space, timeout="2s")) as client:
+def test_call_that_ends_during_an_outage_is_charged_afterwards(shared_space: Space, name: str) -> None:
+    with (
+        Proxy(shared_space.cluster.nodes[0].url) as proxy,
+        Runstate(**options(shared_space, [proxy.url], run=name, retries=0)) as client,
+    ):
 
         @client.budget(name, reserve="0.30", cost=lambda _: "0.25", limit=5)
         def ask() -> str:
-            for node in crashable_cluster.nodes:
-                node.program.kill()
+            proxy.lose(lambda request: True)
             return "done"
 
         assert ask() == "done"
-        crashable_cluster.restart(crashable_cluster.nodes)
-        eventually(lambda: sums(space, name) == (25, 0), within_seconds=60, what="charged")
+        assert sums(shared_space, name) == (0, 30)
+        proxy.lose(None)
+        eventually(lambda: sums(shared_space, name) == (25, 0), within_seconds=60, what="charged")

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -21,6 +21,7 @@ from runstate import (
 )
 from runstate.testing import Server, server
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.sdk.support.workers import serving
 
 PRICED: dict[str, Any] = {"name": "llm", "reserve": 0.004, "cost": lambda _: 0.0004}
 BOTH_LEVELS = pytest.mark.parametrize("level", [1, FEATURE_LEVEL])
@@ -49,18 +50,6 @@ def spent(rs: Runstate, name: str = "llm") -> str:
     budget = rs.scopes.create().budget(name)
     eventually(lambda: budget.status()["reserved"] == "0.00", within_seconds=20, what="nothing is reserved")
     return budget.status()["spent"]
-
-
-@contextmanager
-def serving(rs: Runstate) -> Iterator[None]:
-    stop = threading.Event()
-    worker = threading.Thread(target=lambda: rs.serve(signal=stop), daemon=True)
-    worker.start()
-    try:
-        yield
-    finally:
-        stop.set()
-        worker.join(30)
 
 
 @pytest.mark.parametrize("kind", [float, str, Decimal])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from runstate import ConfigError, ConflictError, Runstate, StoppedError, TimeoutError, ValidationError
 from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
@@ -133,30 +133,31 @@ def test_cancelled_call_leaves_the_wait_queue(shared_space: Space, client: Runst
 
 @pytest.mark.slow
 def test_processes_with_this_client_and_a_released_one_share_a_limit(
-    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, quota: str
+    shared_space: Space, tmp_path: Path, quota: str
 ) -> None:
-    begun = cluster_space.do(shared_cluster.nodes[0], "GET", "/watch?waitSeconds=0")["nextCursor"]
-    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
-        for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
+    (node,) = shared_space.cluster.nodes
+    begun = shared_space.do(node, "GET", "/watch?waitSeconds=0")["nextCursor"]
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=quota) as crowd:
+        for version in ("ours", "ours", "0.3.0"):
             crowd.start(version, "quota_on_and_on.py", node, quota, 2, 10)
         crowd.more(lambda: crowd.count("called"), 20)
         crowd.terminate()
         told = crowd.count("called")
 
-    id_ = looked(cluster_space, quota)["id"]
+    id_ = looked(shared_space, quota)["id"]
     path = f"/watch?cursor={begun}&types=allowance.consumed&aggregate=allowance:{id_}&limit=1000&waitSeconds=0"
-    seconds = [event["createdAt"][:19] for event in cluster_space.do(shared_cluster.nodes[0], "GET", path)["events"]]
+    seconds = [event["createdAt"][:19] for event in shared_space.do(node, "GET", path)["events"]]
     assert len(seconds) == told
     assert max(seconds.count(second) for second in set(seconds)) <= 5
 
 
 @pytest.mark.slow
-def test_limit_programs_of_released_clients_run(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
-    node = shared_cluster.nodes[1]
+def test_limit_programs_of_released_clients_run(shared_space: Space, tmp_path: Path) -> None:
+    (node,) = shared_space.cluster.nodes
     many = (4, 10, "2s", 2)
-    with ClientProgram("ours", "quota_many.py", cluster_space, node, tmp_path, *many, RUNSTATE_RUN="many") as program:
+    with ClientProgram("ours", "quota_many.py", shared_space, node, tmp_path, *many, RUNSTATE_RUN="many") as program:
         assert program.finish()["made"] == list(range(4))
-    with ClientProgram("ours", "quota_ends.py", cluster_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
+    with ClientProgram("ours", "quota_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
         seen = program.finish()
     assert seen == {
         "waits": True,
@@ -168,7 +169,7 @@ def test_limit_programs_of_released_clients_run(shared_cluster: Cluster, cluster
         "timeout": "TimeoutError",
         "stopped": "ScopeCancelledError",
     }
-    until_waiting(cluster_space, "ends", 0)
+    until_waiting(shared_space, "ends", 0)
 
 
 def test_mode_is_declared_and_checked(each_level):

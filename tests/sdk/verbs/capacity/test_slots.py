@@ -23,6 +23,7 @@ from runstate import (
     TimeoutError,
     ValidationError,
 )
+from runstate.testing import Server
 from tests.clients.held_units import all_holds
 from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
@@ -154,12 +155,14 @@ def test_rejects_invalid_and_conflicting_slot_options(client: Runstate, pool: st
         pass
 
 
-def test_the_end_of_the_run_ends_waits_and_takes_the_slot(shared_space: Space, client: Runstate, pool: str) -> None:
+def test_the_end_of_the_run_ends_waits_and_takes_the_slot(
+    memory_server: Server, shared_space: Space, client: Runstate, pool: str
+) -> None:
     ends: list[type[BaseException]] = []
     client.pools.ensure(pool, capacity=1)
 
     async def hold() -> None:
-        async with client.slots(pool, lease="5s"):
+        async with client.slots(pool):
             await asyncio.sleep(60)
 
     def wait() -> None:
@@ -182,6 +185,7 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(shared_space: Space, c
         other.stop()
     waiting.join(10)
     assert ends
+    memory_server.advance(0)  # triggers a renewal
     holding.join(15)
     assert len(ends) == 2
     until_free(shared_space, pool)
@@ -228,7 +232,7 @@ def test_many_blocks_that_are_cancelled_at_once_leave_no_slot(shared_space: Spac
     until_free(shared_space, pool)
 
 
-def test_lost_slot_raises_lease_lost(shared_space: Space, client: Runstate, pool: str) -> None:
+def test_lost_slot_raises_lease_lost(memory_server: Server, shared_space: Space, client: Runstate, pool: str) -> None:
     """Another client releases the slot with its token."""
     node = shared_space.cluster.nodes[0]
 
@@ -236,8 +240,9 @@ def test_lost_slot_raises_lease_lost(shared_space: Space, client: Runstate, pool
         (hold,) = client._space.session.leases._renewing
         grant = looked(shared_space, pool)["grants"][0]["id"]
         shared_space.do(node, "POST", f"/grants/{grant}/release", {"token": hold.body["token"]})
+        memory_server.advance(0)  # triggers a renewal
 
-    @client.slots(pool, max=1, lease="5s")
+    @client.slots(pool, max=1)
     async def work() -> None:
         lose()
         await asyncio.sleep(60)
@@ -245,7 +250,7 @@ def test_lost_slot_raises_lease_lost(shared_space: Space, client: Runstate, pool
     with pytest.raises(LeaseLostError):
         asyncio.run(work())
 
-    @client.slots(pool, lease="5s")
+    @client.slots(pool)
     def plain() -> None:
         lose()
         context = client.context()
@@ -258,18 +263,19 @@ def test_lost_slot_raises_lease_lost(shared_space: Space, client: Runstate, pool
 
 @pytest.mark.slow
 def test_processes_with_this_client_and_released_ones_share_slots(
-    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, pool: str
+    shared_space: Space, tmp_path: Path, pool: str
 ) -> None:
-    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
-        for version, node in zip(("ours", "ours", "0.3.0"), shared_cluster.nodes, strict=True):
+    (node,) = shared_space.cluster.nodes
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=pool) as crowd:
+        for version in ("ours", "ours", "0.3.0"):
             crowd.start(version, "slots_on_and_on.py", node, pool, 2)
-        dying = crowd.start("ours", "slots_on_and_on.py", shared_cluster.nodes[0], pool, 2)
+        dying = crowd.start("ours", "slots_on_and_on.py", node, pool, 2)
         dying.wait_for("took")
         crowd.kill(dying)
         crowd.more(lambda: crowd.count("took"), 30)
         crowd.terminate()
     assert peak_units(all_holds(crowd.programs)) == 2
-    until_free(cluster_space, pool)
+    until_free(shared_space, pool)
 
 
 @pytest.mark.slow
@@ -289,11 +295,11 @@ def test_slots_and_limits_hold_through_the_loss_of_the_leader(
 
 
 @pytest.mark.slow
-def test_slot_programs_of_released_clients_run(shared_cluster: Cluster, cluster_space: Space, tmp_path: Path) -> None:
-    node = shared_cluster.nodes[1]
-    with ClientProgram("ours", "slots_many.py", cluster_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:
+def test_slot_programs_of_released_clients_run(shared_space: Space, tmp_path: Path) -> None:
+    (node,) = shared_space.cluster.nodes
+    with ClientProgram("ours", "slots_many.py", shared_space, node, tmp_path, 2, 4, 1, RUNSTATE_RUN="many") as program:
         assert program.finish()["done"] == 6
-    with ClientProgram("ours", "slots_ends.py", cluster_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
+    with ClientProgram("ours", "slots_ends.py", shared_space, node, tmp_path, RUNSTATE_RUN="ends") as program:
         seen = program.finish()
     assert seen == {
         "unknown": "NotFoundError",
@@ -306,4 +312,4 @@ def test_slot_programs_of_released_clients_run(shared_cluster: Cluster, cluster_
         "waits": True,
         "stopped": "ScopeCancelledError",
     }
-    until_free(cluster_space, "ends")
+    until_free(shared_space, "ends")

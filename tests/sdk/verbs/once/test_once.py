@@ -1,14 +1,15 @@
-"""Tests for `once` in sync and async code, within one process and across processes, against a real cluster."""
+"""Tests for `once` in sync and async code, within one process and across processes."""
 
 import asyncio
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 from chaos.harness.cluster import Space
+from chaos.harness.waiting import eventually
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, RunstateError, StoppedError
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -62,7 +63,9 @@ def test_executing_caller_gets_the_stored_form_of_the_result(client: Runstate, o
     assert results == [{"1": ["a", "b"]}] * 3
 
 
-def test_work_runs_once_after_an_outage_longer_than_its_lease(shared_space: Space, client: Runstate) -> None:
+def test_work_runs_once_after_an_outage_longer_than_its_lease(
+    advance_client: Callable[[float], None], shared_space: Space, client: Runstate
+) -> None:
     client.run_id()
     ran: list[int] = []
     with (
@@ -70,10 +73,16 @@ def test_work_runs_once_after_an_outage_longer_than_its_lease(shared_space: Spac
         Runstate(**options(shared_space, [proxy.url], run=client._space.session.config.run)) as cut_off,
     ):
         cut_off.run_id()
-        proxy.freeze()
-        back = threading.Timer(5.2, proxy.resume)
+        proxy.keep_back(lambda request: b"/once" in request)
+
+        def end_outage() -> None:
+            eventually(lambda: proxy.late, within_seconds=20, what="the request is delayed")
+            advance_client(60)
+            proxy.resume()
+
+        back = threading.Thread(target=end_outage)
         back.start()
-        assert cut_off.once(lambda: ran.append(1), name="work", lease="5s")() is None
+        assert cut_off.once(lambda: ran.append(1), name="work")() is None
         back.join()
     assert client.once(lambda: ran.append(2), name="work")() is None
     assert ran == [1]

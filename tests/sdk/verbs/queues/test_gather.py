@@ -14,6 +14,7 @@ from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, Runstate, StoppedError, TaskFailedError, TimeoutError
 from runstate._operations import long_poll
+from runstate.testing import Server
 from runstate.verbs.queues import gather_group
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -29,7 +30,7 @@ def name() -> str:
 
 
 @pytest.fixture
-def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
+def worker(memory_server: Server, shared_space: Space, request: pytest.FixtureRequest, name: str) -> Iterator[Runstate]:
     """A client that serves a queue in a new run.
 
     A job is {"number": …}. It fails if `bad` is set, and waits for the end of its run if `slow` is set.
@@ -43,12 +44,13 @@ def worker(shared_space: Space, request: pytest.FixtureRequest, name: str) -> It
             if job.get("slow"):
                 await asyncio.sleep(60)
             number: int = job["number"]
-            await asyncio.sleep(0.02 * (5 - number % 5))  # jobs finish out of order
+            await asyncio.sleep(0.005 * (5 - number % 5))  # jobs finish out of order
             return number
 
         with serving(made) as stop:
             yield made
             made.stop()  # this also ends the slow jobs
+            memory_server.advance(0)  # triggers the renewals at which their worker detects that
             stop.set()
 
 
@@ -214,7 +216,10 @@ def test_many_inputs_in_few_requests(shared_space: Space, worker: Runstate, name
         assert requests(need=300) < 500  # each of the 300 results is checked on arrival
 
 
-def test_gather_works_without_the_read_permission(shared_space: Space, worker: Runstate, name: str) -> None:
+def test_gather_works_without_the_read_permission(
+    monkeypatch: pytest.MonkeyPatch, shared_space: Space, worker: Runstate, name: str
+) -> None:
+    monkeypatch.setattr(gather_group, "POLL_INTERVAL_SECONDS", 0.05)
     assert worker.queue(name).gather(jobs(0)) == [0]  # the queue must exist, because the new key cannot create it
     made = shared_space.do(shared_space.cluster.nodes[0], "POST", "/keys", {"permissions": ["work"]})
     run = worker._space.session.config.run

@@ -1,4 +1,4 @@
-"""Tests for queues with sync and async handlers, within one process, against a real cluster."""
+"""Tests for queues with sync and async handlers, within one process."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import runstate
-from chaos.harness.cluster import Cluster, Space
+from chaos.harness.cluster import Space
 from chaos.harness.waiting import eventually
 from runstate import (
     AuthError,
@@ -28,6 +28,7 @@ from runstate import (
     TaskFailedError,
     TimeoutError,
 )
+from runstate.testing import Server
 from tests.clients.jobs import said
 from tests.clients.released import OURS
 from tests.clients.worker_group import WorkerGroup
@@ -198,7 +199,7 @@ def test_job_acquires_its_requirements_and_is_charged(shared_space: Space, worke
         assert work.gather([0.1, 0.7]) == [0.1, 0.7]
         third = work.send(0.2)
         with pytest.raises(TimeoutError):
-            third.result(1)  # the daily quota is used up
+            third.result(0.3)  # the daily quota is used up
     node = shared_space.cluster.nodes[0]
 
     def books() -> tuple[str, str]:
@@ -390,11 +391,11 @@ def test_first_cancellation_drains_and_second_returns_the_jobs(worker: Runstate,
 
 
 def test_stuck_thread_of_a_cancelled_job_does_not_block_shutdown(
-    shared_space: Space, worker: Runstate, name: str
+    memory_server: Server, shared_space: Space, worker: Runstate, name: str
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()
 
-    @worker.queue(name, lease="5s")
+    @worker.queue(name)
     def deaf(number: int) -> None:
         begun.set()
         may_end.wait(60)
@@ -405,21 +406,20 @@ def test_stuck_thread_of_a_cancelled_job_does_not_block_shutdown(
         shared_space.do(shared_space.cluster.nodes[0], "POST", f"/tasks/{job.id}/cancel", {"reason": "nobody wants it"})
         with pytest.raises(TaskFailedError, match="nobody wants it"):
             job.result(10)
+        memory_server.advance(0)  # triggers a renewal
     assert not may_end.is_set()
     may_end.set()
 
 
 @pytest.mark.slow
-def test_first_ctrl_c_drains_and_second_returns_the_jobs(
-    shared_cluster: Cluster, cluster_space: Space, tmp_path: Path, name: str
-) -> None:
-    first, second, third = shared_cluster.nodes
+def test_first_ctrl_c_drains_and_second_returns_the_jobs(shared_space: Space, tmp_path: Path, name: str) -> None:
+    (node,) = shared_space.cluster.nodes
     slow, interrupted = [str(tmp_path / "may end")], [str(tmp_path / "may end elsewhere")]
-    with WorkerGroup(cluster_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
         for kind in ("plain", "async"):
-            worker = crowd.start(OURS, "queue_serve.py", first, name, kind, json.dumps({"concurrency": 2}))
+            worker = crowd.start(OURS, "queue_serve.py", node, name, kind, json.dumps({"concurrency": 2}))
             jobs = [{"number": f"{kind} slow", "until": slow}, {"number": f"{kind} interrupted", "until": interrupted}]
-            producer = crowd.start(OURS, "queue_send.py", second, name, "send", json.dumps(jobs), "{}")
+            producer = crowd.start(OURS, "queue_send.py", node, name, "send", json.dumps(jobs), "{}")
             crowd.until(lambda worker=worker: len(said([worker], "began")) == 2)
             worker.program.send(signal.SIGINT)
             Path(slow[0]).touch()
@@ -428,7 +428,7 @@ def test_first_ctrl_c_drains_and_second_returns_the_jobs(
             worker.program.send(signal.SIGINT)
             assert worker.program.wait(10) == -signal.SIGINT
             Path(interrupted[0]).touch()
-            heir = crowd.start(OURS, "queue_serve.py", third, name, kind, "{}")
+            heir = crowd.start(OURS, "queue_serve.py", node, name, kind, "{}")
             # Well before the first worker's lease expires.
             results = [one["result"] for one in producer.finish(within_seconds=15)["outcomes"]]
             assert [(result["by"], result["attempt"]) for result in results] == [

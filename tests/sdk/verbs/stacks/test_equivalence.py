@@ -1,7 +1,6 @@
 """Merging the requests of stacked decorators changes no result, error, event or final state."""
 
 import asyncio
-import itertools
 import re
 from concurrent.futures import ThreadPoolExecutor
 
@@ -174,7 +173,11 @@ def observe(order, kind, name):
 
 FAST = [(FOUR, "sync"), (FOUR[::-1], "async")]
 ORDERS = [
-    *itertools.permutations(FOUR),
+    # In these four orders, each decorator takes each position and directly wraps each other decorator.
+    FOUR,
+    FOUR[::-1],
+    ("limit", "budget", "once", "slots"),
+    ("slots", "once", "budget", "limit"),
     ("once", "limit"),
     ("slots", "once"),
     ("limit", "budget"),

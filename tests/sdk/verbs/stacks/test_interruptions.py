@@ -153,7 +153,9 @@ def test_ctrl_c_between_two_decorators_releases_the_inner_ones(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_a_recursive_call_is_a_deadlock(kind):
+def test_a_recursive_call_is_a_deadlock(kind, monkeypatch):
+    monkeypatch.setattr("runstate._operations.deadlocks.waits.CHECK_SECONDS", (0.02, 0.05))
+    monkeypatch.setattr("runstate._operations.deadlocks.reports.REPORT_SECONDS", (0.02, 0.05))
     with world(("limit", "slots", "budget"), kind) as w:
         w.body = w.function
         with pytest.raises(runstate.DeadlockError):
