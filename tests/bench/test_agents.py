@@ -4,10 +4,13 @@ import asyncio
 import json
 import re
 from collections.abc import Iterator
+from contextlib import ExitStack, nullcontext
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.waiting import eventually
 from ops.bench.agents import part
 from ops.bench.agents.agent import RESULT, Agent, Shared, Timing
@@ -122,9 +125,20 @@ def test_recovery_begins_with_the_first_two_seconds_without_a_slow_call() -> Non
 def test_the_rate_rises_until_a_step_misses_and_then_the_leader_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(part, "P99_MS", 0)
     monkeypatch.setattr(part, "P99_MAX_MS", 0)
-    figures = part.measure(Bench(quick=True, control=lambda: 1.0))
+    monkeypatch.setattr(part, "QUICK", replace(part.QUICK, agents=6, failover_seconds=1))
+    with ExitStack() as stack:
+        clusters: list[LocalCluster] = []
+
+        def start_once(nodes: int, options: dict[str, str]) -> nullcontext[LocalCluster]:
+            """Use one cluster for both experiments, because starting it takes most of the time."""
+            if not clusters:
+                clusters.append(stack.enter_context(local_cluster(nodes, options=options)))
+            return nullcontext(clusters[0])
+
+        monkeypatch.setattr(part, "local_cluster", start_once)
+        figures = part.measure(Bench(quick=True, control=lambda: 1.0))
     values = {(figure.step, figure.label): figure.value for figure in figures}
-    assert {step for step, _ in values} <= {"", "Idle", "15 calls/s (30/min per agent)"}
-    assert values["", "Decorated calls with 30 agents, p99 within 0 ms"] == 0
+    assert {step for step, _ in values} <= {"", "Idle", "3 calls/s (30/min per agent)"}
+    assert values["", "Decorated calls with 6 agents, p99 within 0 ms"] == 0
     assert values["Idle", "Leader CPU"] > 0
     assert values["", "Leader kill: elections"] >= 1

@@ -10,8 +10,9 @@ from chaos.harness.builds import tree_environ
 
 pytestmark = pytest.mark.slow
 
-CHANGED = """
-import gc, sys
+# The bugs are injected one after another into one process, because importing the server takes most of the time.
+INJECT_ALL = """
+import sys
 import runstate_statemachine.machine, runstate_api.cli.node.serve
 from chaos.bugs import BUGS
 
@@ -20,18 +21,20 @@ def functions():
     places = modules + [v for m in modules for v in vars(m).values() if isinstance(v, type)]
     return {(id(place), name): value for place in places for name, value in vars(place).items() if callable(value)}
 
-before = functions()
-BUGS[sys.argv[1]]()
-after = functions()
-changed = [name for name in before if before[name] is not after[name]]
-added = after.keys() - before.keys()
-assert changed and not added, (changed, added)
+for bug, inject in BUGS.items():
+    before = functions()
+    inject()
+    after = functions()
+    changed = [name for name in before if before[name] is not after[name]]
+    added = after.keys() - before.keys()
+    assert changed and not added, (bug, changed, added)
+    print(bug)
 """
 
 
-@pytest.mark.parametrize("name", BUGS)
-def test_each_bug_patches_an_existing_function(name: str) -> None:
+def test_each_bug_patches_an_existing_function() -> None:
     ran = subprocess.run(
-        [sys.executable, "-c", CHANGED, name], env=tree_environ(), capture_output=True, text=True, check=False
+        [sys.executable, "-c", INJECT_ALL], env=tree_environ(), capture_output=True, text=True, check=False
     )
     assert ran.returncode == 0, ran.stderr
+    assert ran.stdout.split() == list(BUGS)

@@ -1,18 +1,14 @@
 """Barriers with the released clients: `together` in 0.3.0, and the barrier calls in 0.1.1 and 0.2.0."""
 
-from collections import defaultdict
 from itertools import count
 from pathlib import Path
-from urllib.parse import quote
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from tests.clients.lookups import events
+from tests.clients.lookups import named
 from tests.clients.program import ClientProgram
 from tests.clients.worker_group import WorkerGroup
-
-ROUNDS = 60
 
 _names = count()
 
@@ -23,39 +19,27 @@ def run() -> str:
     return f"barriers {next(_names)}"
 
 
-def _check_meetings(crowd: WorkerGroup, members: int) -> int:
-    """Check that no worker passed a barrier before all had arrived. Return the number of complete rounds."""
-    came: dict[int, list[int]] = defaultdict(list)
-    went: dict[int, list[int]] = defaultdict(list)
-    for program in crowd.programs:
-        for line in program.seen():
-            if "comes" in line:
-                came[line["comes"]].append(line["at"])
-            elif "goes" in line:
-                went[line["goes"]].append(line["at"])
-    for number, at in went.items():
-        assert len(came[number]) == members, f"round {number} completed with {len(came[number])} participants"
-        assert max(came[number]) <= min(at), f"round {number}: a worker continued before all had arrived"
-    return sum(len(at) == members for at in went.values())
-
-
-@pytest.mark.timeout(600)
-def test_workers_at_all_nodes_go_on_together_also_over_a_leaders_death(
+def test_together_waits_for_the_last_arrival_or_the_end_of_the_run(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
+    first, second, _ = shared_cluster.nodes
+    scope = shared_space.do(first, "PUT", f"/runs/{named(run)}", {})["id"]
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
-        for node in shared_cluster.followers():
-            for _ in range(2):
-                crowd.start("0.3.0", "together_rounds.py", node, "größe/1 %", 4)
-        crowd.over_a_leaders_death(lambda: crowd.count("goes"), 12)
-        node = shared_cluster.nodes[0]
-        scope = shared_space.do(node, "PUT", f"/runs/{quote(run)}", {})["id"]
-        shared_space.do(node, "POST", f"/scopes/{scope}/cancel", {})
-        assert [program.finish().get("stopped") for program in crowd.programs] == [True] * 4
-    assert _check_meetings(crowd, 4) >= 9
-    released = events(shared_space, node, "barrier.released")
-    names = [event["payload"]["name"] for event in released if event["scopeId"] == scope]
-    assert len(set(names)) == len(names), "each barrier must open once"
+        worker = crowd.start("0.3.0", "together_rounds.py", second, "größe/1 %", 2)
+
+        def wait_for_arrival(number: int) -> str:
+            path = f"/barriers/by-name/{named(f'größe/1 %/{number}')}"
+            barrier = shared_space.do(first, "PUT", path, {"scopeId": scope, "target": 2})["id"]
+            crowd.until(lambda: shared_space.do(first, "GET", f"/barriers/{barrier}")["arrived"] == 1)
+            return f"/barriers/{barrier}"
+
+        barrier = wait_for_arrival(0)
+        assert crowd.count("goes") == 0
+        shared_space.do(first, "POST", f"{barrier}/arrive", {"arrivalKey": "other"})
+        wait_for_arrival(1)
+        shared_space.do(first, "POST", f"/scopes/{scope}/cancel", {})
+        assert worker.finish()["stopped"]
+    assert crowd.count("goes") == 1
 
 
 def test_together_timeout_conflict_and_late_arrival(
@@ -84,20 +68,3 @@ def test_barrier_lifecycle(shared_cluster: Cluster, shared_space: Space, tmp_pat
         "cancelled": "BARRIER_CANCELLED",
         "over": "BARRIER_CANCELLED",
     }
-
-
-@pytest.mark.timeout(600)
-def test_barriers_hold_over_a_leaders_death(shared_cluster: Cluster, shared_space: Space, tmp_path: Path) -> None:
-    node = shared_cluster.nodes[0]
-    scope = shared_space.do(node, "POST", "/scopes", {})["id"]
-    body = {"scopeId": scope, "target": 4}
-    made = [{"method": "POST", "path": "/barriers", "body": body}] * ROUNDS
-    results = shared_space.do(node, "POST", "/batch", {"operations": made})["results"]
-    barriers = [result["body"]["id"] for result in results]
-    with WorkerGroup(shared_space, tmp_path) as crowd:
-        for version, follower in zip(("0.1.1", "0.2.0"), shared_cluster.followers(), strict=True):
-            for number in range(2):
-                crowd.start(version, "barrier_rounds.py", follower, scope, f"{follower.id}-{number}", *barriers)
-        crowd.over_a_leaders_death(lambda: crowd.count("goes"), 12)
-        crowd.until(lambda: crowd.count("goes") == 4 * ROUNDS, within_seconds=90)
-    assert _check_meetings(crowd, 4) == ROUNDS

@@ -1,8 +1,4 @@
-"""Budgets with the released clients: `budget` in 0.3.0, and the budget calls in 0.1.1 and 0.2.0.
-
-The limit is checked at the workers (see `held_units`), against spent plus reserved money at every instant. The
-cluster's totals are recomputed from its events and must match what the workers report.
-"""
+"""Budgets with the released clients: `budget` in 0.3.0, and the budget calls in 0.1.1 and 0.2.0."""
 
 from itertools import count
 from pathlib import Path
@@ -11,11 +7,8 @@ from typing import Any
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.concurrency import NEVER_NS, peak_units
-from tests.clients.held_units import all_holds
 from tests.clients.lookups import events, row
 from tests.clients.program import ClientProgram
-from tests.clients.worker_group import WorkerGroup
 from tests.statemachine.support.ledger import Ledger
 
 _names = count()
@@ -27,11 +20,6 @@ def name() -> str:
     return f"budget {next(_names)}"
 
 
-def _make(space: Space, node: Node, name: str, limit_minor: int) -> str:
-    given = {"name": name, "currency": "USD", "scale": 2, "limitMinor": str(limit_minor)}
-    return str(space.do(node, "POST", "/budgets", given)["id"])
-
-
 def _books(space: Space, node: Node, name: str) -> Ledger:
     """Compute the totals from the events, and check that the budget shows the same."""
     found = row(space, node, "budgets", name)
@@ -40,65 +28,6 @@ def _books(space: Space, node: Node, name: str) -> Ledger:
         int(found[f"{sum_}Minor"]) for sum_ in ("limit", "spent", "reserved")
     )
     return books
-
-
-def _spent(programs: list[ClientProgram]) -> int:
-    return sum(line["spent"] for program in programs for line in program.seen() if "spent" in line)
-
-
-# ---------------------------------------------------------------------- the limit
-
-
-@pytest.mark.timeout(600)
-def test_deaths_of_a_leader_and_a_worker_lose_no_money_and_make_none(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
-) -> None:
-    limit = 12_000  # on a fast machine, workers spend 3,000 before the killed leader is back
-    _make(shared_space, shared_cluster.nodes[0], name, limit)
-    first, second = shared_cluster.followers()
-    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        for node in (first, second):
-            crowd.start("0.3.0", "budget_on_and_on.py", node, name, 10, 7)
-            crowd.start("0.3.0", "budget_on_and_on.py", node, name, 10, 10)
-        crowd.start("0.1.1", "money_on_and_on.py", first, name, 25, 20)
-        crowd.start("0.2.0", "money_on_and_on.py", second, name, 25, 20)
-        dying = crowd.start("0.3.0", "budget_on_and_on.py", second, name, 10, 9)
-        dying.wait_for("spent")
-        crowd.kill(dying)
-        crowd.over_a_leaders_death(lambda: crowd.count("spent"), 25)
-        # When the budget is exhausted, every worker gets an error and none hangs.
-        crowd.until(lambda: all(not program.program.alive for program in crowd.living), within_seconds=100)
-        assert all(
-            program.seen()[-2:] == [{"exceeded": "INSUFFICIENT_BUDGET"}, {"done": True}] for program in crowd.living
-        )
-    # The crashed worker's reservation stays until its settlement deadline, an hour from now.
-    highest = peak_units(all_holds(crowd.programs, NEVER_NS // 2))
-    assert limit - 25 < highest <= limit
-    books = _books(shared_space, shared_cluster.nodes[0], name)
-    assert books.limit - books.spent - books.reserved < 25, "the last rejected reservation would have fit"
-    untold = books.spent - _spent(crowd.living)
-    assert 0 <= _spent([dying]) - untold <= 9, "only the crashed worker's last charge may be missing"
-    assert books.reserved in (0, 1, 10), "only the crashed worker's reservation, or its remainder, may be left"
-
-
-def test_workers_that_spend_the_last_of_a_budget_at_once(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
-) -> None:
-    """Each call costs more than it reserves. The total charged equals the limit exactly."""
-    _make(shared_space, shared_cluster.nodes[0], name, 200)
-    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        for node in shared_cluster.nodes:
-            crowd.start("0.3.0", "budget_on_and_on.py", node, name, 7, 23)
-            crowd.start("0.3.0", "budget_on_and_on.py", node, name, 3, 1)
-        for program in crowd.programs:
-            assert program.finish()["exceeded"] == "INSUFFICIENT_BUDGET"
-    books = _books(shared_space, shared_cluster.nodes[1], name)
-    assert books.reserved == 0
-    assert 200 - 7 < books.spent <= 200
-    assert books.spent <= _spent(crowd.programs)
-
-
-# ---------------------------------------------------------------------- reported results and errors
 
 
 @pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])

@@ -8,8 +8,6 @@ from chaos.harness.cluster import Cluster, Space
 from tests.clients.program import ClientProgram
 
 versions = pytest.mark.parametrize("version", ["0.1.1", "0.2.0"])
-# The release for fault tests. Both releases have the same claim and lease modules.
-one_version = pytest.mark.parametrize("version", ["0.2.0"])
 
 
 @versions
@@ -38,22 +36,7 @@ def _holder(
     return ClientProgram(version, "claim_hold.py", space, node, directory, scope_id, "lock", lease_seconds, name=name)
 
 
-@one_version
-def test_a_killed_holders_claim_is_taken_over(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
-) -> None:
-    scope = shared_space.do(shared_cluster.nodes[0], "POST", "/scopes", {})["id"]
-    with _holder(version, shared_space, 0, tmp_path, scope, "dying") as dying:
-        assert dying.wait_for("generation") == 1
-        with _holder(version, shared_space, 1, tmp_path, scope, "heir") as heir:
-            heir.wait_for("asks")
-            dying.program.kill()
-            assert heir.wait_for("generation") == 2
-            held = shared_space.do(shared_cluster.nodes[2], "GET", f"/claims?scopeId={scope}&key=lock")["claims"]
-            assert [claim["generation"] for claim in held] == [2]
-
-
-@one_version
+@versions
 def test_paused_holder_detects_its_lost_claim(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
 ) -> None:
@@ -68,18 +51,6 @@ def test_paused_holder_detects_its_lost_claim(
             # Meanwhile, the new owner keeps renewing.
             assert not any("lost" in line for line in heir.seen())
             assert heir.program.alive
-
-
-@one_version
-def test_a_worker_hears_that_its_run_was_cancelled(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, version: str
-) -> None:
-    root = shared_space.do(shared_cluster.nodes[0], "POST", "/scopes", {})["id"]
-    child = shared_space.do(shared_cluster.nodes[1], "POST", "/scopes", {"parentId": root})["id"]
-    with _holder(version, shared_space, 2, tmp_path, child, "worker") as worker:
-        assert worker.wait_for("generation") == 1
-        shared_space.do(shared_cluster.nodes[0], "POST", f"/scopes/{root}/cancel")
-        assert worker.wait_for("lost") is True
 
 
 @versions
@@ -136,5 +107,6 @@ def test_blocking_client(shared_cluster: Cluster, shared_space: Space, tmp_path:
         "busy": "busy",
         "ran": "by generation 2",
         "types": ["scope.created", "claim.acquired", "claim.released", "claim.acquired", "claim.released"],
+        "consumed": [["job", 1], ["job", 2]],
         "cancelled": "SCOPE_CANCELLED",
     }

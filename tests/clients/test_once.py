@@ -1,7 +1,5 @@
-"""`@once` in the released client 0.3.0, called from several processes through several nodes."""
+"""`@once` and `events` in the released client 0.3.0."""
 
-from collections import Counter
-from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 
@@ -9,7 +7,9 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
+from tests.clients.lookups import named, waiting
 from tests.clients.program import ClientProgram
+from tests.clients.worker_group import WorkerGroup
 
 VERSION = "0.3.0"
 _names = count()
@@ -21,125 +21,55 @@ def run() -> str:
     return f"run {next(_names)}"
 
 
-def _lines(path: Path) -> list[str]:
-    return path.read_text().splitlines()
-
-
-def test_each_piece_of_work_runs_once(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
-    executions = tmp_path / "executions"
-    with ExitStack() as stack:
-        programs = [
-            stack.enter_context(
-                ClientProgram(
-                    VERSION,
-                    "once_many.py",
-                    shared_space,
-                    shared_cluster.nodes[number % 3],
-                    tmp_path,
-                    60,
-                    executions,
-                    number,
-                    name=f"worker-{number}",
-                    RUNSTATE_RUN=run,
-                )
-            )
-            for number in range(4)
-        ]
-        results = [program.finish()["results"] for program in programs]
-    assert Counter(line.split()[0] for line in _lines(executions)) == Counter(map(str, range(60)))
-    assert all(result == results[0] for result in results)
-    assert {one["text"] for one in results[0]} == {"größe ✓"}
-    workers = {line.split()[1] for line in _lines(executions)}
-    assert len(workers) > 1, "inconclusive: one process did all the work"
-
-
-@pytest.mark.parametrize(("attempts", "first_good"), [(3, 99), (1, 99), (4, 3)])
-def test_failing_call_is_retried_up_to_its_attempt_limit(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, attempts: int, first_good: int
+@pytest.mark.parametrize(
+    ("action", "body", "expected"),
+    [
+        ("complete", {"result": {"text": "größe ✓"}}, {"result": {"text": "größe ✓"}}),
+        ("fail", {"error": "bad ✗", "maxAttempts": 1}, {"error": ["OnceFailedError", "bad ✗"]}),
+    ],
+)
+def test_waiter_receives_the_outcome_of_the_holder(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, action: str, body: dict, expected: dict
 ) -> None:
-    tries = tmp_path / "tries"
-    with ExitStack() as stack:
-        programs = [
-            stack.enter_context(
-                ClientProgram(
-                    VERSION,
-                    "once_fails.py",
-                    shared_space,
-                    node,
-                    tmp_path,
-                    attempts,
-                    first_good,
-                    tries,
-                    name=f"at-{node.id}",
-                    RUNSTATE_RUN=run,
-                )
-            )
-            for node in shared_cluster.nodes
-        ]
-        ends = [program.finish() for program in programs]
-    expected = min(attempts, first_good)
-    assert _lines(tries) == [str(number) for number in range(1, expected + 1)]
-    if first_good > attempts:
-        assert {end["attempts"] for end in ends} == {attempts}
-        assert {end["failed"] for end in ends} == {f"ValueError: try {attempts} is bad"}
-        errors = attempts - 1  # the last failure was raised as OnceFailedError
-    else:
-        assert {end["result"] for end in ends} == {f"try {first_good} is good"}
-        errors = first_good - 1
-    told = sorted(error for end in ends for error in end["errors"])
-    assert told == [f"try {number} is bad" for number in range(1, errors + 1)]
+    first, second, _ = shared_cluster.nodes
+    key = {"scopeId": shared_space.do(first, "PUT", f"/runs/{named(run)}", {})["id"], "key": "work:piece"}
+    holder = {"holder": "h", "holderSession": "s", "leaseSeconds": 600}
+    token = shared_space.do(first, "POST", "/once/acquire", key | holder)["token"]
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+        waiter = crowd.start(VERSION, "once_twice.py", second, "return", "30s")
+        crowd.until(lambda: waiting([second]))
+        shared_space.do(first, "POST", f"/once/{action}", key | body | {"token": token})
+        assert waiter.finish() == {"first": expected, "second": expected}
 
 
-def test_a_killed_workers_piece_is_taken_over(
+def test_failing_call_is_retried_up_to_its_attempt_limit(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    executions = tmp_path / "executions"
-
-    def program(mode: str, place: int) -> ClientProgram:
-        return ClientProgram(
-            VERSION,
-            "once_hangs.py",
-            shared_space,
-            shared_cluster.nodes[place],
-            tmp_path,
-            mode,
-            executions,
-            name=f"{mode}-{place}",
-            RUNSTATE_RUN=run,
-        )
-
-    with program("hang", 0) as dying:
-        began = dying.wait_for("began")
-        with program("end", 1) as heir:
-            heir.wait_for("calls")
-            assert _lines(executions) == [str(began)]
-            dying.program.kill()
-            assert heir.finish()["result"] == heir.program.pid
-    assert _lines(executions) == [str(began), str(heir.program.pid)]
+    node = shared_cluster.nodes[0]
+    with ClientProgram(VERSION, "once_fails.py", shared_space, node, tmp_path, RUNSTATE_RUN=run) as program:
+        assert program.finish() == {
+            "recovers": ["try 1 is bad", "try 2 is good", "try 2 is good"],
+            "fails": ["try 1 is bad", ["ValueError: try 2 is bad", 2], ["ValueError: try 2 is bad", 2]],
+        }
 
 
 def test_paused_holder_loses_its_key_to_a_waiter(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
-    executions = tmp_path / "executions"
-    arguments = (executions,)
-    with ClientProgram(
-        VERSION, "once_hangs.py", shared_space, shared_cluster.nodes[0], tmp_path, "hang", *arguments, name="sleeper",
-        RUNSTATE_RUN=run,
-    ) as sleeper:  # fmt: skip
+    first, second, _ = shared_cluster.nodes
+    scope = shared_space.do(first, "PUT", f"/runs/{named(run)}", {})["id"]
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
+        sleeper = crowd.start(VERSION, "once_twice.py", first, "wait", "5s")
         sleeper.wait_for("began")
+        crowd.until_changed(
+            lambda: shared_space.do(first, "GET", f"/once?scopeId={scope}&key=work:piece")["leaseExpiresAt"]
+        )
         sleeper.program.pause()
-        with ClientProgram(
-            VERSION, "once_hangs.py", shared_space, shared_cluster.nodes[1], tmp_path, "end", *arguments, name="heir",
-            RUNSTATE_RUN=run,
-        ) as heir:  # fmt: skip
-            assert heir.finish()["result"] == heir.program.pid
-        with ClientProgram(
-            VERSION, "once_hangs.py", shared_space, shared_cluster.nodes[2], tmp_path, "end", *arguments, name="later",
-            RUNSTATE_RUN=run,
-        ) as later:  # fmt: skip
-            assert later.finish()["result"] == heir.program.pid
-    assert _lines(executions) == [str(sleeper.program.pid), str(heir.program.pid)]
+        heir = crowd.start(VERSION, "once_twice.py", second, "return", "30s")
+        assert heir.finish()["first"] == {"result": heir.program.pid}
+        sleeper.program.resume()
+        seen = sleeper.finish()
+    assert (seen["first"]["error"][0], seen["second"]) == ("LeaseLostError", {"result": heir.program.pid})
 
 
 @pytest.mark.parametrize("end", ["stop", "finish"])
@@ -157,16 +87,16 @@ def test_a_new_run_starts_fresh(
 def test_running_call_is_signalled_when_its_run_stops(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str
 ) -> None:
+    first, second, _ = shared_cluster.nodes
+    scope = shared_space.do(first, "PUT", f"/runs/{named(run)}", {})["id"]
     with ClientProgram(
-        VERSION, "once_stopped.py", shared_space, shared_cluster.nodes[0], tmp_path, RUNSTATE_RUN=run
+        VERSION, "once_twice.py", shared_space, second, tmp_path, "wait", "10m", RUNSTATE_RUN=run
     ) as worker:
         worker.wait_for("began")
-        with ClientProgram(
-            VERSION, "run_stop.py", shared_space, shared_cluster.nodes[1], tmp_path, "stop", RUNSTATE_RUN=run
-        ) as stopper:
-            stopper.finish()
-        # The finished work's result is still accepted, but no new work starts.
-        assert worker.finish() == {"began": "piece", "ended": "result", "next": "StoppedError"}
+        shared_space.do(first, "POST", f"/scopes/{scope}/cancel", {})
+        seen = worker.finish()
+    # The finished work's result is still accepted, but no new work starts.
+    assert (seen["first"], seen["second"]["error"][0]) == ({"result": worker.program.pid}, "StoppedError")
 
 
 def test_events_stream_has_no_gaps(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:

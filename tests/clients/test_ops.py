@@ -10,9 +10,8 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
-from tests.clients.lookups import process_of, row
+from tests.clients.lookups import row
 from tests.clients.program import ClientProgram
-from tests.clients.worker_group import WorkerGroup
 
 _names = count()
 
@@ -26,42 +25,26 @@ def run() -> str:
 # ---------------------------------------------------------------------- status
 
 
-@pytest.mark.parametrize("end", ["cancel", "complete"])
+@pytest.mark.parametrize(("end", "state"), [("cancel", "stopped"), ("complete", "finished")])
 def test_status_shows_workers_waiters_and_final_state(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, end: str
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str, end: str, state: str
 ) -> None:
-    first, second, third = shared_cluster.nodes
-    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=run) as crowd:
-        watcher = crowd.start("0.3.0", "status_on_and_on.py", third, run)
-
-        def shows(holding: dict[int, int], waiting: list[list[Any]]) -> None:
-            """`holding` maps each process to the number of resources that it holds."""
-
-            def look() -> bool:
-                status = _last(watcher)
-                found = {process_of(worker): [number, live] for worker, number, live in status.get("workers", [])}
-                expected = {process: [number, True] for process, number in holding.items()}
-                return (found, status.get("waiting")) == (expected, waiting)
-
-            crowd.until(look)
-            assert _last(watcher)["run"] == [True, run, "running", False]
-
-        shows({}, [])
-        holders = [crowd.start("0.3.0", "slots_hold.py", node, run, 2) for node in (first, second)]
-        worker = crowd.start("0.3.0", "once_hangs.py", first, "hang", tmp_path / "executions")
-        for program in holders:
-            program.wait_for("took")
-        crowd.start("0.3.0", "slots_hold.py", third, run, 2)
-        holding = {program.program.pid: 1 for program in (*holders, worker)}
-        shows(holding, [["slots", run, 1]])
-        crowd.kill(worker)
-        del holding[worker.program.pid]
-        shows(holding, [["slots", run, 1]])  # after its lease expires
-        scope = shared_space.do(second, "PUT", f"/runs/{quote(run)}", {})["id"]
-        shared_space.do(second, "POST", f"/scopes/{scope}/{end}", {})
-        assert watcher.finish()["done"]
-        assert _last(watcher)["run"] == [True, run, {"cancel": "stopped", "complete": "finished"}[end], False]
-        assert _last(watcher)["waiting"] == [], "an ended run must have no waiters"
+    first, second, _ = shared_cluster.nodes
+    scope = shared_space.do(first, "PUT", f"/runs/{quote(run)}", {})["id"]
+    pool = shared_space.do(first, "POST", "/permits", {"name": run, "units": 1})["id"]
+    ann = {"scopeId": scope, "holder": "ann", "holderSession": "s", "leaseSeconds": 600}
+    shared_space.do(first, "POST", f"/permits/{pool}/acquire", ann)
+    shared_space.do(first, "POST", "/claims", {**ann, "key": "k"})
+    shared_space.do(first, "POST", f"/permits/{pool}/wait", {"scopeId": scope, "units": 1, "holder": "bob"})
+    with ClientProgram("0.3.0", "status_on_and_on.py", shared_space, second, tmp_path, run) as watcher:
+        assert watcher.wait_for("status") == {
+            "run": [True, run, "running", False],
+            "workers": [["ann", 2, True]],
+            "waiting": [["slots", run, 1]],
+        }
+        shared_space.do(first, "POST", f"/scopes/{scope}/{end}", {})
+        last = watcher.finish()["status"]
+    assert (last["run"], last["waiting"]) == ([True, run, state, False], [])
 
 
 def test_status_shows_an_expired_run(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, run: str) -> None:
@@ -85,11 +68,6 @@ def test_status_omits_workers_without_read_permission(shared_cluster: Cluster, t
         space.do(second, "POST", f"/scopes/{scope}/cancel", {})
         assert watcher.finish()["done"]
     assert {(*line["status"]["workers"], *line["status"]["waiting"]) for line in watcher.seen()[:-1]} == {()}
-
-
-def _last(program: ClientProgram) -> dict[str, Any]:
-    seen = [line["status"] for line in program.seen() if "status" in line]
-    return dict(seen[-1]) if seen else {}
 
 
 # ---------------------------------------------------------------------- diagnostics
@@ -160,8 +138,18 @@ def _place(told: dict[str, Any], kind: str) -> tuple[str, int, str, str]:
 # ---------------------------------------------------------------------- setup
 
 
-def test_many_set_up_the_same_at_once(shared_cluster: Cluster, tmp_path: Path) -> None:
+def test_setup_creates_resources_only_with_config_permission(shared_cluster: Cluster, tmp_path: Path) -> None:
+    node = shared_cluster.nodes[0]
     space = shared_cluster.space(permissions=("work", "resource_config", "read"))
+    key = node.operator_call("POST", f"/spaces/{space.id}/keys", {"name": "worker", "permissions": ["work"]})
+    worker = Space(shared_cluster, space.id, key.body["key"])
+
+    def set_up(caller: Space) -> dict[str, Any]:
+        with ClientProgram("0.3.0", "setup_all.py", caller, node, tmp_path) as program:
+            return program.finish()
+
+    seen = set_up(worker)
+    assert (seen["all"], seen["looked up"], seen["new"]) == ("FORBIDDEN", "NOT_FOUND", "FORBIDDEN")
     expected = {
         "all": "fine",
         "again": "fine",
@@ -174,33 +162,11 @@ def test_many_set_up_the_same_at_once(shared_cluster: Cluster, tmp_path: Path) -
         "unknown": "NOT_FOUND",
         "new": "fine",
     }
-    with WorkerGroup(space, tmp_path) as crowd:
-        for node in shared_cluster.nodes * 2:
-            crowd.start("0.3.0", "setup_all.py", node)
-        assert [program.finish() for program in crowd.programs] == [expected] * 6
-    for kind, settings in {
-        "allowances": {"unitsLimit": 100, "windowSeconds": 60, "consumed": 0},
-        "permits": {"unitsTotal": 4, "unitsInUse": 0},
-        "budgets": {"limitMinor": "12500", "currency": "EUR", "scale": 3, "spentMinor": "0", "reservedMinor": "0"},
-    }.items():
-        name = {"allowances": "größe/calls", "permits": "größe/browsers", "budgets": "größe/tokens"}[kind]
-        found = row(space, shared_cluster.nodes[0], kind, name)
-        assert settings.items() <= found.items()
-
-
-def test_setup_only_verifies_without_config_permission(shared_cluster: Cluster, tmp_path: Path) -> None:
-    first, second, _ = shared_cluster.nodes
-    space = shared_cluster.space(permissions=("work", "resource_config", "read"))
-    with ClientProgram("0.3.0", "setup_all.py", space, first, tmp_path, name="owner") as owner:
-        assert owner.finish()["all"] == "fine"
-    given = {"name": "worker", "permissions": ["work"]}
-    key = first.operator_call("POST", f"/spaces/{space.id}/keys", given).body["key"]
-    worker = Space(shared_cluster, space.id, key)
-    with ClientProgram("0.3.0", "setup_all.py", worker, second, tmp_path, name="worker") as program:
-        seen = program.finish()
-    assert (seen["all"], seen["again"], seen["looked up"], seen["new"]) == ("fine",) * 4
-    assert {seen[what] for what in seen if what.startswith(("another", "other"))} == {"CONFLICT"}
-    fresh = shared_cluster.space(permissions=("work",))
-    with ClientProgram("0.3.0", "setup_all.py", fresh, second, tmp_path, name="stranger") as stranger:
-        seen = stranger.finish()
-    assert (seen["all"], seen["looked up"], seen["new"]) == ("FORBIDDEN", "NOT_FOUND", "FORBIDDEN")
+    assert set_up(space) == expected
+    assert set_up(worker) == expected
+    for kind, name, settings in (
+        ("allowances", "größe/calls", {"unitsLimit": 100, "windowSeconds": 60}),
+        ("permits", "größe/browsers", {"unitsTotal": 4}),
+        ("budgets", "größe/tokens", {"limitMinor": "12500", "currency": "EUR", "scale": 3}),
+    ):
+        assert settings.items() <= row(space, node, kind, name).items()

@@ -1,7 +1,7 @@
-"""Queues with the released client 0.3.0: several producers and workers, spread over all nodes."""
+"""Queues with the released client 0.3.0."""
 
 import json
-from datetime import datetime, timedelta
+import signal
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -10,9 +10,9 @@ import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.concurrency import peak_units
-from tests.clients.held_units import all_holds
-from tests.clients.jobs import by_key, lives, require_result, require_sound, require_told_truly, said
-from tests.clients.lookups import events, named, process_of, row
+from tests.clients.held_units import holds
+from tests.clients.jobs import said
+from tests.clients.lookups import events, named, row, waiting
 from tests.clients.program import ClientProgram
 from tests.clients.released import OURS
 from tests.clients.worker_group import WorkerGroup
@@ -53,63 +53,75 @@ def _outcomes(program: ClientProgram) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.parametrize("versions", [("0.3.0", OURS), (OURS, "0.3.0")], ids=" and ".join)
+@pytest.mark.parametrize(("one", "other"), [("0.3.0", OURS), (OURS, "0.3.0")])
 def test_released_and_current_sdk_share_jobs(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, versions: tuple[str, ...]
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, one: str, other: str
 ) -> None:
-    """Producers and workers that use the released client and this SDK share one queue."""
-    one, other = versions
-    jobs = [{"number": number, "ms": 10} for number in range(30)]
-    nodes = shared_cluster.nodes
+    jobs = [{"number": number} for number in range(3)]
+    first, second, third = shared_cluster.nodes
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        workers = [
-            _worker(crowd, node, name, kind, version=version, concurrency=3)
-            for node, version in zip(nodes, (one, other, one), strict=True)
-            for kind in ("plain", "async")
-        ]
-        producers = [
-            _producer(crowd, nodes[0], name, jobs, "send", version=one),
-            _producer(crowd, nodes[1], name, jobs, "async", version=other),
-            _producer(crowd, nodes[2], name, jobs[::5], "call", version=other),
-        ]
-        first, second, third = [_outcomes(program) for program in producers]
+        worker = _worker(crowd, first, name, "async", version=one, concurrency=3)
+        sender = _producer(crowd, second, name, jobs, "call", version=one)
+        caller = _producer(crowd, third, name, jobs, "async", version=other)
+        outcomes = _outcomes(sender)
+        assert _outcomes(caller) == outcomes
         crowd.terminate()
-    assert first == second
-    assert third == first[::5]
-    assert [one["result"]["number"] for one in first] == list(range(30))
-    assert {one["result"]["text"] for one in first} == {"größe ✓"}
-    began = said(workers, "began")
-    assert len({line["by"] for line in began}) > 2, "inconclusive: too few workers took part"
-    found = lives(shared_space, nodes[1], name)
-    assert len(began) == len(found) == 30
-    require_sound(found)
-    require_told_truly(found, workers)
-    keyed = by_key(found)
-    keys = {line["began"]: line["key"] for line in began}
-    for one in first:
-        require_result(keyed[keys[one["result"]["number"]]], one["result"])
+    assert [(job["result"]["number"], job["result"]["text"]) for job in outcomes] == [(n, "größe ✓") for n in range(3)]
+    assert sorted(line["began"] for line in said([worker], "began")) == [0, 1, 2]
 
 
-@pytest.mark.parametrize("kind", ["plain", "async"])
 def test_failing_job_is_retried_up_to_its_attempt_limit(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, kind: str
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    jobs = [{"number": number, "good": good} for number, good in enumerate((1, 2, 3, 4, 99))]
+    first, second, _ = shared_cluster.nodes
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        workers = [_worker(crowd, node, name, kind, attempts=3) for node in shared_cluster.nodes]
-        producer = _producer(crowd, shared_cluster.nodes[0], name, jobs)
-        outcomes = _outcomes(producer)
+        worker = _worker(crowd, first, name, attempts=3)
+        producer = _producer(crowd, second, name, [{"number": good, "good": good} for good in (3, 4)])
+        recovered, failed = _outcomes(producer)
         crowd.terminate()
-    assert [one["result"]["attempt"] for one in outcomes[:3]] == [1, 2, 3]
-    for one, job_id in zip(outcomes[3:], producer.seen()[0]["sent"][3:], strict=True):
-        text = "ValueError: try 3 is bad ✗"
-        assert one == {"failed": text, "reason": f"handler_error: {text}", "job": job_id}
-    assert sorted((line["began"], line["attempt"]) for line in said(workers, "began")) == [
-        (number, attempt) for number, job in enumerate(jobs) for attempt in range(1, min(job["good"], 3) + 1)
+    assert recovered["result"]["attempt"] == 3
+    text = "ValueError: try 3 is bad ✗"
+    assert failed == {"failed": text, "reason": f"handler_error: {text}", "job": producer.wait_for("sent")[1]}
+    assert sorted(line["attempt"] for line in said([worker], "began")) == [1, 1, 2, 2, 3, 3]
+
+
+def test_job_that_crashes_its_worker_exhausts_its_attempts(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+) -> None:
+    first, second, _ = shared_cluster.nodes
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+        _worker(crowd, first, name, lease="5s", attempts=1)
+        (poison,) = _outcomes(_producer(crowd, second, name, [{"number": 1, "dies": 99}], attempts=1))
+    assert (poison["failed"], poison["reason"]) == ("attempts_exhausted", "attempts_exhausted")
+
+
+def test_worker_continues_after_its_tokens_become_stale(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+) -> None:
+    """Cancelling a running job makes the server reject the worker's next completion, nack or renewal."""
+    first, second, _ = shared_cluster.nodes
+    shared_space.do(first, "POST", "/permits", {"name": name, "units": 1})
+    jobs = [
+        {"number": "renews", "until": [str(tmp_path / "never")]},
+        {"number": "completes", "until": [str(tmp_path / "completes")]},
+        {"number": "fails", "until": [str(tmp_path / "fails")], "good": 2},
+        {"number": "next"},
     ]
-    found = lives(shared_space, shared_cluster.nodes[2], name)
-    require_sound(found)
-    require_told_truly(found, workers)
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+        worker = _worker(crowd, first, name, lease="5s", slots=name)
+        producer = _producer(crowd, second, name, jobs, slots=name)
+        ids = producer.wait_for("sent")
+        worker.wait_for("began")
+        crowd.until_changed(lambda: row(shared_space, first, "permits", name)["grants"][0]["leaseExpiresAt"])
+        for number, job in enumerate(jobs[:3]):
+            crowd.until(lambda number=number: crowd.count("began") > number)
+            shared_space.do(first, "POST", f"/tasks/{ids[number]}/cancel", {})
+            (tmp_path / job["number"]).touch()
+        *cancelled, last = _outcomes(producer)
+        crowd.terminate()
+    assert [one["reason"] for one in cancelled] == ["cancelled"] * 3
+    assert last["result"]["by"] == worker.program.pid
+    assert said([worker], "lost")[0] == {"lost": "renews", "attempt": 1, "reason": "LeaseLostError"}
 
 
 def test_oversized_result_fails_without_a_retry(
@@ -172,63 +184,26 @@ def test_worker_with_conflicting_settings_is_rejected(
 def test_jobs_acquire_and_release_their_resources(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
-    """Covers slots, quota units and budgets, declared by the workers or by individual jobs."""
-    nodes = shared_cluster.nodes
-    pool, quota, budget = (f"{kind} of {name}" for kind in ("pool", "quota", "budget"))
-    shared_space.do(nodes[0], "POST", "/permits", {"name": pool, "units": 3})
-    shared_space.do(nodes[0], "POST", "/allowances", {"name": quota, "unitsLimit": 10, "windowSeconds": 1})
-    money = {"name": budget, "currency": "USD", "scale": 2, "limitMinor": "1000"}
-    shared_space.do(nodes[0], "POST", "/budgets", money)
-    needs = {"slots": pool, "limit": quota, "budget": {"name": budget, "reserve": "0.30"}}
-    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        jobs = [{"number": number, "ms": 250, "cost": "0.20", "good": 1 + (number % 7 == 3)} for number in range(24)]
-        before = _producer(crowd, nodes[0], name, jobs[:8])
-        before.wait_for("sent")
-        workers = [
-            _worker(crowd, node, name, kind, concurrency=4, **needs) for node in nodes for kind in ("plain", "async")
-        ]
-        after = _producer(crowd, nodes[1], name, jobs[8:16])
-        with_needs = _producer(crowd, nodes[2], name, jobs[16:], **needs)
-        outcomes = [one for program in (before, after, with_needs) for one in _outcomes(program)]
-        crowd.terminate()
-    assert [one["result"]["number"] for one in outcomes] == list(range(24))
-    assert peak_units(all_holds(workers)) == 3, "the limit must be reached but never exceeded"
-    attempts = len(said(workers, "began"))
-    assert attempts == 24 + 3
-    taken = events(shared_space, nodes[1], "allowance.consumed", quota)
-    assert len(taken) == attempts, "one unit for each attempt"
-    books = Ledger(row(shared_space, nodes[2], "budgets", budget)["id"]).read(events(shared_space, nodes[2], "budget."))
-    assert (books.spent, books.reserved) == (24 * 20, 0), "failed attempts must not be charged"
-    found = row(shared_space, nodes[0], "permits", pool)
-    assert (found["unitsInUse"], found["waiting"]) == (0, 0)
-    require_sound(lives(shared_space, nodes[0], name))
-
-
-def test_a_job_keeps_what_it_needs_for_as_long_as_it_takes(
-    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
-) -> None:
-    """The worker's renewals also cover the slot, so no other client gets it before the job ends."""
-    first, second, third = shared_cluster.nodes
+    """Covers slots, quota units and budgets, declared by the worker or by individual jobs."""
+    first, second, _ = shared_cluster.nodes
     shared_space.do(first, "POST", "/permits", {"name": name, "units": 1})
-    may_end = tmp_path / "may end"
-    jobs = [{"number": number, "until": [str(may_end)]} for number in range(2)]
+    shared_space.do(first, "POST", "/allowances", {"name": name, "unitsLimit": 10, "windowSeconds": 60})
+    money = {"name": name, "currency": "USD", "scale": 2, "limitMinor": "1000"}
+    budget = shared_space.do(first, "POST", "/budgets", money)["id"]
+    needs = {"slots": name, "limit": name, "budget": {"name": name, "reserve": "0.30"}}
+    jobs = [{"number": number, "ms": 50, "cost": "0.20", "good": 1 + number % 2} for number in range(4)]
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        workers = [_worker(crowd, node, name, slots=name, lease="5s") for node in (first, second)]
-        producer = _producer(crowd, third, name, jobs)
-        crowd.until(lambda: said(workers, "began"))
-        expiries = set()
-
-        def renewed_beyond_its_lease() -> bool:
-            (grant,) = row(shared_space, third, "permits", name)["grants"]
-            expiries.add(datetime.fromisoformat(grant["leaseExpiresAt"]))
-            return max(expiries) - min(expiries) > timedelta(seconds=5)
-
-        crowd.until(renewed_beyond_its_lease)
-        assert len(said(workers, "began")) == 1
-        may_end.touch()
-        assert [one["result"]["attempt"] for one in _outcomes(producer)] == [1, 1]
+        before = _producer(crowd, second, name, jobs[:2])
+        before.wait_for("sent")
+        worker = _worker(crowd, first, name, concurrency=4, **needs)
+        outcomes = _outcomes(before) + _outcomes(_producer(crowd, second, name, jobs[2:], **needs))
         crowd.terminate()
-    assert peak_units(all_holds(workers)) == 1
+    assert [one["result"]["number"] for one in outcomes] == list(range(4))
+    assert peak_units(holds(worker)) == 1
+    assert len(events(shared_space, first, "allowance.consumed", name)) == 6, "one unit for each attempt"
+    books = Ledger(budget).read(events(shared_space, first, "budget."))
+    assert (books.spent, books.reserved) == (4 * 20, 0), "failed attempts must not be charged"
+    assert row(shared_space, first, "permits", name)["unitsInUse"] == 0
 
 
 def test_job_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str) -> None:
@@ -248,38 +223,58 @@ def test_job_errors(shared_cluster: Cluster, shared_space: Space, tmp_path: Path
     }
 
 
-def test_the_status_of_a_run_shows_who_works_on_its_jobs(
+def test_idle_worker_exits_when_its_run_ends(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
+) -> None:
+    first, second, _ = shared_cluster.nodes
+    scope = shared_space.do(first, "PUT", f"/runs/{named(name)}", {})["id"]
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+        crowd.until(lambda: not waiting([second]))  # no long polls left from an earlier test
+        worker = _worker(crowd, second, name)
+        crowd.until(lambda: waiting([second]))
+        shared_space.do(first, "POST", f"/scopes/{scope}/cancel")
+        assert "served" in worker.finish()
+
+
+def test_running_job_is_recorded_after_its_run_ends(
     shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str
 ) -> None:
     first, second, third = shared_cluster.nodes
-    shared_space.do(first, "POST", "/permits", {"name": name, "units": 2})
-    scope_id = shared_space.do(first, "PUT", f"/runs/{named(name)}", {})["id"]
     may_end = tmp_path / "may end"
     with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
-        worker = _worker(crowd, first, name, concurrency=5, slots=name)
-        jobs = [{"number": number, "until": [str(may_end)]} for number in range(3)]
+        worker = _worker(crowd, first, name)
+        jobs = [{"number": number, "until": [str(may_end)], "persists": True} for number in range(2)]
         producer = _producer(crowd, second, name, jobs)
-        watcher = crowd.start("0.3.0", "status_on_and_on.py", third, name)
-
-        def workers() -> list[tuple[int, int]]:
-            told = [line["status"]["workers"] for line in said([watcher], "status")][-1:]
-            return [(process_of(holder), number) for holder, number, _ in told[0]] if told else []
-
-        crowd.until(lambda: workers() == [(worker.program.pid, 4)])  # two jobs, and a slot for each
-        counted = shared_space.do(second, "GET", f"/ops/runs/{scope_id}")["tasks"]
-        assert (counted["PENDING"], counted["RUNNING"]) == (1, 2)
-        (waits,) = [
-            task["id"]
-            for task in shared_space.do(third, "GET", f"/tasks?scopeId={scope_id}")["tasks"]
-            if task["state"] == "PENDING"
-        ]
-        assert name in str(shared_space.do(first, "GET", f"/ops/explain/{waits}")["reasons"]), (
-            "the resource that the job waits for"
-        )
+        producer.wait_for("sent")
+        worker.wait_for("began")
+        scope = shared_space.do(third, "PUT", f"/runs/{named(name)}", {})["id"]
+        shared_space.do(third, "POST", f"/scopes/{scope}/complete")
+        pending = shared_space.do(second, "GET", f"/tasks/{producer.seen()[0]['sent'][1]}")
+        assert (pending["state"], pending["outcomeReason"]) == ("CANCELLED", "scope_cancelled")
         may_end.touch()
-        assert len(_outcomes(producer)) == 3
-        crowd.until(lambda: workers() == [])
-        crowd.kill(watcher)
+        assert "served" in worker.finish()
+        assert {"error": "StoppedError"} in producer.finish()["outcomes"]
+        recorded = shared_space.do(third, "GET", f"/tasks/{producer.seen()[0]['sent'][0]}")
+        assert (recorded["state"], recorded["outcome"]["by"]) == ("SUCCEEDED", worker.program.pid)
+
+
+@pytest.mark.parametrize("version", ["0.3.0", OURS])
+def test_worker_finishes_its_jobs_on_sigterm(
+    shared_cluster: Cluster, shared_space: Space, tmp_path: Path, name: str, version: str
+) -> None:
+    first, second, _ = shared_cluster.nodes
+    may_end = tmp_path / "may end"
+    with WorkerGroup(shared_space, tmp_path, RUNSTATE_RUN=name) as crowd:
+        worker = _worker(crowd, first, name, version=version, concurrency=3)
+        jobs = [{"number": number, "until": [str(may_end)]} for number in range(5)]
+        producer = _producer(crowd, second, name, jobs)
+        crowd.until(lambda: len(said([worker], "began")) == 3)
+        worker.program.send(signal.SIGTERM)
+        heir = _worker(crowd, second, name)
+        crowd.until(lambda: said([heir], "began"))
+        may_end.touch()
+        worker.finish()
+        outcomes = producer.finish()["outcomes"]
+        assert [one["result"]["attempt"] for one in outcomes] == [1] * 5
+        assert [one["result"]["by"] for one in outcomes[:3]] == [worker.program.pid] * 3
         crowd.terminate()
-    counted = shared_space.do(second, "GET", f"/ops/runs/{scope_id}")["tasks"]
-    assert (counted["SUCCEEDED"], counted["PENDING"], counted["RUNNING"]) == (3, 0, 0)

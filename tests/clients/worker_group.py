@@ -17,12 +17,11 @@ PROGRESS_SECONDS = 90.0
 class WorkerGroup:
     """The programs of one test. Leaving the `with` block stops those that are still running."""
 
-    def __init__(self, space: Space, directory: Path, mortal: int | None = None, **environ: str) -> None:
-        """`mortal` is the exit status of an expected crash. `environ` adds variables for all programs."""
+    def __init__(self, space: Space, directory: Path, **environ: str) -> None:
+        """`environ` adds variables for all programs."""
         self.programs: list[ClientProgram] = []
         self._space = space
         self._directory = directory
-        self._mortal = mortal
         self._environ = environ
         self._killed: list[ClientProgram] = []
         self._known: list[Node] = []
@@ -36,13 +35,8 @@ class WorkerGroup:
     ) -> None:
         self._stack.close()
 
-    def start(
-        self, version: str, script: str, node: Node, *arguments: object, survives: bool = True, **environ: str
-    ) -> ClientProgram:
-        """Start a program that uses only this node, with additional variables from `environ`.
-
-        `survives` says whether the node stays up during the test.
-        """
+    def start(self, version: str, script: str, node: Node, *arguments: object, **environ: str) -> ClientProgram:
+        """Start a program that uses only this node, with additional variables from `environ`."""
         name = f"{len(self.programs)}-{Path(script).stem}-at-{node.id}"
         program = ClientProgram(
             version,
@@ -55,19 +49,14 @@ class WorkerGroup:
             **self._environ,
             **environ,
         )
-        if survives:
-            self._known.append(node)
+        self._known.append(node)
         self.programs.append(self._stack.enter_context(program))
         return program
 
     @property
     def living(self) -> list[ClientProgram]:
-        """The programs that have neither been killed nor crashed as expected."""
-        return [
-            program
-            for program in self.programs
-            if program not in self._killed and (self._mortal is None or program.program.status != self._mortal)
-        ]
+        """The programs that have not been killed."""
+        return [program for program in self.programs if program not in self._killed]
 
     def kill(self, program: ClientProgram) -> None:
         """Kill a program with SIGKILL."""
@@ -99,6 +88,11 @@ class WorkerGroup:
         """Wait until a count has increased by the given amount."""
         wanted = measure() + number
         self.until(lambda: measure() >= wanted, within_seconds)
+
+    def until_changed(self, read: Callable[[], object]) -> None:
+        """Wait until a value differs from its current one, for example a lease's expiry after a renewal."""
+        before = read()
+        self.until(lambda: read() != before)
 
     def over_a_leaders_death(self, measure: Callable[[], int], number: int) -> None:
         """Check for progress before, during and after the crash of a leader that no program is configured with."""

@@ -1,4 +1,4 @@
-"""0.1.1, 0.2.0: use a run, a claim and its events through the blocking client."""
+"""0.1.1, 0.2.0: use a run, a claim, its events and a queue through the blocking client."""
 
 import json
 import sys
@@ -19,6 +19,19 @@ for event in client.watch(cursor=start, scope_id=scope.id, wait_seconds=5):
     if len(types) == 5:
         break
 seen["types"] = types
+client.mailboxes.ensure("blocking")
+box, stop, seen["consumed"] = scope.mailbox("blocking"), client.new_event(), []
+
+
+def handle(data: str, delivery: object) -> None:
+    seen["consumed"].append([data, delivery.attempt])
+    if delivery.attempt == 1:
+        raise ValueError("bad")
+    stop.set()
+
+
+box.send("job")
+box.consume(handle, concurrency=2, stop_event=stop)
 scope.cancel()
 try:
     other.scope(scope.id).claim("k").acquire()

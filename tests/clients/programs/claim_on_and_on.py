@@ -23,6 +23,7 @@ async def main() -> None:
             rounds += 1
             print(json.dumps({"rounds": rounds, "generation": lease.generation}))
             held.raise_if_lost()
+            await asyncio.sleep(0.05)
         await held.release()
     print(json.dumps({"done": rounds}))
 

@@ -74,6 +74,24 @@ async def in_order(a: AsyncRunstate, b: AsyncRunstate) -> None:
     seen["in order"] = numbers
 
 
+async def consume(a: AsyncRunstate, b: AsyncRunstate) -> None:
+    """Consume a task that fails once, until the run ends."""
+    await a.mailboxes.ensure("consumed")
+    scope, log = await a.scopes.create(), seen.setdefault("consumed", [])
+
+    async def handle(data: str, delivery: object) -> None:
+        log.append([data, delivery.attempt])
+        if delivery.attempt == 1:
+            raise ValueError("try 1 is bad")
+
+    box = b.scope(scope.id).mailbox("consumed")
+    consumer = asyncio.create_task(box.consume(handle, on_error=lambda error, _: log.append(str(error))))
+    ticket = await scope.mailbox("consumed").submit("task", key="k")
+    seen["consumed task"] = (await ticket.result())["state"]
+    await scope.cancel()
+    await consumer
+
+
 async def main() -> None:
     async with (
         AsyncRunstate(base_url=sys.argv[1], holder="a") as a,
@@ -81,6 +99,7 @@ async def main() -> None:
     ):
         await life(a, b)
         await in_order(a, b)
+        await consume(a, b)
     print(json.dumps(seen))
 
 

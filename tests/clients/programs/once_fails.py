@@ -1,32 +1,25 @@
-"""0.3.0: call work that fails before attempt FIRST_GOOD, until it succeeds or fails permanently."""
+"""0.3.0: call work that succeeds on its last attempt, and work that never does. Print the outcome of each call."""
 
 import json
-import os
-import sys
 
 import runstate
 
-attempts, first_good, path = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 
-
-@runstate.once(attempts=attempts)
-def work(name: str) -> str:
+@runstate.once(attempts=2)
+def work(first_good: int) -> str:
     attempt = runstate.context().attempt
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    os.write(file, f"{attempt}\n".encode())
-    os.close(file)
     if attempt < first_good:
         raise ValueError(f"try {attempt} is bad")
     return f"try {attempt} is good"
 
 
-errors = []
-while True:
+def outcome(first_good: int) -> object:
     try:
-        print(json.dumps({"result": work("piece"), "errors": errors}))
-        break
+        return work(first_good)
     except runstate.OnceFailedError as error:
-        print(json.dumps({"failed": str(error), "attempts": error.attempts, "errors": errors}))
-        break
+        return [str(error), error.attempts]
     except ValueError as error:
-        errors.append(str(error))
+        return str(error)
+
+
+print(json.dumps({"recovers": [outcome(2) for _ in range(3)], "fails": [outcome(99) for _ in range(3)]}))

@@ -1,29 +1,25 @@
-"""0.3.0: run new `once` keys until SIGTERM. Any error is fatal."""
+"""0.3.0: run new `once` keys, each of which waits for a job, until SIGTERM. Any error is fatal."""
 
 import json
-import os
 import signal
 import sys
 
 import runstate
 
-prefix, path = sys.argv[1], sys.argv[2]
-asked = []
-signal.signal(signal.SIGTERM, lambda *_: asked.append(True))
+queue = runstate.queue(sys.argv[1])
+asked_to_end = []
+signal.signal(signal.SIGTERM, lambda *_: asked_to_end.append(True))
 
 
 @runstate.once
-def work(piece: str) -> str:
-    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    os.write(file, f"{piece}\n".encode())
-    os.close(file)
-    return piece
+def work(number: int) -> int:
+    print(json.dumps({"executes": number}))
+    return queue({"number": number, "ms": 50})["number"]
 
 
 number = 0
-while not asked:
-    piece = f"{prefix}-{number}"
-    assert work(piece) == piece
-    assert work(piece) == piece
+while not asked_to_end:
+    assert work(number) == number
+    assert work(number) == number
+    print(json.dumps({"done": number}))
     number += 1
-print(json.dumps({"done": number}))

@@ -1,4 +1,7 @@
-"""0.3.0: gather jobs and print the results. `want` is JSON that gives the count, the filter and the timeout."""
+"""0.3.0: call `gather` for each pair of jobs and options, and print the sorted job numbers or the error of each call.
+
+The option `accept` lists the job numbers to accept.
+"""
 
 import asyncio
 import json
@@ -6,29 +9,26 @@ import sys
 
 import runstate
 
-name, jobs, want = sys.argv[1], json.loads(sys.argv[2]), json.loads(sys.argv[3])
+name, kind, calls = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
 queue = runstate.queue(name)
-options = {key: want[key] for key in ("need", "timeout") if key in want}
 
 
-def accepts(result: dict, job: dict) -> bool:
-    return result["number"] == job["number"] and result["number"] in want["accept"]
+def gather(jobs: list[dict], accept: list[int] | None = None, **options: object) -> object:
+    def accepts(result: dict, job: dict) -> bool:
+        return result["number"] == job["number"] and result["number"] in accept
+
+    async def accepts_later(result: dict, job: dict) -> bool:
+        return accepts(result, job)
+
+    if accept is not None:
+        options["accept"] = accepts if kind == "plain" else accepts_later
+    try:
+        found = queue.gather(jobs, **options) if kind == "plain" else asyncio.run(queue.agather(jobs, **options))
+    except runstate.TaskFailedError as error:
+        return error.reason
+    except runstate.RunstateError as error:
+        return type(error).__name__
+    return sorted(result["number"] for result in found)
 
 
-async def accepts_later(result: dict, job: dict) -> bool:
-    await asyncio.sleep(0.01)
-    return accepts(result, job)
-
-
-if "accept" in want:
-    options["accept"] = accepts if want.get("plain") else accepts_later
-try:
-    if want.get("plain"):
-        found = queue.gather(jobs, **options)
-    else:
-        found = asyncio.run(queue.agather(jobs, **options))
-    print(json.dumps({"gathered": [result["number"] for result in found]}))
-except runstate.TaskFailedError as error:
-    print(json.dumps({"failed": str(error), "reason": error.reason}))
-except runstate.RunstateError as error:
-    print(json.dumps({"error": type(error).__name__}))
+print(json.dumps({"outcomes": [gather(jobs, **options) for jobs, options in calls]}))

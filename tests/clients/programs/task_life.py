@@ -1,6 +1,7 @@
 """0.1.1, 0.2.0: exercise the task lifecycle with a producer and a worker on different nodes."""
 
 import asyncio
+import inspect
 import json
 import sys
 from datetime import UTC, datetime, timedelta
@@ -82,6 +83,25 @@ async def interrupted(run: object, worker: object) -> None:
     seen["recorded"] = await ticket.result()
 
 
+async def with_resources(run: object, worker: object) -> None:
+    """Admit two tasks that need the only slot of a pool and of a work limit. Client 0.2.0 long-polls."""
+    box = run.mailbox(BOX)
+    is_newer = "wait_ms" in inspect.signature(worker.admit).parameters
+    needs = {"pools": [{"name": "browser", "units": 1}], "quotas": [{"name": "search", "units": 1}]}
+    if is_newer:
+        needs["budgets"] = [{"name": "usd", "reserveMinor": "30"}]
+    for key in ("first", "second"):
+        ticket = await box.submit(key, key=key, requirements=needs, work_limit="pipeline")
+    work = await admitted(worker)
+    seen["resources"] = {kind: len(ids) for kind, ids in work.resources.items()}
+    seen["held back"] = await worker.admit(**({"wait_ms": 100} if is_newer else {}))
+    waiting = asyncio.create_task(admitted(worker, **({"wait_ms": 20_000} if is_newer else {})))
+    await work.delivery.complete()
+    work = await waiting
+    await work.delivery.complete()
+    seen["next"] = [work.delivery.data, (await ticket.await_admission())["state"]]
+
+
 async def shared(run: object, worker: object) -> None:
     """Exercise subscribers, keys and rejected calls."""
     box = run.mailbox(BOX)
@@ -112,8 +132,12 @@ async def main() -> None:
         await a.mailboxes.ensure(BOX)
         await a.mailboxes.ensure("other tasks")
         run = await a.scopes.create()
+        await a.pools.ensure("browser", capacity=1)
+        await a.quotas.ensure("search", units_per_window=10, window_seconds=60)
+        await a.budgets.ensure("usd", currency="USD", scale=2, limit="1.00")
+        await a.work_limits.ensure("pipeline", scope_id=run.id, max_outstanding=1)
         worker = b.scope(run.id).mailbox(BOX)
-        for part in (ends, interrupted, shared):
+        for part in (ends, interrupted, with_resources, shared):
             await part(run, worker)
     print(json.dumps(seen))
 
