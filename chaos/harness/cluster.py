@@ -31,7 +31,7 @@ class Node:
 
     command: Sequence[str] = ("-m", "runstate_api.cli")  # arguments of the Python interpreter
     tree: Path = ROOT  # the source tree to run; a change applies at the next start
-    by_fork = True  # use a fork server, unless `command`, `tree` or `supervised` is overridden
+    by_fork = True  # use a fork server, unless `command` or `tree` is overridden
     supervised = True  # pass --supervisor, which leaves some signals to the parent process
 
     def __init__(self, name: str, url: str, config_path: Path) -> None:
@@ -58,7 +58,7 @@ class Node:
     @property
     def fork_server(self) -> ForkServer | None:
         usual = (self.command, self.tree) == (Node.command, ROOT)
-        return fork_server_for(self.id) if self.by_fork and self.supervised and usual else None
+        return fork_server_for(self.id) if self.by_fork and usual else None
 
     def start(self) -> None:
         assert not self.alive, f"{self.id} is already running"

@@ -1,4 +1,4 @@
-"""Start nodes by forking a process that has already imported the server.
+"""Start nodes and commands by forking a process that has already imported their modules.
 
 This saves more than half a second of CPU per start, and the tests start hundreds of nodes. Each child runs `python -m
 MODULE …` with its own environment, working directory and log. Children die with the fork server, which dies with the
@@ -6,6 +6,8 @@ test process.
 
 Each cluster member has its own fork server. Children of one server share a hash seed, which would hide state that
 depends on hash order. Tests of process startup itself do not use a fork server.
+
+The fork server for commands imports only what every command does, so a command that lacks an import still fails.
 """
 
 import atexit
@@ -23,7 +25,7 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 from runpy import run_module
-from typing import IO
+from typing import IO, Literal
 
 from chaos.harness.builds import tree_environ
 
@@ -71,20 +73,20 @@ class ForkedProcess:
 class ForkServer:
     """A handle to a fork server process."""
 
-    def __init__(self, environ: Mapping[str, str]) -> None:
+    def __init__(self, role: Literal["nodes", "commands"]) -> None:
         self._socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with server_end:
-            command = [sys.executable, "-m", "chaos.harness.fork_server"]
+            command = [sys.executable, "-m", "chaos.harness.fork_server", role]
             self._process = subprocess.Popen(
                 [sys.executable, "-IS", str(_DIE_WITH_PARENT), str(os.getpid()), *command],
                 stdin=server_end.fileno(),
-                env=dict(environ),
+                env=tree_environ(),
             )
         self.pid = self._process.pid
         atexit.register(self._close)
 
     def spawn(
-        self, command: Sequence[str], log: IO[bytes], environ: Mapping[str, str], directory: Path
+        self, command: Sequence[str], out: IO[bytes], err: IO[bytes], environ: Mapping[str, str], directory: Path
     ) -> ForkedProcess:
         """Fork a child that runs `command`, which must have the form `python -m MODULE …`."""
         interpreter, option, *module_and_arguments = command
@@ -92,7 +94,7 @@ class ForkServer:
         exit_socket, status_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         asked = json.dumps([module_and_arguments, dict(environ), str(directory)]).encode()
         with status_end:
-            socket.send_fds(self._socket, [asked], [log.fileno(), status_end.fileno()])
+            socket.send_fds(self._socket, [asked], [out.fileno(), err.fileno(), status_end.fileno()])
         return ForkedProcess(int(self._socket.recv(16)), exit_socket)
 
     def _close(self) -> None:
@@ -103,12 +105,16 @@ class ForkServer:
 @cache
 def fork_server_for(member: str) -> ForkServer:
     """Return the fork server for this node ID, starting it on first use."""
-    return ForkServer(tree_environ())
+    return ForkServer("nodes")
 
 
-def main() -> int:
-    """Run the fork server: fork a child for each request, and report each child's exit status."""
-    from runstate_api.cli.node.parent_watch import die_with
+@cache
+def fork_server_for_commands() -> ForkServer:
+    """Return the fork server for `runstate` commands, starting it on first use."""
+    return ForkServer("commands")
+
+
+def _preload_node() -> None:
     from runstate_api.dispatch.operations import decoder_for
     from runstate_statemachine.core.declarations import OPERATIONS
 
@@ -117,7 +123,17 @@ def main() -> int:
     for declared in OPERATIONS.values():
         if declared.path:
             decoder_for(declared)
+
+
+def main(role: str) -> int:
+    """Run the fork server: fork a child for each request, and report each child's exit status."""
+    gc.disable()  # imports leave little garbage
+    from runstate_api.cli.node.parent_watch import die_with
+
+    if role == "nodes":
+        _preload_node()
     gc.freeze()
+    gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the tests stop their own processes
     asked, own_pid = socket.socket(fileno=0), os.getpid()
     children: dict[int, tuple[int, int]] = {}  # pidfd -> (pid, socket for its exit status)
@@ -131,26 +147,27 @@ def main() -> int:
                 os.close(ready)
                 os.close(status_end)
                 continue
-            request, descriptors, _, _ = socket.recv_fds(asked, _REQUEST_BYTES, 2)
+            request, descriptors, _, _ = socket.recv_fds(asked, _REQUEST_BYTES, 3)
             if not request:
                 return 0
-            log, status_end = descriptors
+            out, err, status_end = descriptors
             pid = os.fork()
             if not pid:
                 sys.argv, environ, directory = json.loads(request)
-                _set_up_child(log, environ, directory)
+                _set_up_child(out, err, environ, directory)
                 if die_with(own_pid):
                     run_module(sys.argv[0], run_name="__main__", alter_sys=True)
                 return 0
             asked.send(str(pid).encode())
-            os.close(log)
+            os.close(out)
+            os.close(err)
             children[os.pidfd_open(pid)] = (pid, status_end)
 
 
-def _set_up_child(log: int, environ: dict[str, str], directory: str) -> None:
+def _set_up_child(out: int, err: int, environ: dict[str, str], directory: str) -> None:
     """Set the child's file descriptors, environment and working directory, as exec would."""
     nothing = os.open(os.devnull, os.O_RDONLY)
-    for descriptor, place in ((nothing, 0), (log, 1), (log, 2)):
+    for descriptor, place in ((nothing, 0), (out, 1), (err, 2)):
         os.dup2(descriptor, place)
     os.closerange(3, os.sysconf("SC_OPEN_MAX"))
     os.environ.clear()
@@ -159,4 +176,4 @@ def _set_up_child(log: int, environ: dict[str, str], directory: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1]))

@@ -48,7 +48,7 @@ class Program:
         with log_path.open("ab") as log:
             if fork_server is not None:
                 self._process: ForkedProcess | subprocess.Popen[bytes] = fork_server.spawn(
-                    command, log, os.environ if environ is None else environ, directory or log_path.parent
+                    command, log, log, os.environ if environ is None else environ, directory or log_path.parent
                 )
                 return
             self._process = subprocess.Popen(

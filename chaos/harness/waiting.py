@@ -7,20 +7,22 @@ from typing import TypeVar
 T = TypeVar("T")
 
 POLL_SECONDS = 0.02
+SLOWEST_POLL_SECONDS = 0.2
 
 
 def eventually(condition: Callable[[], T], *, within_seconds: float, what: Callable[[], str] | str) -> T:
     """Poll until `condition` returns a true value, and return that value. Raises AssertionError on timeout.
 
     `what` describes the condition in the error. If it is a function, it is called on timeout and can report the last
-    state.
+    state. The interval grows to a tenth of the time waited, because most conditions send requests.
     """
-    deadline = time.monotonic() + within_seconds
+    began = time.monotonic()
     while True:
         result = condition()
         if result:
             return result
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - began
+        if waited > within_seconds:
             description = what if isinstance(what, str) else what()
             raise AssertionError(f"timed out after {within_seconds:g} s waiting for: {description}")
-        time.sleep(POLL_SECONDS)
+        time.sleep(min(max(POLL_SECONDS, waited / 10), SLOWEST_POLL_SECONDS))

@@ -25,7 +25,7 @@ class Load:
         space: Space,
         directory: Path,
         *,
-        processes: int = 3,
+        processes: int = 1,
         pause_ms: float = 5.0,
         idle_ms: float = 1000.0,
         seed: str = "1",

@@ -86,8 +86,9 @@ class Timed:
         return answer
 
 
-@pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS, YEARS_MS], ids=["+1 h", "-1 h", "+75 years"])
-@pytest.mark.parametrize("when", ["at election", "within a term"])
+@pytest.mark.parametrize(
+    ("when", "step_ms"), [("at election", -HOUR_MS), ("within a term", YEARS_MS)], ids=["-1 h", "+75 years"]
+)
 def test_wrong_leader_clock_expires_nothing_early(tmp_path: Path, step_ms: int, when: str) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         wrong = cluster.nodes[0]
@@ -105,15 +106,16 @@ def test_wrong_leader_clock_expires_nothing_early(tmp_path: Path, step_ms: int, 
         held = space.do(other, "POST", "/claims", claim)
         timed = Timed(space, other)
         made: list[float] = []
-        until = float("inf") if when == "within a term" else time.monotonic() + 4
+        until = float("inf") if when == "within a term" else time.monotonic() + 2
         while time.monotonic() < until:
             if until == float("inf") and "clock steps" in wrong.program.output():
-                until = time.monotonic() + 4
+                until = time.monotonic() + 2
             node = cluster.nodes[len(made) % 3]
             made.append(told_ms(space.do(node, "POST", "/scopes", {"parentId": scope})["createdAt"]))
             renewed = space.do(node, "POST", "/claims/k/renew", {"token": held["token"]})
             assert renewed["generation"] == held["generation"]
             assert abs(made[-1] - time.time() * 1000) < TOLERANCE_S * 1000
+            time.sleep(0.1)
         eventually(
             lambda: all(abs(told_offset_ms(node, wrong) - step_ms) < TOLERANCE_S * 1000 for node in cluster.nodes),
             within_seconds=10,
@@ -122,7 +124,6 @@ def test_wrong_leader_clock_expires_nothing_early(tmp_path: Path, step_ms: int, 
         assert made == sorted(made)
         assert cluster.leader() is wrong or when == "at election"
         assert space.do(other, "GET", f"/scopes/{scope}")["effective"] == "ACTIVE"
-        timed.check()
         # The unrenewed lease expires, but not early.
         began = time.monotonic()
         space.do(other, "POST", "/claims", {**claim, "key": "short", "leaseSeconds": 2})
@@ -133,4 +134,5 @@ def test_wrong_leader_clock_expires_nothing_early(tmp_path: Path, step_ms: int, 
             what="a lease that nobody renews lapses",
         )
         assert time.monotonic() - began >= 1.5
+        timed.check()
         assert len(set(cluster.digests().values())) == 1

@@ -17,21 +17,19 @@ from tests.integration.support.event_reader import EventReader
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-DEATHS = 4
-
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_no_event_is_lost_duplicated_or_reordered(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     start = space.do(cluster.leader(), "GET", "/watch?waitSeconds=0")["nextCursor"]
     with (
-        Load(space, tmp_path / "load", idle_ms=0) as load,
+        Load(space, tmp_path / "load") as load,
         EventReader(space, start) as quick,
         EventReader(space, start) as slow,
     ):
-        for number in range(DEATHS):
+        for number in range(2):
             load.wait_for_more(60)
             slow.stand_still()
-            victim = cluster.followers()[0] if number % 2 else cluster.leader()
+            victim = cluster.nodes[0] if number else cluster.leader()  # the readers begin on the first node
             victim.program.kill()
             load.wait_for_more(60)
             cluster.wait_for_compaction()

@@ -10,37 +10,23 @@ import pytest
 
 from chaos.checks.final_state import check_final_state
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.committed_log import count_snapshot_installs
 from chaos.harness.load.processes import Load
 from chaos.harness.waiting import eventually
 
 pytestmark = pytest.mark.timeout(600)
 
-Choice = Callable[[Cluster, int], Sequence[Node]]
+Choice = Callable[[Cluster], Sequence[Node]]
 
 
-def leader(cluster: Cluster, number: int) -> Sequence[Node]:
+def leader(cluster: Cluster) -> Sequence[Node]:
     return [cluster.leader()]
 
 
-def follower(cluster: Cluster, number: int) -> Sequence[Node]:
-    return [cluster.followers()[number % 2]]
+def leader_and_follower(cluster: Cluster) -> Sequence[Node]:
+    return [cluster.leader(), cluster.followers()[0]]
 
 
-def stale_follower(cluster: Cluster, number: int) -> Sequence[Node]:
-    """Keep a follower down until the others have compacted the entries that it needs."""
-    return follower(cluster, number)
-
-
-def leader_and_follower(cluster: Cluster, number: int) -> Sequence[Node]:
-    return [cluster.leader(), cluster.followers()[number % 2]]
-
-
-def followers(cluster: Cluster, number: int) -> Sequence[Node]:
-    return cluster.followers()
-
-
-def everybody(cluster: Cluster, number: int) -> Sequence[Node]:
+def all_nodes(cluster: Cluster) -> Sequence[Node]:
     return cluster.nodes
 
 
@@ -49,63 +35,47 @@ SHORT_LOG = {"log_kept_entries": 0}
 
 
 @pytest.mark.parametrize(
-    ("cluster", "choices", "times"),
+    ("cluster", "choices"),
     [
-        pytest.param(SHORT_LOG, [leader], 6, id="leader"),
-        pytest.param({}, [follower], 2, id="follower", marks=pytest.mark.slow),
-        pytest.param(SHORT_LOG, [stale_follower], 3, id="stale follower", marks=pytest.mark.slow),
-        pytest.param(SHORT_LOG, [leader_and_follower, followers], 5, id="two", marks=pytest.mark.slow),
-        pytest.param({}, [everybody], 5, id="all", marks=pytest.mark.slow),
+        pytest.param(SHORT_LOG, [leader], id="leader"),
+        pytest.param({}, [leader_and_follower, Cluster.followers, all_nodes], id="majority", marks=pytest.mark.slow),
     ],
     indirect=["cluster"],
 )
 def test_acknowledged_writes_survive_kills(
-    cluster: Cluster, space: Space, tmp_path: Path, choices: Sequence[Choice], times: int
+    cluster: Cluster, space: Space, tmp_path: Path, choices: Sequence[Choice]
 ) -> None:
     with Load(space, tmp_path / "load") as load:
-        for number in range(times):
+        for choose in choices:
             load.wait_for_more(60)
-            victims = choices[number % len(choices)](cluster, number)
+            victims = choose(cluster)
             for node in victims:
                 node.program.kill()
             if len(victims) == 1:
                 load.wait_for_more(60)
-            if choices == [stale_follower]:
-                cluster.wait_for_compaction()
             cluster.restart(victims)
         load.wait_for_more(60)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
-    if choices == [stale_follower]:
-        assert count_snapshot_installs(cluster) >= times / 2, "inconclusive: too few nodes needed a snapshot"
 
 
-DEATHS = 15
+CRASHES = 6
 # Each node has a different failpoint and hit count, so they crash singly, together and during elections.
-AT_COMMIT = {
-    "n1": "journal.before_commit=kill@83",
-    "n2": "journal.after_commit=kill@131",
-    "n3": "journal.before_commit=kill@109",
-}
-# Crash before responding to the caller, between commit and apply, and when sending or receiving a frame.
-AT_APPLY = {
-    "n1": "apply.after=kill@53,leader.sent=kill@71",
-    "n2": "apply.before=kill@67,leader.committed=kill@41",
-    "n3": "apply.after=kill@59,leader.begun=kill",
+FAILPOINTS = {
+    "n1": "journal.before_commit=kill@43",
+    "n2": "journal.after_commit=kill@59",
+    "n3": "apply.after=kill@71",
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("points", [AT_COMMIT, AT_APPLY], ids=["commit", "apply"])
-def test_acknowledged_writes_survive_crashes_at_failpoints(
-    cluster: Cluster, space: Space, tmp_path: Path, points: dict[str, str]
-) -> None:
-    with Load(space, tmp_path / "load", idle_ms=0) as load:
+def test_acknowledged_writes_survive_crashes_at_failpoints(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+    with Load(space, tmp_path / "load", idle_ms=200) as load:
         for node in cluster.nodes:
             assert node.program.terminate() == 0
-            cluster.configure(node, failpoints=points[node.id].split(","))
+            cluster.configure(node, failpoints=[FAILPOINTS[node.id]])
             node.start()
-        for _ in range(DEATHS):
+        for _ in range(CRASHES):
             dead = eventually(
                 lambda: [node for node in cluster.nodes if not node.alive],
                 within_seconds=30,

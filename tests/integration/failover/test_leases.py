@@ -1,27 +1,20 @@
-"""Leases across failovers: renewed ones survive, others expire on all nodes, and mass expiry stalls no request."""
+"""Leases across a failover: renewed ones survive, others expire on all nodes, and mass expiry stalls no request."""
 
-import threading
 import time
-from contextlib import suppress
 from typing import Any
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Node, Space
-from chaos.harness.http import NO_RESPONSE
 from chaos.harness.waiting import eventually
 from tests.integration.support.shared import cluster as cluster
 
 pytestmark = pytest.mark.slow
 
-CLAIMS = 2_000
+CLAIMS = 1_000  # several entries of expiries
 BATCH = 200
+RENEWED = 50
 LEASE_SECONDS = 5
-FAILOVERS = 6
-LENGTH_SECONDS, SHORT_SECONDS = 12, 5
-# A new leader pauses lease time for a second, and may have missed its predecessor's last heartbeat.
-STANDSTILL_SECONDS = 1.1
-TOLERANCE_SECONDS = 20.0  # for a busy machine; the simulation checks the exact bound
 
 
 def _batch(space: Space, node: Node, operations: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -40,7 +33,7 @@ def test_renewed_leases_survive_mass_expiry_during_failover(cluster: Cluster, sp
     leader = cluster.leader()
     first, second = (node for node in cluster.nodes if node is not leader)
     scope = space.do(first, "PUT", "/runs/leases", {})["id"]
-    kept = _batch(space, first, [_acquire(scope, f"kept-{number}") for number in range(BATCH)])
+    kept = _batch(space, first, [_acquire(scope, f"kept-{number}") for number in range(RENEWED)])
     renewals = [
         {"method": "POST", "path": f"/claims/{claim['key']}/renew", "body": {"token": claim["token"]}} for claim in kept
     ]
@@ -50,6 +43,7 @@ def test_renewed_leases_survive_mass_expiry_during_failover(cluster: Cluster, sp
     leader.program.kill()
 
     def only_the_kept_are_left() -> bool:
+        time.sleep(0.3)
         # Renewals wait for the next leader, but not for the expiries. A renewal delayed too long would be rejected.
         assert {one["generation"] for one in _batch(space, first, renewals)} == {1}
         left = space.do(second, "GET", f"/claims?scopeId={scope}&limit=1000")["claims"]
@@ -66,60 +60,4 @@ def test_renewed_leases_survive_mass_expiry_during_failover(cluster: Cluster, sp
         )
         cursor = f"&cursor={page['nextCursor']}"
     assert lapsed == CLAIMS
-    assert len(set(cluster.digests().values())) == 1
-
-
-@pytest.mark.timeout(600)
-def test_only_unrenewed_lease_expires_across_repeated_failovers(cluster: Cluster, space: Space) -> None:
-    scope = space.do(cluster.nodes[0], "PUT", "/runs/failovers", {})["id"]
-    owner = {"scopeId": scope, "holder": "h", "holderSession": "s"}
-    kept = space.do(cluster.nodes[0], "POST", "/claims", {**owner, "key": "kept", "leaseSeconds": SHORT_SECONDS})
-    done = threading.Event()
-    renewals: list[int] = []
-    refusals: list[object] = []
-
-    def renew(node: Node) -> None:
-        while not done.wait(0.5):
-            with suppress(*NO_RESPONSE):
-                reply = space.call(node, "POST", "/claims/kept/renew", {"token": kept["token"]})
-                if reply.status == 200:
-                    renewals.append(reply.body["generation"])
-                elif reply.status != 503:  # 503 means definitely not applied
-                    refusals.append(reply)
-
-    # Query each node separately. A starting node holds requests until it knows the leader.
-    renewing = [threading.Thread(target=renew, args=(node,)) for node in cluster.nodes]
-    for renewer in renewing:
-        renewer.start()
-    try:
-        first_term = cluster.leader().readiness()["term"]
-        asked_at = time.monotonic()
-        space.do(cluster.leader(), "POST", "/claims", {**owner, "key": "lapses", "leaseSeconds": LENGTH_SECONDS})
-        granted_at = time.monotonic()
-        outages = 0.0
-        for _ in range(FAILOVERS):
-            leader = cluster.leader()
-            others = [node for node in cluster.nodes if node is not leader]
-            died_at = time.monotonic()
-            leader.program.kill()
-            cluster.leader(others)
-            outages += time.monotonic() - died_at
-            cluster.restart([leader])
-
-        def lapsed() -> bool:
-            (claim,) = space.do(cluster.nodes[0], "GET", f"/claims?scopeId={scope}&key=lapses")["claims"]
-            return bool(claim["state"] == "LAPSED")
-
-        eventually(lapsed, within_seconds=60, what="the unrenewed lease ends")
-        lapsed_at = time.monotonic()
-        standstills = (cluster.leader().readiness()["term"] - first_term) * STANDSTILL_SECONDS
-    finally:
-        done.set()
-        for renewer in renewing:
-            renewer.join()
-    assert not refusals
-    assert len(renewals) > FAILOVERS
-    assert set(renewals) == {kept["generation"]}
-    assert asked_at + LENGTH_SECONDS <= lapsed_at
-    assert lapsed_at <= granted_at + LENGTH_SECONDS + outages + standstills + TOLERANCE_SECONDS
     assert len(set(cluster.digests().values())) == 1

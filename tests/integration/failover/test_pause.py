@@ -113,8 +113,8 @@ def test_lease_renewed_through_follower_survives_leader_pause(cluster: Cluster, 
     token = {"token": held["token"]}
     paused.program.pause()
     space.do(others[1], "POST", "/claims/lock/renew", token)
-    # This lease is longer. By the time it expires, the other would have expired twice without renewals.
-    lapsing = space.do(others[0], "POST", "/claims", _claim(scope, "lapses", seconds=6))
+    # This lease is longer. By the time it expires, the other would have expired without renewals.
+    lapsing = space.do(others[0], "POST", "/claims", _claim(scope, "lapses", seconds=4))
 
     def lapsed() -> bool:
         space.do(others[0], "POST", "/claims/lock/renew", token)

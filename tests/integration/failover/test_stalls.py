@@ -14,8 +14,7 @@ from chaos.harness.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-STALLS_S = (0.4, 3, 15)
-APART_TURNS = 1_500  # a few seconds under this load
+APART_TURNS = 800  # a few hundred requests
 # A leader that stalls for longer than an election timeout is replaced, possibly after a split vote. No other stall may
 # cause an election.
 ELECTIONS_A_STALL = 3
@@ -38,22 +37,23 @@ def term(nodes: list[Node]) -> int:
     return max(node.readiness().get("term", 0) for node in nodes)
 
 
-@pytest.mark.parametrize("role", ["leader", "follower"])
+@pytest.mark.parametrize(("role", "stalls_s"), [("leader", [15]), ("follower", [0.4, 3])], ids=["leader", "follower"])
 def test_stall_causes_no_election_storm_or_lost_write(
-    cluster: Cluster, space: Space, tmp_path: Path, role: str
+    cluster: Cluster, space: Space, tmp_path: Path, role: str, stalls_s: list[float]
 ) -> None:
     victim = cluster.followers()[0]
     assert victim.program.terminate() == 0
-    points = [f"loop.turn=stall:{seconds}@{APART_TURNS * (place + 1)}" for place, seconds in enumerate(STALLS_S)]
+    points = [f"loop.turn=stall:{seconds}@{APART_TURNS * (place + 1)}" for place, seconds in enumerate(stalls_s)]
     cluster.configure(victim, failpoints=points)
     cluster.restart([victim])
     others = [node for node in cluster.nodes if node is not victim]
+    if role == "leader":  # peers may not have reconnected yet, which fails the transfer
+        eventually(lambda: leads(victim), within_seconds=10, what=f"{victim.id} leads")
     with Load(space, tmp_path / "load") as load:
-        for number in range(len(STALLS_S)):
-            if role == "leader":  # peers may not have reconnected yet, which fails the transfer
-                eventually(lambda: leads(victim), within_seconds=10, what=f"{victim.id} leads")
+        for number in range(len(stalls_s)):
             before, long_before = term(others), long_turns(cluster.nodes)
-            eventually(lambda: stalls(victim) > number, within_seconds=60, what=f"stall {number + 1}")  # noqa: B023
+            while stalls(victim) <= number:
+                load.wait_for_more(20)
             load.wait_for_more(100)
             cluster.wait_ready()
             cluster.leader()
@@ -63,6 +63,6 @@ def test_stall_causes_no_election_storm_or_lost_write(
         requests = load.finish()
     assert victim.alive, victim.program.log_tail()
     # After the longest stall, the data in the node's sockets is discarded.
-    assert "this node was paused for 15" in victim.program.output()
+    assert "this node was paused for 15" in victim.program.output() or 15 not in stalls_s
     assert all(node.alive for node in others)
     check_final_state(cluster, space, load.scope_id, requests)

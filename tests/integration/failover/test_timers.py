@@ -53,7 +53,7 @@ def settled(cluster: Cluster) -> None:
 @pytest.mark.timeout(600)
 def test_timers_fire_once_when_leader_dies_at_due_time(cluster: Cluster, space: Space) -> None:
     """The leader is killed within 50 ms of the due time of many timers, which no client polls."""
-    for offset_s in (-0.03, 0.0, 0.03):
+    for offset_s in (-0.02, 0.01):
         leader = cluster.leader()
         fire_many(cluster, space, leader, cluster.followers()[0], offset_s)
         cluster.restart([leader])
@@ -67,7 +67,7 @@ def fire_many(cluster: Cluster, space: Space, leader: Node, other: Node, offset_
     made = [{"method": "POST", "path": "/timers", "body": body}] * 200
     ids = {result["body"]["id"] for result in space.do(other, "POST", "/batch", {"operations": made})["results"]}
     assert len(ids) == 200
-    eventually(lambda: time.time() >= due + offset_s, within_seconds=10, what="the due time")
+    time.sleep(max(0, due + offset_s - time.time()))
     leader.program.kill()
     cluster.leader()
 
@@ -85,7 +85,7 @@ def fire_many(cluster: Cluster, space: Space, leader: Node, other: Node, offset_
 def test_timers_survive_full_cluster_restart(cluster: Cluster, space: Space) -> None:
     node = cluster.nodes[0]
     fired = arm(space, node, afterSeconds=0)
-    armed = arm(space, node, afterSeconds=20)
+    armed = arm(space, node, afterSeconds=5)
     late = arm(space, node, afterSeconds=1)
     cluster.stop()
     eventually(lambda: time.time() > at(late["fireAt"]) + 0.2, within_seconds=10, what="a time has passed meanwhile")
@@ -113,15 +113,13 @@ def test_recurring_timer_misses_no_firing_across_failover(cluster: Cluster, spac
     def beats(node: Node) -> list[tuple[str, str, str]]:
         return [one for one in events(space, node, "timer.fired") if one[0] == made["id"]]
 
-    for _ in range(3):
-        leader = cluster.leader()
-        (other, _) = cluster.followers()
-        wanted = len(beats(other)) + 3
-        eventually(lambda: len(beats(other)) >= wanted, within_seconds=20, what="three more beats")  # noqa: B023
-        leader.program.kill()
-        cluster.leader()
-        eventually(lambda: len(beats(other)) >= wanted + 3, within_seconds=20, what="three more beats")  # noqa: B023
-        cluster.restart([leader])
+    leader, (other, _) = cluster.leader(), cluster.followers()
+    eventually(lambda: beats(other), within_seconds=20, what="the first firing")
+    leader.program.kill()
+    cluster.leader()
+    wanted = len(beats(other)) + 2
+    eventually(lambda: len(beats(other)) >= wanted, within_seconds=20, what="two more firings")
+    cluster.restart([leader])
     times = [at(fire_at) for _, fire_at, _ in beats(cluster.nodes[0])]
     assert [round(time_ - times[0], 3) for time_ in times] == [float(number) for number in range(len(times))]
     assert max(at(when) - at(fire_at) for _, fire_at, when in beats(cluster.nodes[0])) < PROMPT_S

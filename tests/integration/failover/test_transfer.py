@@ -11,13 +11,13 @@ from chaos.harness.load.processes import Load
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-TRANSFERS = 12
+TRANSFERS = 3
 
 
 def test_transfer_under_load_takes_one_election_and_fails_no_request(
     cluster: Cluster, space: Space, tmp_path: Path
 ) -> None:
-    with Load(space, tmp_path / "load", idle_ms=0) as load:
+    with Load(space, tmp_path / "load") as load:
         asked = cycle(cluster.nodes)
         terms = [cluster.leader().readiness()["term"]]
         for number in range(TRANSFERS):

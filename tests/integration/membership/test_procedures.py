@@ -76,7 +76,7 @@ def test_a_node_joins_from_a_snapshot_and_is_admitted_after_losing_its_disk(sing
     space = single.start().space()
     run_id = create_run(space, single.nodes[0], "kept")
     grow(single, "n2")
-    with Load(space, tmp_path / "load", processes=1, idle_ms=0) as load:
+    with Load(space, tmp_path / "load") as load:
         single.wait_for_compaction()  # the entries that added n2 are compacted too
         load.finish()
     (joiner,) = grow(single, "n3")

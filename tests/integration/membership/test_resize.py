@@ -73,7 +73,7 @@ def test_growing_and_shrinking_loses_no_write_or_lease(cluster: Cluster, tmp_pat
     with (
         closing(Program("holder", hold, tmp_path / "holder.log", environ=tree_environ() | agents.environ())) as holder,
         ThreadPoolExecutor() as threads,
-        Load(requests, tmp_path / "load", processes=1, pause_ms=30) as load,
+        Load(requests, tmp_path / "load", pause_ms=30) as load,
     ):
         eventually(lambda: "holding" in holder.output(), within_seconds=120, what=holder.log_tail)
         # Queue jobs, contended claims, and calls through `once`, a quota, a pool and a budget, all counted exactly.

@@ -6,6 +6,7 @@ Every metric used by an alert or a graph has data, and the alerts fire.
 import json
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
@@ -144,6 +145,7 @@ def test_every_alert_and_every_graph_has_data(watched: tuple[Space, Prometheus])
 
     def look() -> bool:
         work(space)
+        time.sleep(1)  # the scrape interval
         wanted.difference_update([query for query in wanted if prometheus.has_data(query)])
         return not wanted
 

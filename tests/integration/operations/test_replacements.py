@@ -59,7 +59,7 @@ def test_moving_and_repairing_nodes_under_load_loses_no_write(tmp_path: Path) ->
         for node in cluster.nodes:
             node.supervised = False  # supervised nodes leave SIGHUP to their supervisor
         space = cluster.start().space()
-        with Load(space, tmp_path / "load", processes=2) as load:
+        with Load(space, tmp_path / "load") as load:
             # Both other nodes dial the first one, so they must learn its new address.
             for happens, node in zip((move, damage_image, damage_journal), cluster.nodes, strict=True):
                 load.wait_for_more(30)

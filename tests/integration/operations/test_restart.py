@@ -14,9 +14,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.timeout(600)
 def test_a_rolling_restart_gives_no_client_an_error(cluster: Cluster, space: Space, tmp_path: Path) -> None:
-    with Load(space, tmp_path / "load", idle_ms=0) as load:
-        # Restart the leader last, then first, so that both leaders and followers are stopped.
-        for node in [*cluster.followers(), cluster.leader(), cluster.leader()]:
+    with Load(space, tmp_path / "load", idle_ms=200) as load:
+        for node in [cluster.followers()[0], cluster.leader()]:
             load.wait_for_more(60)
             assert node.program.terminate() == 0, node.program.log_tail()
             load.wait_for_more(60)

@@ -78,12 +78,11 @@ def _hold(environment: dict[str, str], url: str) -> dict[str, Any]:
     return _do(environment, url, "POST", "/claims", body)
 
 
-@pytest.mark.parametrize("nodes", [3, 1])
-def test_up_stops_on_ctrl_c_and_resumes_with_its_data(tmp_path: Path, nodes: int) -> None:
+def test_up_stops_on_ctrl_c_and_resumes_with_its_data(tmp_path: Path) -> None:
     with PortBlock() as block:
         port = block.ports[0]
-        urls = [f"http://{HOST}:{port + number}" for number in range(nodes)]
-        with up(tmp_path, port, "--nodes", str(nodes)) as first:
+        urls = [f"http://{HOST}:{port + number}" for number in range(3)]
+        with up(tmp_path, port) as first:
             environment = first.wait_ready()
             assert environment["RUNSTATE_BASE_URL"] == urls[0]
             assert environment["RUNSTATE_ENDPOINTS"] == ",".join(urls)
@@ -97,14 +96,14 @@ def test_up_stops_on_ctrl_c_and_resumes_with_its_data(tmp_path: Path, nodes: int
             assert f"`--data {first.data}`" in first.program.output()
             held = _hold(environment, urls[-1])
             children = first.children()
-            assert len(children) == nodes
+            assert len(children) == 3
             first.press_ctrl_c()
             assert first.program.wait(20) == 0, first.program.log_tail()
             gone, alive = psutil.wait_procs(children, timeout=5)
             assert not alive
-            assert len(gone) == nodes
+            assert len(gone) == 3
 
-        with up(tmp_path, port, "--nodes", str(nodes)) as second:
+        with up(tmp_path, port) as second:
             assert second.wait_ready() == environment
             for url in urls:
                 renewed = _do(environment, url, "POST", "/claims/lock/renew", {"token": held["token"]})
@@ -125,7 +124,7 @@ def test_up_serves_https_with_its_own_ca(tmp_path: Path) -> None:
 
 
 def test_up_restarts_killed_node_and_leaves_no_orphans(tmp_path: Path) -> None:
-    with PortBlock() as block, up(tmp_path, block.ports[0]) as running:
+    with PortBlock() as block, up(tmp_path, block.ports[0], "--nodes", "1") as running:
         environment = running.wait_ready()
         urls = environment["RUNSTATE_ENDPOINTS"].split(",")
         held = _hold(environment, urls[0])

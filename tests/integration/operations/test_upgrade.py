@@ -10,7 +10,7 @@ import pytest
 
 from chaos.checks.final_state import check_final_state
 from chaos.harness.builds import ROOT, cli_module
-from chaos.harness.cluster import Cluster, Node
+from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.load.processes import Load
 from chaos.harness.load.work import CLIENTS, LEVEL_2_CLIENTS
 from chaos.harness.waiting import eventually
@@ -89,7 +89,7 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
     # The nodes really run the baseline: no later build is limited to its feature level.
     eventually(lambda: supported_levels(cluster) == [level] * 3, within_seconds=30, what="three baseline nodes")
     space, clients = cluster.space(), CLIENTS if level == 1 else f"{CLIENTS},{LEVEL_2_CLIENTS}"
-    with Load(space, tmp_path / "load", processes=2, clients=clients) as load:
+    with Load(space, tmp_path / "load", clients=clients) as load:
         upgrade(cluster, load, earlier, THIS)
         eventually(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, within_seconds=30, what="upgraded nodes")
         leader = cluster.leader()
@@ -110,19 +110,14 @@ def test_a_baseline_cluster_is_upgraded_and_raised_to_the_highest_level_under_lo
     assert len(set(cluster.digests().values())) == 1
 
 
-def test_next_release_enables_new_features_only_after_level_is_raised(
-    begun: Callable[[Build], Cluster], tmp_path: Path
-) -> None:
-    cluster = begun(THIS)
-    space = cluster.space()
-    with Load(space, tmp_path / "load", processes=2) as load:
-        upgrade(cluster, load, THIS, NEXT)
-        requests = load.finish()
-    check_final_state(cluster, space, load.scope_id, requests)
-    cluster.restart(cluster.nodes)
-    space, leader = cluster.space("new"), cluster.leader()
+def test_next_release_enables_new_features_only_after_level_is_raised(cluster: Cluster, space: Space) -> None:
     first = cluster.nodes[0]
-    give(cluster, first, THIS)
+    for node in cluster.nodes:
+        give(cluster, node, NEXT)
+    run = space.do(first, "PUT", "/runs/kept", {})
+    give(cluster, first, THIS)  # this build reads what the next one wrote
+    assert space.do(first, "PUT", "/runs/kept", {}) == run
+    leader = cluster.leader()
     for node in cluster.nodes:
         assert space.call(node, "POST", "/greetings", {"name": "ann"}).code == "NOT_FOUND"
     refused = leader.operator_call("POST", "/cluster/feature-level", NEXT_LEVEL)

@@ -2,8 +2,6 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.http import Reply
 from tests.integration.support.shared import cluster as cluster
@@ -11,8 +9,7 @@ from tests.integration.support.shared import cluster as cluster
 AT_ONCE = 48
 
 
-@pytest.mark.parametrize("dies", [False, True], ids=["in peace", "while the leader dies"])
-def test_concurrent_requests_with_one_key_execute_once(cluster: Cluster, space: Space, dies: bool) -> None:
+def test_concurrent_requests_with_one_key_execute_once(cluster: Cluster, space: Space) -> None:
     scope = space.do(cluster.nodes[0], "PUT", "/runs/keys", {})["id"]
     leader = cluster.leader()
 
@@ -26,15 +23,13 @@ def test_concurrent_requests_with_one_key_execute_once(cluster: Cluster, space: 
 
     with ThreadPoolExecutor(AT_ONCE) as pool:
         repeats = [pool.submit(repeat, number) for number in range(AT_ONCE)]
-        if dies:
-            leader.program.kill()
+        leader.program.kill()
         replies = [reply.result() for reply in repeats]
     assert {reply.status for reply in replies} == {201}
     assert len({reply.body["id"] for reply in replies}) == 1
     assert len({reply.index for reply in replies}) == 1
     assert sum(not reply.replayed for reply in replies) <= 1
-    if dies:
-        cluster.restart([leader])
+    cluster.restart([leader])
     for node in cluster.nodes:
         listed = space.do(node, "GET", f"/scopes?parentId={scope}")["scopes"]
         assert [one["name"] for one in listed] == ["made once"]

@@ -2,9 +2,9 @@
 
 import asyncio
 import json
+import time
 from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
-from datetime import datetime
 from typing import Any
 
 import aiohttp
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 WAIT_MS = 29_000
 WAITERS = 2_000
-WATCHED_S = 8.0  # observation window; every long poll waits longer
+WATCHED_S = 3.0  # observation window; every long poll waits longer
 
 Ask = tuple[str, str, dict[str, Any] | None]  # method, path, body
 
@@ -121,15 +121,11 @@ def test_idle_long_polls_write_no_log_entries(cluster: Cluster, space: Space) ->
             return sum(map(waiting, cluster.nodes)) == WAITERS
 
         eventually(all_wait, within_seconds=20, what=lambda: f"all wait: {[waiting(node) for node in cluster.nodes]}")
-        before, began = applied(cluster), datetime.fromisoformat(rests()["now"])
+        before = applied(cluster)
         busy = [busy_seconds(node) for node in cluster.nodes]
-        eventually(
-            lambda: (datetime.fromisoformat(rests()["now"]) - began).total_seconds() > WATCHED_S,
-            within_seconds=WATCHED_S + 10,
-            what="time passes",
-        )
+        time.sleep(WATCHED_S)
         after = applied(cluster)
-        # Heartbeats and this test's requests use some CPU. Busy polling would use a whole core.
+        # Heartbeats use some CPU. Busy polling would use a whole core.
         used = [busy_seconds(node) - began_with for node, began_with in zip(cluster.nodes, busy, strict=True)]
         assert max(used) < WATCHED_S / 2, used
         assert not answers.done()

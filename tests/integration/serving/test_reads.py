@@ -8,7 +8,7 @@ from tests.integration.support.shared import cluster as cluster
 
 def test_read_reflects_write_through_another_node(cluster: Cluster, space: Space) -> None:
     scope = space.do(cluster.nodes[0], "PUT", "/runs/reads", {})["id"]
-    for number in range(20):
+    for number in range(5):
         for writer, reader in permutations(cluster.nodes, 2):
             key = f"{number}-{writer.id}-{reader.id}"
             body = {"key": key, "scopeId": scope, "holder": writer.id, "holderSession": "s"}

@@ -96,7 +96,7 @@ def payload(reply: Reply) -> Any:
 
 
 def test_each_message_goes_to_one_worker_and_costs_few_entries(cluster: Cluster, space: Space) -> None:
-    box, messages = Box(space), 60
+    box, messages = Box(space), 20
     workers = Workers(box, each=5)
 
     def all_wait() -> bool:

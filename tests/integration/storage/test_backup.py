@@ -5,8 +5,6 @@ The backup must equal the state at one index of the original cluster's committed
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from chaos.harness.builds import tree_environ
+from chaos.harness import cli
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.committed_log import committed_log
 from chaos.harness.load.processes import Load
@@ -31,10 +29,9 @@ LEASE_SECONDS = 3600
 
 
 def runstate(*arguments: str | Path, status: int = 0) -> str:
-    command = [sys.executable, "-m", "runstate_api.cli", *map(str, arguments)]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, env=tree_environ())
-    assert ran.returncode == status, ran.stdout + ran.stderr
-    return ran.stdout + ran.stderr
+    ran = cli.run(Path.cwd(), *map(str, arguments))
+    assert ran.status == status, ran
+    return ran.out + ran.err
 
 
 def back_up(cluster: Cluster, node: Node, file: Path) -> None:

@@ -186,10 +186,11 @@ def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port)
 
 def test_the_backup_restores(written, port, tmp_path):
     folder, variables, _ = written
-    with up(tmp_path, port, "--restore", str(folder / "backup")) as started, connect(variables) as rs:
-        started.wait_ready()
+    with up(tmp_path, port, "--nodes", "1", "--restore", str(folder / "backup")) as started:
+        endpoints = started.wait_ready()["RUNSTATE_ENDPOINTS"]
         assert f"raised the feature level to {FEATURE_LEVEL}" in started.program.output()
-        check_contents(rs, written)
+        with connect(variables | {"RUNSTATE_ENDPOINTS": endpoints}) as rs:
+            check_contents(rs, written)
 
 
 def test_the_export_imports(written, port, tmp_path):

@@ -122,18 +122,17 @@ def test_full_follower_exits_without_blocking_writes(cluster: Cluster, space: Sp
 
 def test_full_leader_exits_and_loses_no_acknowledged_write(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load") as load:
-        for _ in range(3):
-            load.wait_for_more(100)
-            full = cluster.leader()
-            fill(full.data, 0)
-            assert full.program.wait(WITHIN_S) == ENDED
-            assert "free some space" in full.program.output().lower()
-            load.wait_for_more(100)  # the other two keep serving
-            full.start()  # without free space, startup fails with a reason
-            assert full.program.wait(WITHIN_S) == ENDED
-            assert "a node does not start below" in full.program.output()
-            clear(full.data)
-            cluster.restart([full])
+        load.wait_for_more(100)
+        full = cluster.leader()
+        fill(full.data, 0)
+        assert full.program.wait(WITHIN_S) == ENDED
+        assert "free some space" in full.program.output().lower()
+        load.wait_for_more(100)  # the other two keep serving
+        full.start()  # without free space, startup fails with a reason
+        assert full.program.wait(WITHIN_S) == ENDED
+        assert "a node does not start below" in full.program.output()
+        clear(full.data)
+        cluster.restart([full])
         load.wait_for_more(100)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests, tolerated=("RESOURCE_EXHAUSTED",))

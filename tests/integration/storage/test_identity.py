@@ -34,7 +34,7 @@ def says(node: Node, words: str) -> None:
 
 
 def bootstrap(node: Node) -> CommandResult:
-    return run(node.config_path.parent, "bootstrap", "--config", str(node.config_path))
+    return run(node.config_path.parent, "bootstrap", "--quiet-period", "0", "--config", str(node.config_path))
 
 
 def write(cluster: Cluster, space: Space, node: Node, count: int, name: str) -> None:
@@ -61,6 +61,7 @@ def test_empty_disk_does_not_count_toward_quorum_until_admitted(cluster: Cluster
         for node in both:
             assert not node.ready
             assert node.readiness()["term"] == term
+        time.sleep(0.05)
     other.start()
     cluster.wait_ready([leader, other])
     assert space.do(other, "PUT", "/runs/after", {})
@@ -85,11 +86,13 @@ def test_leader_detects_disk_rollback_within_its_term(cluster: Cluster, space: S
     assert f"{leader.id} refused this node: {old.id} reports a log up to " in said
     assert "its disk lost acknowledged entries" in said
     assert cluster.leader() is leader
+    check_rejoins_with_empty_disk(cluster, old)
 
-    # As with a lost disk, the node recovers with an empty one.
-    shutil.rmtree(old.data)
-    cluster.rejoin(old)
-    admitted = run(tmp_path, "node", "admit", old.id, *operator_flags(cluster))
+
+def check_rejoins_with_empty_disk(cluster: Cluster, node: Node) -> None:
+    shutil.rmtree(node.data)
+    cluster.rejoin(node)
+    admitted = run(cluster.directory, "node", "admit", node.id, *operator_flags(cluster))
     assert (admitted.status, admitted.err) == (0, "")
     assert len(set(cluster.digests().values())) == 1
 
@@ -101,8 +104,8 @@ def put_back(node: Node, copy: Path) -> None:
     shutil.copytree(copy, node.data)
 
 
-def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
-    """Check that the node exits, refuses to restart on this disk, and rejoins with an empty one."""
+def stays_out(node: Node, why: str) -> None:
+    """Check that the node exits and refuses to restart on this disk."""
     node.start()
     said = ends(node)
     assert "refused this node: " in said
@@ -110,11 +113,6 @@ def stays_out(cluster: Cluster, node: Node, why: str, tmp_path: Path) -> None:
     assert "start the node with an empty one and run `runstate node admit`" in said
     node.start()
     assert f"{node.data} is permanently disabled: " in ends(node)
-    shutil.rmtree(node.data)
-    cluster.rejoin(node)
-    admitted = run(tmp_path, "node", "admit", node.id, *operator_flags(cluster))
-    assert (admitted.status, admitted.err) == (0, "")
-    assert len(set(cluster.digests().values())) == 1
 
 
 @pytest.mark.parametrize("name", ["n1", "n3"])  # n1 accepts its peer connections, and n3 dials them
@@ -131,7 +129,7 @@ def test_detects_disk_rollback_after_all_nodes_restart(
     cluster.restart([node for node in cluster.nodes if node is not old])
     shutil.rmtree(old.data)
     shutil.copytree(tmp_path / "copy", old.data)
-    stays_out(cluster, old, f"{name} was rolled back to an older copy from before boot 2", tmp_path)
+    stays_out(old, f"{name} was rolled back to an older copy from before boot 2")
 
 
 def test_detects_disk_rollback_to_earlier_term(cluster: Cluster, space: Space, tmp_path: Path) -> None:
@@ -145,7 +143,8 @@ def test_detects_disk_rollback_to_earlier_term(cluster: Cluster, space: Space, t
     cluster.restart([leader])
     write(cluster, space, other, 5, "later")
     put_back(old, tmp_path / "copy")
-    stays_out(cluster, old, f"{old.id} was rolled back to an older copy (from term ", tmp_path)
+    stays_out(old, f"{old.id} was rolled back to an older copy (from term ")
+    check_rejoins_with_empty_disk(cluster, old)
 
 
 def test_moved_data_directory_is_accepted(cluster: Cluster, space: Space) -> None:

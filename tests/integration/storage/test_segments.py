@@ -14,7 +14,7 @@ from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.failover.test_kill import SHORT_LOG
 from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
 from tests.integration.storage.test_backup import back_up, restored
-from tests.integration.storage.test_snapshots import check_images, die
+from tests.integration.storage.test_snapshots import check_images, restart_each_after_its_crash
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -70,14 +70,7 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
         assert [in_segments(node) for node in cluster.nodes] == [0, 0, 0]
 
         cluster.leader().operator_call("POST", "/cluster/feature-level", {"featureLevel": FEATURE_LEVEL})
-        armed = list(cluster.nodes)
-        while armed:  # a node may need the others to learn of the new level
-            node = eventually(lambda: next((n for n in armed if not n.alive), None), within_seconds=60, what="a crash")
-            die(node)
-            armed.remove(node)
-            cluster.configure(node)
-            node.start()
-        cluster.wait_ready()
+        restart_each_after_its_crash(cluster)
         for node in cluster.nodes:
             wait_for_segments(node)
             give(cluster, node, THIS)

@@ -23,7 +23,8 @@ from tests.integration.failover.test_kill import SHORT_LOG
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-STEPS_OF_AN_INSTALL = [MARKED, FILLING, FILLED, SYNCED, LOADED, SWITCHED, REPLACED]
+# After a crash before the switch, the node still needs a snapshot, so one outage serves for several steps.
+STEPS_BY_OUTAGE = [[MARKED, FILLING, FILLED, SYNCED, LOADED, SWITCHED], [REPLACED]]
 
 
 def check_images(cluster: Cluster) -> None:
@@ -54,43 +55,50 @@ def die(node: Node) -> None:
     assert node.program.status == -9, node.program.log_tail()
 
 
+def restart_each_after_its_crash(cluster: Cluster) -> None:
+    """Wait until a failpoint has killed every node. Each restarts without it, because the others need a quorum."""
+    armed = list(cluster.nodes)
+    while armed:
+        node = eventually(lambda: next((n for n in armed if not n.alive), None), within_seconds=60, what="a crash")
+        die(node)
+        armed.remove(node)
+        cluster.configure(node)
+        node.start()
+    cluster.wait_ready()
+
+
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_follower_killed_during_install_catches_up(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load") as load:
         late = cluster.followers()[0]
-        for point in STEPS_OF_AN_INSTALL:
+        for steps in STEPS_BY_OUTAGE:
             late.program.kill()
             cluster.wait_for_compaction()
-            cluster.configure(late, failpoints=[f"{point}=kill"])
-            late.start()
-            die(late)
+            for point in steps:
+                cluster.configure(late, failpoints=[f"{point}=kill"])
+                late.start()
+                die(late)
             cluster.configure(late)
             cluster.restart([late])
         load.wait_for_more(60)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
     check_images(cluster)
-    assert count_snapshot_installs(cluster) >= len(STEPS_OF_AN_INSTALL) - 2
+    assert count_snapshot_installs(cluster) >= len(STEPS_BY_OUTAGE)
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_nodes_killed_during_save_restart_from_snapshots(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     points = [f"{snapshot.BEFORE_COMMIT}=kill@3", f"{snapshot.AFTER_COMMIT}=kill@2", f"{snapshot.RECORD}=kill@150"]
     with Load(space, tmp_path / "load") as load:
-        for turn in range(3):
-            for node in cluster.nodes:
-                if node.alive:
-                    node.program.kill()
-            for place, node in enumerate(cluster.nodes):
-                cluster.configure(node, failpoints=[points[(turn + place) % 3]])
-                node.start()
-            for node in cluster.nodes[:2]:  # the last node cannot make progress alone
-                eventually(lambda: sum(not n.alive for n in cluster.nodes) >= 2, within_seconds=30, what="two deaths")
-                assert node.alive or node.program.status == -9, node.program.log_tail()
+        for node, point in zip(cluster.nodes, points, strict=True):
+            node.program.kill()
+            cluster.configure(node, failpoints=[point])
         for node in cluster.nodes:
-            if node.alive:
-                node.program.kill()
-            cluster.configure(node)
+            node.start()
+        restart_each_after_its_crash(cluster)
+        for node in cluster.nodes:
+            node.program.kill()
         cluster.restart(cluster.nodes)
         load.wait_for_more(60)
         requests = load.finish()

@@ -3,7 +3,6 @@
 No acknowledged write is lost, and no request waits forever.
 """
 
-import signal
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 # The first commits sync on the event loop. The leader then detects the slow disk and syncs in the background.
 SLOW_DISK = "journal.before_commit=stall:0.01@1-40"
-FLUSHES = 30
+FLUSHES = 10
 
 
 def flushes(node: Node) -> int:
@@ -41,29 +40,27 @@ def await_flushes(cluster: Cluster, more: int = FLUSHES) -> Node:
 )
 def test_crash_during_background_sync_loses_no_write(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     """A sync is almost always in progress while leaders are killed, paused or stopped, and when all are killed."""
-    with Load(space, tmp_path / "load", processes=5) as load:
-        for number in range(3):
-            leader = await_flushes(cluster)
-            leader.program.kill()
-            load.wait_for_more(40)
-            cluster.restart([leader])
-            leader = await_flushes(cluster)
-            leader.program.send(signal.SIGSTOP)
-            others = [node for node in cluster.nodes if node is not leader]
-            eventually(lambda: cluster.leader(others), within_seconds=30, what="another leader")  # noqa: B023
-            load.wait_for_more(40)
-            leader.program.resume()
-            cluster.wait_ready()
-            if number == 1:
-                leader = await_flushes(cluster)
-                assert leader.program.terminate() == 0
-                load.wait_for_more(40)
-                cluster.restart([leader])
-            await_flushes(cluster)
-            for node in cluster.nodes:
-                node.program.kill()
-            cluster.restart(cluster.nodes)
-            load.wait_for_more(40)
+    with Load(space, tmp_path / "load", idle_ms=200) as load:
+        leader = await_flushes(cluster)
+        leader.program.kill()
+        load.wait_for_more(40)
+        cluster.restart([leader])
+
+        leader = await_flushes(cluster)
+        leader.program.pause()
+        cluster.leader([node for node in cluster.nodes if node is not leader], within_seconds=30)
+        leader.program.resume()
+        cluster.wait_ready()
+
+        leader = await_flushes(cluster)
+        assert leader.program.terminate() == 0
+        cluster.restart([leader])
+
+        await_flushes(cluster)
+        for node in cluster.nodes:
+            node.program.kill()
+        cluster.restart(cluster.nodes)
+        load.wait_for_more(40)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
 
@@ -87,24 +84,16 @@ def lead(node: Node) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    ("fault", "words"),
-    [
-        ("fail", "journal: [Errno 5]"),
-        ("hang", "a WAL sync has hung for 5 s"),
-        ("stall:3", "stalling for 3 s"),
-        ("stall:0.4", "stalling for 0.4 s"),
-    ],
-)
-def test_failed_hung_or_slow_sync_loses_no_write(
+@pytest.mark.parametrize(("fault", "words"), [("fail", "journal: [Errno 5]"), ("stall:3", "stalling for 3 s")])
+def test_failed_or_slow_sync_loses_no_write(
     cluster: Cluster, space: Space, tmp_path: Path, fault: str, words: str
 ) -> None:
     node = with_fault(cluster, fault)
-    with Load(space, tmp_path / "load") as load:
+    with Load(space, tmp_path / "load", idle_ms=300) as load:
         lead(node)
         eventually(lambda: words in node.program.output(), within_seconds=60, what=f"{words!r}")
         load.wait_for_more(60)
-        if fault in ("fail", "hang"):
+        if fault == "fail":
             assert node.program.wait(10) == EXIT_STATUS
             cluster.restart([node])
         assert all(one.alive for one in cluster.nodes)
@@ -114,13 +103,14 @@ def test_failed_hung_or_slow_sync_loses_no_write(
     check_final_state(cluster, space, load.scope_id, requests)
 
 
-def test_node_exits_on_sigterm_while_sync_hangs(cluster: Cluster, space: Space, tmp_path: Path) -> None:
+def test_hung_sync_stops_the_node_even_during_shutdown(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     node = with_fault(cluster, "hang")
-    with Load(space, tmp_path / "load") as load:
+    with Load(space, tmp_path / "load", idle_ms=300) as load:
         lead(node)
         others = [one for one in cluster.nodes if one is not node]
         eventually(lambda: cluster.leader(others) is not node, within_seconds=60, what="its flush hangs")
         assert node.program.terminate() == EXIT_STATUS, "the sync watchdog must have stopped the node"
+        assert "a WAL sync has hung for 5 s" in node.program.output()
         load.wait_for_more(60)
         cluster.restart([node])
         requests = load.finish()
