@@ -1,4 +1,7 @@
-"""Run each test file of the TypeScript SDK as one test. The files in `test/slow` are in the slow tier."""
+"""Run the tests in `sdk/typescript/test`. Those in `test/slow` are in the slow tier.
+
+To run one file: `node --test test/verbs/once.test.js`, in `sdk/typescript`.
+"""
 
 import os
 import signal
@@ -11,24 +14,34 @@ import pytest
 
 from chaos.harness.node_sdk import PACKAGE
 
-FOLDER = PACKAGE / "test"
-FILES = sorted(path.relative_to(FOLDER) for path in FOLDER.rglob("*.test.js"))
-# Below pytest's timeout, so that the output of a file that hangs is shown.
+SLOW = sorted(PACKAGE.glob("test/slow/**/*.test.js"))
+FAST = sorted(set(PACKAGE.glob("test/**/*.test.js")) - set(SLOW))
+# The tests mostly wait, so several processes run at once.
+PROCESSES = 4
+# Below pytest's timeout, so that the output of a run that hangs is shown.
 TIMEOUT_SECONDS = 280
 
-assert FILES, f"no test files in {FOLDER}"
+assert FAST and SLOW
 
 
-@pytest.mark.parametrize(
-    "file",
-    [pytest.param(file, id=str(file), marks=pytest.mark.slow if file.parts[0] == "slow" else ()) for file in FILES],
-)
-def test_file(file: Path, tmp_path: Path) -> None:
+def test_fast_files(tmp_path: Path) -> None:
+    """Files share processes, because starting Node and its Python server costs more than most files' tests."""
+    shards = [tmp_path / f"shard-{number}.mjs" for number in range(PROCESSES)]
+    for number, shard in enumerate(shards):
+        shard.write_text("".join(f'import "{file.as_uri()}";\n' for file in FAST[number::PROCESSES]))
+    run(shards, tmp_path / "output")
+
+
+@pytest.mark.slow
+def test_slow_files(tmp_path: Path) -> None:
+    run(SLOW, tmp_path / "output")
+
+
+def run(files: list[Path], log: Path) -> None:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RUNSTATE_")}
     environ["RUNSTATE_TEST_PYTHON"] = sys.executable
-    command = ["node", "--test", "--test-reporter=spec", FOLDER / file]
+    command = ["node", "--test", "--test-reporter=spec", f"--test-concurrency={PROCESSES}", *files]
     # The output goes to a file, because a leaked child process would keep a pipe open.
-    log = tmp_path / "output"
     with log.open("wb") as output:
         node = subprocess.Popen(
             command, cwd=PACKAGE, env=environ, stdin=subprocess.DEVNULL, stdout=output, stderr=output, process_group=0
@@ -42,4 +55,4 @@ def test_file(file: Path, tmp_path: Path) -> None:
             os.killpg(node.pid, signal.SIGKILL)
         node.wait()
     if failure:
-        pytest.fail(f"{file} {failure}:\n{log.read_text(errors='replace')}", pytrace=False)
+        pytest.fail(f"node --test {failure}:\n{log.read_text(errors='replace')}", pytrace=False)
