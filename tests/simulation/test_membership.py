@@ -353,6 +353,8 @@ def test_a_learner_that_is_cut_off_before_it_has_the_log_does_not_exit_as_remove
         assert "z1" not in learner.running.machine.member_ids()
         cluster.network.heal()
         await operator.promoted(learner)
+        await asyncio.sleep(REMOVED_AFTER_S)
+        assert learner in cluster.alive
         await check_healthy(cluster, "n1", "n2", "n3", "z1")
 
     simulate(scenario)
