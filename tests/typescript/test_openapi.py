@@ -3,6 +3,8 @@
 import json
 from pathlib import Path
 
+import pytest
+
 from chaos.harness.node_sdk import npm
 from ops.docgen.http_reference import openapi_document
 
@@ -36,6 +38,7 @@ export const level = (created: Responses<'runs.join'>[201]): string | undefined 
 """
 
 
+@pytest.mark.slow
 def test_a_program_compiles_against_the_generated_types(tmp_path: Path) -> None:
     document, types, program = tmp_path / "openapi.json", tmp_path / "api.d.ts", tmp_path / "program.ts"
     document.write_text(json.dumps(openapi_document()))

@@ -21,11 +21,10 @@ PROCESSES = 4
 # Below pytest's timeout, so that the output of a run that hangs is shown.
 TIMEOUT_SECONDS = 280
 
-assert FAST and SLOW
-
 
 def test_fast_files(tmp_path: Path) -> None:
     """Files share processes, because starting Node and its Python server costs more than most files' tests."""
+    assert len(FAST) >= PROCESSES
     shards = [tmp_path / f"shard-{number}.mjs" for number in range(PROCESSES)]
     for number, shard in enumerate(shards):
         shard.write_text("".join(f'import "{file.as_uri()}";\n' for file in FAST[number::PROCESSES]))
@@ -34,6 +33,7 @@ def test_fast_files(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_slow_files(tmp_path: Path) -> None:
+    assert SLOW
     run(SLOW, tmp_path / "output")
 
 

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import AsyncGenerator
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -32,10 +33,13 @@ HOUR_S = 3600.0
 T0 = 1_800_000_000.0
 
 
+@cache
+def machine() -> Machine:
+    return run(Machine(), history())
+
+
 class Node:
     """One of three nodes led by n1, as the backup scheduler sees it, with a controllable clock."""
-
-    machine = run(Machine(), history())
 
     def __init__(self, folder: Path, node_id: str = "n2", **options: Any) -> None:
         self.config = NodeConfig(
@@ -59,7 +63,7 @@ class Node:
 
     async def backup(self, deadline: float) -> AsyncGenerator[bytes, None]:
         async def parts() -> AsyncGenerator[bytes, None]:
-            for number, part in enumerate(back_up_machine(self.machine, self.config.id)):
+            for number, part in enumerate(back_up_machine(machine(), self.config.id)):
                 if number == self.parts:
                     raise BackupError("the disk fails")
                 yield part
@@ -87,7 +91,7 @@ def test_only_the_first_follower_writes_to_a_shared_directory(tmp_path: Path) ->
     (latest,) = sorted(tmp_path.iterdir())[1:]
     assert latest.stat().st_mode & 0o777 == 0o600
     with latest.open("rb") as file:
-        assert verify_backup(Reader(file)).head.records == content_of(Node.machine.store).records
+        assert verify_backup(Reader(file)).head.records == content_of(machine().store).records
 
 
 def test_next_follower_takes_over_when_the_first_is_down(tmp_path: Path) -> None:
