@@ -23,6 +23,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 
@@ -122,6 +123,8 @@ def put(parent: ast.AST, name: str, place: int | None, value: ast.AST) -> None:
 def pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeType]]:
     """Yield the original and mutated code of each function that differs."""
     inner = [[one for one in code.co_consts if isinstance(one, CodeType)] for code in (old, new)]
+    if len(inner[0]) != len(inner[1]):  # the mutation removed a lambda or a comprehension
+        return
     for before, after in zip(*inner, strict=True):
         if before != after:
             yield before, after
@@ -131,6 +134,7 @@ def pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeType]]:
 def exchange(module: str, old: CodeType, new: CodeType) -> int:
     """Replace the code of the loaded functions with the mutant's. Return how many were changed."""
     other = dict(pairs(old, new))
+    gc.unfreeze()  # conftest.py freezes the imported modules, which hides them from `get_objects`
     living = [one for one in gc.get_objects() if isinstance(one, FunctionType) and one.__module__ == module]
     found = [one for one in living if one.__code__ in other]
     for function in found:
@@ -221,15 +225,14 @@ def notices(name: str, sample: int, seed: int) -> None:
     found = list(mutants(source))
     if sample:
         found = random.Random(seed).sample(found, min(sample, len(found)))
-    survivors = 0
+    module, survivors = f"runstate_statemachine.{name}", 0
     for told, new in found:
         against = chosen(seen, {before.co_firstlineno for before, _ in pairs(old, new)})
-
-        def run(new: CodeType = new, against: list[str] = against) -> int:
-            assert exchange(f"runstate_statemachine.{name}", old, new)
-            return int(pytest.main([*PYTEST, *against]))
-
-        if not against or in_a_fork(run) == 0:
+        # This happens outside the fork, where a failed assertion would count as a killed mutant.
+        assert exchange(module, old, new), f"no loaded function has the code of {told}"
+        survives = not against or in_a_fork(partial(pytest.main, [*PYTEST, *against])) == 0
+        assert exchange(module, new, old)
+        if survives:
             survivors += 1
             print(f"  survives {len(against)} tests  {path.name}:{told:.200}", flush=True)
     print(f"{name}: {len(found) - survivors} of {len(found)} noticed", flush=True)
