@@ -67,6 +67,7 @@ class Company:
         pytest.param(["acme"], {"depth": 2, "cite": None}, ["acme", {"cite": None, "depth": 2}], id="keyword-only"),
     ],
 )
+@pytest.mark.slow
 def test_an_unnamed_python_function_shares_its_result_with_node(rs, node, first, args, kwargs, in_node):
     @rs.once
     def research(company, year=None, *, depth=1, cite=True):
@@ -105,6 +106,7 @@ def test_failures_in_both_languages_count_towards_the_same_attempts(rs, node):
 
 
 @pytest.mark.parametrize("server", [1, None], indirect=True, ids=["level 1", "current level"])
+@pytest.mark.slow
 def test_attempts_that_never_started_count_in_neither_language(rs, node):
     rs.setup(budgets={"llm": {"limit": 1}})
     attempts = []
@@ -138,6 +140,7 @@ def test_attempts_that_never_started_count_in_neither_language(rs, node):
 
 @pytest.mark.parametrize(("server", "spent"), [(1, "0.02"), (2, "0.0008")], indirect=["server"])  # level 1 rounds up
 @both_orders
+@pytest.mark.slow
 def test_both_languages_declare_and_serve_a_queue_with_requirements(rs, node, first, spent):
     resources = {
         "limits": {"search": {"max": 60, "per": "hour"}},

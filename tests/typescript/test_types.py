@@ -4,9 +4,12 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
+
 from chaos.harness.node_sdk import NAME, PACKAGE, npm
 
 
+@pytest.mark.slow
 def test_the_type_tests_compile_and_their_exports_can_be_declared(tmp_path: Path) -> None:
     # A copy, because tsc follows a link out of node_modules and may then name types that the package does not export.
     installed = tmp_path / "node_modules" / NAME

@@ -4,6 +4,8 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Lock
 from time import sleep
 
+import pytest
+
 from chaos.harness.cluster import Cluster
 from chaos.harness.http import Reply
 
@@ -11,6 +13,7 @@ ASKED, ALLOWED = 60, 25
 TASKS = 30
 
 
+@pytest.mark.slow
 def test_monthly_operation_limit_is_exact_across_nodes(shared_cluster: Cluster) -> None:
     """Each request is sent through two nodes at once, with one idempotency key."""
     nodes = shared_cluster.nodes
@@ -32,6 +35,7 @@ def test_monthly_operation_limit_is_exact_across_nodes(shared_cluster: Cluster) 
         assert usage["organization"]["operations"] == {"used": ALLOWED, "limit": ALLOWED}
 
 
+@pytest.mark.slow
 def test_excess_workers_finish_all_tasks_within_agent_limit(shared_cluster: Cluster) -> None:
     """Workers poll all nodes for the same tasks, and the number of active workers never exceeds the plan's limit."""
     nodes = shared_cluster.nodes

@@ -35,7 +35,7 @@ async def work(run: ScopeHandle, worker: int, until: asyncio.Event) -> int:
     return times
 
 
-@pytest.mark.parametrize("hurt", ["killed", "paused"])
+@pytest.mark.parametrize("hurt", ["killed", pytest.param("paused", marks=pytest.mark.slow)])
 def test_calls_continue_after_the_loss_of_the_leader(crashable_cluster: Cluster, hurt: str) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()

@@ -36,6 +36,7 @@ assert restored["leases"] == 2
 """
 
 
+@pytest.mark.slow
 def test_changes_come_in_the_same_order_for_opposite_import_orders():
     forward, backward = (
         subprocess.check_output([sys.executable, "-c", TRACE, order], cwd=ROOT, text=True)

@@ -35,6 +35,7 @@ def replayed(logs: list[list[bytes]], hash_seed: int) -> list[str]:
     return run.stdout.decode().splitlines()
 
 
+@pytest.mark.slow
 def test_state_does_not_depend_on_the_hash_seed() -> None:
     logs = [log_of(path) for path in SCRIPTS]
     logs += [[data for _, data in happen(seed, steps=60).log] for seed in range(5)]
