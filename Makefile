@@ -70,8 +70,13 @@ up: $(VENV)/.installed
 
 test: $(VENV)/.installed-dev
 	@$(TYPESCRIPT) install
-	@since=$$(date +%s) && $(MAKE) --no-print-directory check && \
+	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python check-typescript $(VENV)/.collected && \
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
+
+# Fill the bytecode cache once. On a fresh clone, every worker would otherwise compile all tests and their imports.
+$(VENV)/.collected: $(VENV)/.installed-dev
+	@$(BIN)/python -m pytest --collect-only --tier fast >/dev/null || true  # the test run reports any error
+	@touch $@
 
 # Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
