@@ -12,6 +12,7 @@ import pytest
 from runstate_api.cli.client.http import UnreachableError, new_key, operator_call, operator_list, request
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
+from tests.forward_proxy import closed_port
 
 
 class Served:
@@ -58,11 +59,10 @@ def served() -> Iterator[Served]:
 
 
 @pytest.fixture
-def nobody() -> Iterator[str]:
+def closed_url() -> Iterator[str]:
     """A URL with no listener, whose port stays reserved during the test."""
-    with socket.socket() as bound:
-        bound.bind(("127.0.0.1", 0))
-        yield f"http://127.0.0.1:{bound.getsockname()[1]}"
+    with closed_port() as port:
+        yield f"http://127.0.0.1:{port}"
 
 
 def error(code: str, message: str) -> bytes:
@@ -85,9 +85,9 @@ def test_empty_response_is_an_empty_object(served: Served) -> None:
     assert request(served.url, "GET", "/x").body == {}
 
 
-def test_refused_connection_is_unreachable(nobody: str) -> None:
+def test_refused_connection_is_unreachable(closed_url: str) -> None:
     with pytest.raises(UnreachableError, match=r"^connection refused$"):
-        request(nobody, "GET", "/")
+        request(closed_url, "GET", "/")
 
 
 def test_timeout_is_unreachable() -> None:
@@ -104,17 +104,17 @@ def test_response_that_is_not_a_json_object_is_unreachable(served: Served, conte
         request(served.url, "GET", "/")
 
 
-def test_ignores_proxy_variables_by_default(served: Served, nobody: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("http_proxy", nobody)
+def test_ignores_proxy_variables_by_default(served: Served, closed_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("http_proxy", closed_url)
     assert request(served.url, "GET", "/").status == 200
 
 
-def test_failover_keeps_the_idempotency_key(served: Served, nobody: str) -> None:
+def test_failover_keeps_the_idempotency_key(served: Served, closed_url: str) -> None:
     failing = Served()
     try:
         failing.status, failing.content = 503, error("UNAVAILABLE", "no leader")
         served.content = b'{"id": "s"}'
-        connection = Connection((nobody, failing.url, served.url), "k")
+        connection = Connection((closed_url, failing.url, served.url), "k")
         assert operator_call(connection, "POST", "/admin/v1/spaces", {"name": "n"}) == {"id": "s"}
         (first,), (second,) = failing.asked, served.asked
         assert first[2]["Idempotency-Key"] == second[2]["Idempotency-Key"]
@@ -129,13 +129,13 @@ def test_error_response_is_not_retried(served: Served) -> None:
     assert len(served.asked) == 1
 
 
-def test_lists_each_cause_when_all_nodes_are_unavailable(served: Served, nobody: str) -> None:
+def test_lists_each_cause_when_all_nodes_are_unavailable(served: Served, closed_url: str) -> None:
     served.status, served.content = 503, error("UNAVAILABLE", "no leader")
     with pytest.raises(CommandError) as caught:
-        operator_call(Connection((nobody, served.url), "k"), "GET", "/x")
+        operator_call(Connection((closed_url, served.url), "k"), "GET", "/x")
     assert str(caught.value).split("\n") == [
         "all 2 nodes are unavailable:",
-        f"  {nobody}: connection refused",
+        f"  {closed_url}: connection refused",
         f"  {served.url}: UNAVAILABLE: no leader",
     ]
 
