@@ -96,16 +96,7 @@ def start_thread(target: Callable[[], object], name: str) -> None:
         if uses_gevent():  # patched in the meantime: `threading` no longer knows this thread, and fails if it ends
             Latch().wait()
 
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    # `start` waits until the thread runs, and those two thread switches cost more than a short job. Nothing here uses
-    # the thread object afterwards. A Python without this private event just keeps waiting.
-    if isinstance(started := getattr(thread, "_started", None), threading.Event):
-        started.wait = _return_at_once  # type: ignore[method-assign]
-    thread.start()
-
-
-def _return_at_once(timeout: float | None = None) -> bool:
-    return True
+    threading.Thread(target=run, name=name, daemon=True).start()
 
 
 # Under gevent, threads are reused and never end. Each has its own hub, and a thread that dismantles its greenlets while

@@ -334,18 +334,3 @@ def run_sync(call: Call[T], undelivered: Callable[[T], None] | None = None, *, s
         if not (shield or pending.ended):
             done.wait(CANCEL_SECONDS)
         raise
-
-
-def hand_off(call: Call[Any], loop: asyncio.AbstractEventLoop, on_done: Callable[[BaseException | None], None]) -> None:
-    """Start a coroutine as with `shield`, without waiting. `on_done` gets its exception, if any, on `loop`."""
-
-    def notify() -> None:
-        try:
-            pending.result()
-        except BaseException as error:
-            on_done(error)
-        else:
-            on_done(None)
-
-    pending = _CrossThreadCall(call, None, True, notify, loop)
-    pending.begin()

@@ -22,8 +22,6 @@ from runstate.signals import call_in
 
 T = TypeVar("T")
 
-HANDED_OFF = object()  # see `start_in_thread`
-
 
 class GreenletCallerLoop(asyncio.SelectorEventLoop):
     """An event loop that runs on behalf of a greenlet. `start_greenlet` starts another in that greenlet's thread."""
@@ -45,10 +43,7 @@ async def run_in_thread(call: Callable[[], T]) -> T:
 
 
 def start_in_thread(call: Callable[[], object]) -> asyncio.Future[tuple[Any, BaseException | None]]:
-    """Run `call` in a new thread, and return a future of its result and its exception.
-
-    A call that returns `HANDED_OFF` has arranged for something else to resolve the future, so the loop is not woken.
-    """
+    """Run `call` in a new thread, and return a future of its result and its exception."""
     loop, context = asyncio.get_running_loop(), copy_context()
     outcome: asyncio.Future[tuple[Any, BaseException | None]] = loop.create_future()
 
@@ -62,8 +57,7 @@ def start_in_thread(call: Callable[[], object]) -> asyncio.Future[tuple[Any, Bas
         except BaseException as error:
             call_in(loop, settle, None, error)
         else:
-            if value is not HANDED_OFF:
-                call_in(loop, settle, value, None)
+            call_in(loop, settle, value, None)
 
     if isinstance(loop, GreenletCallerLoop):
         loop.start_greenlet(run)

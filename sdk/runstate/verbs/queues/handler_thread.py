@@ -3,35 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Callable
 
 from runstate._operations.consuming.deliveries import LeasedMessage
-from runstate._runtime.loop import hand_off
-from runstate._runtime.threads import HANDED_OFF, start_in_thread
+from runstate._runtime.threads import start_in_thread
 from runstate.signals import Signal, call_in
-from runstate.verbs.calls.hooks import Scheduler
 
 
-class HandlerThread(Scheduler):
-    """A running attempt. The thread does not wait for the completion, which saves two thread switches."""
+class HandlerThread:
+    """A running attempt."""
 
-    def __init__(self, received: LeasedMessage, call: Callable[[Scheduler], object]) -> None:
-        """Start `call`, which runs the attempt's hooks and the handler with the given scheduler."""
+    def __init__(self, received: LeasedMessage, call: Callable[[], object]) -> None:
+        """Start `call`, which runs the attempt's hooks and the handler."""
         self._received = received
         self._loop = asyncio.get_running_loop()
-        self._handed_off = False
-        self._outcome = start_in_thread(lambda: self._run(call))
-
-    def _run(self, call: Callable[[Scheduler], object]) -> object:
-        call(self)
-        return HANDED_OFF if self._handed_off else None
-
-    def defer(self, hook: Coroutine[Any, Any, None]) -> bool:
-        if self._received.work_done:
-            hand_off(hook, self._loop, self._resolve)
-            self._handed_off = True
-        return self._handed_off
+        self._outcome = start_in_thread(call)
 
     def _resolve(self, error: BaseException | None) -> None:
         if not self._outcome.done():
