@@ -15,8 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypedDict, TypeVar, cast
 
 from runstate._operations import resource_settings
-from runstate._operations.capacity.quotas import Consumption, quota_wait_queue, take_now, wait_and_take
-from runstate._operations.capacity.wait_queue import WaitQueue
+from runstate._operations.capacity.quotas import Consumption, take_now, wait_and_take
 from runstate._operations.lookup import OMITTED, Key, KeyCount, ResourceRef, parse_key, put_by_name
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -108,13 +107,9 @@ class _Quota:
         self._quota = quota
         self.scope_id = scope_id
 
-    async def _use(self, key: Key, call: Callable[[WaitQueue], Awaitable[T]]) -> T:
-        """Call `call` with the wait queue of the quota that this handle refers to now."""
-
-        async def with_queue(quota: ResourceRef) -> T:
-            return await call(await quota_wait_queue(self._space, "quota", quota, self.scope_id))
-
-        return await self._quota.with_key(key).use(self._space, with_queue)
+    async def _use(self, key: Key, call: Callable[[ResourceRef], Awaitable[T]]) -> T:
+        """Call `call` with the quota that this handle refers to now."""
+        return await self._quota.with_key(key).use(self._space, call)
 
     async def _take(self, units: int, key: Key, wait: bool, timeout_ms: float) -> Consumption:
         time = asyncio.get_running_loop().time
@@ -126,7 +121,9 @@ class _Quota:
         if not wait:
             text = f"{label}: units={units} is not available now; retry later or pass wait=True"
             raise TimeoutError(text, code="WAIT_TIMEOUT")
-        consumption_id = await self._use(key, lambda queue: wait_and_take(queue, units, (until - time()) * 1000))
+        consumption_id = await self._use(
+            key, lambda quota: wait_and_take(self._space, self.scope_id, quota, units, (until - time()) * 1000, "quota")
+        )
         try:
             found = await self._status(key)
         except RunstateError as error:  # the units were taken, so the call must succeed
@@ -141,7 +138,8 @@ class _Quota:
 
     async def _try_take(self, units: int, key: Key) -> Consumed | Exhausted:
         try:
-            return {"kind": "consumed", "consumption": await self._use(key, lambda queue: take_now(queue, units))}
+            consumption = await self._use(key, lambda quota: take_now(self._space, self.scope_id, quota, units))
+            return {"kind": "consumed", "consumption": consumption}
         except RateLimitError as error:
             if error.code not in ("ALLOWANCE_EXHAUSTED", "ALLOWANCE_COOLDOWN"):
                 raise
@@ -149,12 +147,17 @@ class _Quota:
 
     async def _cool_down(self, seconds: int, reason: str | None, key: Key) -> Cooldown:
         body = drop_none(seconds=seconds, reason=reason, key=parse_key(key))
-        reply = await self._use(key, lambda queue: self._space.request("POST", f"{queue.path}/cooldown", body))
-        return cast(Cooldown, reply.body)
+
+        async def send(quota: ResourceRef) -> Any:
+            return (await self._space.request("POST", f"{await quota.path(self._space)}/cooldown", body)).body
+
+        return cast(Cooldown, await self._use(key, send))
 
     async def _status(self, key: Key) -> QuotaStatus:
-        reply = await self._use(key, lambda queue: self._space.request("GET", queue.path, query={"key": queue.key}))
-        return cast(QuotaStatus, reply.body)
+        async def read(quota: ResourceRef) -> Any:
+            return (await self._space.request("GET", await quota.path(self._space), query={"key": quota.key})).body
+
+        return cast(QuotaStatus, await self._use(key, read))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._space, self.scope_id, self._quota)

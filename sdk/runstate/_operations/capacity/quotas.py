@@ -1,22 +1,32 @@
 """Take units from a quota: immediately, through its FIFO wait queue, or as an estimate that is corrected later.
 
-Except for an estimate, granted units are spent, even if the caller was cancelled in the meantime.
+Except for an estimate, granted units are spent, even if the caller was cancelled in the meantime. A waiter keeps its
+position across requests. The client cancels it when its caller stops waiting, even if the response that created it was
+lost. Only the waiter of a dead process stays until its TTL ends.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, TypedDict, cast
 
+from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.billing.holds import Hold, acquire_hold
-from runstate._operations.capacity.wait_queue import WaitQueue
+from runstate._operations.long_poll import poll_while
 from runstate._operations.lookup import ResourceRef, put_by_name
+from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate.errors import TimeoutError, ValidationError
 
 UNITS_MAX = 2**53 - 1  # in one request
+WAITER_TTL_SECONDS = (5, 3600)  # minimum and maximum
+TTL_MARGIN_SECONDS = 2  # the waiter outlives the caller's timeout, so that the client cancels it first
+
+Waiter = Mapping[str, Any]  # the server's JSON
 
 
 class Consumption(TypedDict):
@@ -35,30 +45,56 @@ class Consumption(TypedDict):
     remaining: int
 
 
-async def quota_wait_queue(space: Space, noun: str, quota: ResourceRef, scope_id: str) -> WaitQueue:
-    """Return the wait queue of a quota or of one of its keys. `noun` is what messages call the quota."""
-    return WaitQueue(space, f"{noun} {quota}", await quota.path(space), "/allowance-waiters", scope_id, quota.key)
-
-
-async def take_now(queue: WaitQueue, units: int) -> Consumption:
+async def take_now(space: Space, run_id: str, quota: ResourceRef, units: int) -> Consumption:
     """Take units without waiting. Raises RateLimitError if too few are left or other clients are waiting."""
-    return cast(Consumption, (await queue.space.request("POST", f"{queue.path}/consume", queue.body(units))).body)
+    body = drop_none(scopeId=run_id, holder=space.session.holder, units=units, key=quota.key)
+    return cast(Consumption, (await space.request("POST", f"{await quota.path(space)}/consume", body)).body)
 
 
-async def wait_and_take(queue: WaitQueue, units: int, timeout_ms: float) -> str:
+async def wait_and_take(space: Space, run_id: str, quota: ResourceRef, units: int, timeout_ms: float, noun: str) -> str:
     """Wait in FIFO order until the units are granted, and return the consumption ID.
 
-    Raises TimeoutError after `timeout_ms`.
+    Raises TimeoutError after `timeout_ms`. `noun` is what messages call the quota.
     """
-    time = asyncio.get_running_loop().time
+    path, label, time = f"{await quota.path(space)}/wait", f"{noun} {quota}", asyncio.get_running_loop().time
+    body = drop_none(scopeId=run_id, holder=space.session.holder, units=units, key=quota.key)
     until = time() + timeout_ms / 1000
-    while True:
-        waiter = await queue.wait(units, until)
-        if waiter["state"] == "GRANTED":
-            return str(waiter["consumptionId"])
+    # If a client or the server cancels the waiter, joining again shows whether the run has ended or the request exceeds
+    # the quota's limit.
+    while (waiter := await _wait(space, path, body, label, until))["state"] != "GRANTED":
         if time() >= until:
-            text = f"{queue.label}: failed to take {units} {'unit' if units == 1 else 'units'} within {timeout_ms:g} ms"
+            text = f"{label}: failed to take {units} {'unit' if units == 1 else 'units'} within {timeout_ms:g} ms"
             raise TimeoutError(f"{text}; retry, or allow a longer timeout", code="WAIT_TIMEOUT")
+    return str(waiter["consumptionId"])
+
+
+async def _wait(space: Space, path: str, body: Mapping[str, Any], label: str, until: float) -> Waiter:
+    """Join the wait queue once, wait until the loop time `until` at most, and return the waiter's last state."""
+
+    async def leave(waiter: Waiter) -> Waiter:
+        """Cancel a waiter, which frees any units reserved for it. The response shows whether it was granted first."""
+        return (await space.request("POST", f"/allowance-waiters/{waiter['waiterId']}/cancel")).body
+
+    async def abandon(waiter: Waiter) -> None:
+        failure = f"{label}: failed to cancel waiter {waiter['waiterId']}, so it stays queued until it expires"
+        await send_with_retries(lambda: leave(waiter), failure)
+
+    shortest, longest = WAITER_TTL_SECONDS
+    ttl = math.ceil(min(max(until - asyncio.get_running_loop().time() + TTL_MARGIN_SECONDS, shortest), longest))
+    joined = await create_or_undo(space, path, {**body, "ttlSeconds": ttl}, lambda reply: abandon(reply.body))
+    waiter: Waiter = joined.body
+    if not _is_waiting(waiter):
+        return waiter
+    try:
+        waiter = await poll_while(space, f"/allowance-waiters/{waiter['waiterId']}", _is_waiting, until)
+        return await leave(waiter) if _is_waiting(waiter) else waiter
+    except BaseException:
+        private_loop().spawn(abandon(waiter))
+        raise
+
+
+def _is_waiting(waiter: Waiter) -> bool:
+    return bool(waiter["state"] == "WAITING")
 
 
 @dataclass(frozen=True)

@@ -12,13 +12,7 @@ from typing import Any, Literal, get_args, overload
 from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_step, record_hold
 from runstate._operations.call_tracking import Progress
-from runstate._operations.capacity.quotas import (
-    HeldUnits,
-    estimate_requirements,
-    hold_units,
-    quota_wait_queue,
-    wait_and_take,
-)
+from runstate._operations.capacity.quotas import HeldUnits, estimate_requirements, hold_units, wait_and_take
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Key, ResourceRef, parse_key
 from runstate._runtime.loop import run_async, run_sync
@@ -111,7 +105,7 @@ class Limit(BlockVerb[LimitContext]):
 
         async def take(found: Mapping[str, Any]) -> None:
             quota = ResourceRef("allowances", self.name, found["id"], key)
-            await wait_and_take(await quota_wait_queue(space, "limit", quota, run.id), units, self._timeout_ms)
+            await wait_and_take(space, run.id, quota, units, self._timeout_ms, noun="limit")
 
         await self.declaration.use(space, take)
 
