@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from runstate._operations.background_retry import create_or_undo
+from runstate._operations import once
 from runstate._operations.consuming.deliveries import format_error
 from runstate._runtime.loop import private_loop, run_async
 from runstate._session.lease import Lease
 from runstate._session.session import Space
-from runstate._transport.retrying import Reply, drop_none
+from runstate._transport.retrying import drop_none
 from runstate.errors import AuthError, LeaseLostError, ValidationError
 from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle
@@ -24,9 +24,8 @@ from runstate.mcp.agents import Agent, Held, Result, check_text
 from runstate.mcp.settings import check_name
 
 PREFIX = "mcp:"
-ATTEMPTS = 1_000_000  # the most that the cluster accepts: agents decide for themselves when to give up
-# Feature level 1 cannot release a key, so a release is reported as a failure.
-_RELEASE = {"error": "the previous agent stopped before it finished", "maxAttempts": ATTEMPTS}
+# Agents decide for themselves when to give up. A release is recorded as a failure, so that the next agent sees it.
+_RELEASE = {"error": "the previous agent stopped before it finished", "maxAttempts": once.ATTEMPTS_MAX}
 
 
 @dataclass(frozen=True)
@@ -46,17 +45,15 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
     target = {"scopeId": run.id, "key": PREFIX + key}
     yours = {"state": "yours", "hint": "Do the work, then call once_finish with this key."}
 
-    def abandon(outcome: tuple[Mapping[str, Any], Lease | None]) -> None:
-        if outcome[1] is not None:
-            private_loop().spawn(_release(space, outcome[1]))
+    def abandon(found: once.HeldKey | once.Body) -> None:
+        if isinstance(found, once.HeldKey):
+            private_loop().spawn(_release(space, found.lease))
 
     while key not in agent.holding("once"):
-        found, lease = await run_async(_acquire(space, target, agent.settings.lease_seconds), abandon)
-        if lease is not None:
-            agent.hold(_hold(space, key, lease))
-            if found["attempts"]:
-                found = (await run_async(space.request("GET", "/once", query=target))).body
-            return {**yours, **drop_none(previous_error=found.get("lastError"))}
+        found = await run_async(once.acquire(space, target, f"the key {key!r}", agent.settings.lease_seconds), abandon)
+        if isinstance(found, once.HeldKey):
+            agent.hold(_hold(space, key, found.lease))
+            return {**yours, **drop_none(previous_error=found.last_error or None)}
         if found["state"] == "DONE":
             return {"state": "done", "result": found["result"]}
         if found["state"] == "FAILED":
@@ -68,8 +65,7 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
                 "holder": await _find_holder(space, run, target["key"]),
                 "hint": "Another agent is doing this work. Call once_begin again, with wait_seconds, for its result.",
             }
-        query = {**target, "waitMs": int(seconds * 1000) + 1}
-        await run_async(space.request("GET", "/once", query=query, long_poll_seconds=seconds))
+        await run_async(once.wait_while_held(space, target, seconds))
     return yours
 
 
@@ -83,7 +79,7 @@ async def finish(agent: Agent, run: ScopeHandle, key: str, result: str, error: s
             f"Nothing was recorded: agent {agent.name!r} does not hold the key {key!r}. Call once_begin with this key "
             "first, and pass the same `agent` to both calls."
         )
-    failure = {"error": format_error(error), "maxAttempts": ATTEMPTS}
+    failure = {"error": format_error(error), "maxAttempts": once.ATTEMPTS_MAX}
     how, fields = ("fail", failure) if error else ("complete", {"result": check_text(result, "result")})
     await agent.finish(held, lambda: run_async(_report(held.space, held.lease, how, fields)))
     return {"state": "open" if error else "done"}
@@ -102,29 +98,6 @@ async def _find_holder(space: Space, run: ScopeHandle, key: str) -> str | None:
 
 
 # The coroutines below run on the private loop.
-
-
-async def _acquire(space: Space, target: Mapping[str, str], seconds: int) -> tuple[Mapping[str, Any], Lease | None]:
-    async def undo(reply: Reply) -> None:
-        if reply.body["state"] == "ACQUIRED":
-            await space.request("POST", "/once/fail", {**target, "token": reply.body["token"], **_RELEASE})
-
-    body = {**target, "holder": space.session.holder, "holderSession": space.session.id, "leaseSeconds": seconds}
-    reply = await create_or_undo(space, "/once/acquire", body, undo)
-    found = reply.body
-    if found["state"] != "ACQUIRED":
-        return found, None
-    lease = Lease(
-        f"the key {target['key'].removeprefix(PREFIX)!r}",
-        space.id,
-        "/once/renew",
-        {**target, "token": found["token"]},
-        seconds,
-        reply.sent_at,
-        found["leaseExpiresAt"],
-        (target["key"], found["generation"]),
-    )
-    return found, space.leases.begin(lease)
 
 
 async def _report(space: Space, lease: Lease, how: str, fields: Mapping[str, Any]) -> None:

@@ -6,37 +6,33 @@ running process dies or is cancelled, another caller takes over. A call whose fu
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from runstate._operations import deadlocks
-from runstate._operations.endings import send_end
-from runstate._runtime.loop import private_loop, run_async, run_sync
+from runstate._operations.once import HeldKey, acquire, parse_last_error, wait_while_held
+from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
     ConfigError,
-    LeaseLostError,
     NonRetryableError,
     OnceFailedError,
     RecordedFailure,
     ResultTooLargeError,
     RunstateError,
-    UnavailableError,
 )
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.calls.hooks import StackableHooks, StoredResult
 from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
-from runstate.verbs.once import fallback, frameworks
+from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function, wrap_function
@@ -46,7 +42,6 @@ Q = ParamSpec("Q")
 R_co = TypeVar("R_co", covariant=True)
 
 ATTEMPTS = 3
-WAIT_SECONDS = 25.0  # duration of each long poll for the result
 ERROR_CHARACTERS = 2_000
 LEASE_SECONDS = (5, 600)
 
@@ -142,16 +137,9 @@ async def _forget(run: Run, key: CallKey) -> bool:
         if response["state"] == "MISMATCH":
             key.resolve(response["fingerprint"], 2)
         elif response["state"] == "HELD":
-            await _wait_while_held(space, target)
+            await wait_while_held(space, target)
         else:
             return bool(response["state"] == "FORGOTTEN")
-
-
-async def _wait_while_held(space: Space, target: Mapping[str, Any]) -> dict[str, Any]:
-    """Long-poll a key one time, and return its state."""
-    query = {**target, "waitMs": round(WAIT_SECONDS * 1000)}
-    with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
-        return (await space.request("GET", "/once", query=query, long_poll_seconds=WAIT_SECONDS)).body
 
 
 def check_attempts(attempts: int) -> int:
@@ -174,6 +162,7 @@ class _OnceHooks(StackableHooks):
     """Acquires the key or fetches its stored result before one call, and records the outcome after it."""
 
     lease: Lease
+    _held: HeldKey
 
     def __init__(self, run: Run, settings: _Settings, key: CallKey) -> None:
         """Raise ConfigError before any work starts if its result could not be restored."""
@@ -182,7 +171,6 @@ class _OnceHooks(StackableHooks):
         self._run = run
         self._settings = settings
         self._key = key
-        self._unstarted = 0  # attempts that the cluster counted at level 1 although the function never started
         self._unstorable = False
         self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
         self._ran = False
@@ -201,18 +189,27 @@ class _OnceHooks(StackableHooks):
     def _target(self) -> dict[str, Any]:
         return {"scopeId": self._info.id, "key": self._key.text}
 
-    async def resume(self, response: Mapping[str, Any]) -> StoredResult | None:
-        while response["state"] != "ACQUIRED":
+    @property
+    def _label(self) -> str:
+        return f"once {self._key.text!r}"
+
+    async def _acquire(self) -> HeldKey | Mapping[str, Any]:
+        fingerprint = self._key.fingerprint if self._level >= 2 else None
+        return await acquire(self._space, self._target, self._label, self._settings.lease_seconds, fingerprint)
+
+    async def resume(self, response: HeldKey | Mapping[str, Any]) -> StoredResult | None:
+        while not isinstance(response, HeldKey):
             if response["state"] == "MISMATCH":
                 self._key.resolve(response["fingerprint"], self._level)
             elif not (response["state"] == "FAILED" and await self._reopen(self._target)):
                 if response["state"] == "HELD":
-                    response = await _wait_while_held(self._space, self._target)
+                    response = await wait_while_held(self._space, self._target)
                 if response["state"] == "FAILED":
                     self._raise_failure(response)
                 if response["state"] == "DONE":
                     return StoredResult(response["result"])
             response = await self._acquire()
+        self._held, self.lease = response, response.lease
         self._set_context()
         return None
 
@@ -224,15 +221,17 @@ class _OnceHooks(StackableHooks):
         return {"once": {"key": self._key.text, "leaseSeconds": seconds, "fingerprint": self._key.fingerprint}}
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
-        return self._record_grant(granted["once"], sent_at)
+        self._held = HeldKey(space, self._target, self._label, self._settings.lease_seconds, granted["once"], sent_at)
+        self.lease = self._held.lease
+        return self.lease
 
     async def start(self, outer: RunContext) -> None:
-        await self._count_unstarted()
+        await self._held.read_last_error()
         self._set_context()
 
     def _set_context(self) -> None:
         signal = AnyOf([self.lease.signal, self._run.signal])
-        self.context = RunContext(self._info, signal, self._attempts - self._unstarted + 1, self._key.text)
+        self.context = RunContext(self._info, signal, self._held.attempts - self._held.unstarted + 1, self._key.text)
 
     async def _reopen(self, target: dict[str, Any]) -> bool:
         """Forget a failed key if the caller is a retried job, and return whether to acquire it again."""
@@ -244,70 +243,11 @@ class _OnceHooks(StackableHooks):
         return True
 
     def _raise_failure(self, response: Mapping[str, Any]) -> NoReturn:
-        error, unstarted = fallback.last_error(response)
+        error, unstarted = parse_last_error(response)
         raise OnceFailedError(error, response["attempts"] - unstarted) from RecordedFailure(
             f"{self._settings.name} has already failed for these arguments in this run. After you fix the cause, call "
             "its forget(...) method with the same arguments."
         )
-
-    async def _acquire(self) -> dict[str, Any]:
-        """Try to acquire the key, and return the response.
-
-        If the caller is cancelled or the outcome is unknown, the key is released in the background, so that it does not
-        block other callers.
-        """
-        session, key = self._space.session, self._space.new_key()
-        body = {
-            **self._target,
-            "holder": session.holder,
-            "holderSession": session.id,
-            "leaseSeconds": self._settings.lease_seconds,
-        }
-        if self._level >= 2:
-            body["fingerprint"] = self._key.fingerprint
-        try:
-            reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
-            if reply.body["state"] == "ACQUIRED":
-                self._record_grant(reply.body, reply.sent_at)
-                await self._count_unstarted()
-                await self._space.leases.begin_after_wait(self.lease)
-        except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
-            return await self._acquire()
-        except (asyncio.CancelledError, UnavailableError) as error:
-            if not isinstance(error, UnavailableError) or error.outcome_unknown:
-                private_loop().spawn(self._release_orphan(body, key))
-            raise
-        self._space.acknowledge(key)
-        return reply.body
-
-    async def _count_unstarted(self) -> None:
-        """Read the count from the key's last error, at any level: the key may date from level 1."""
-        if self._attempts:
-            _, self._unstarted = fallback.last_error(
-                (await self._space.request("GET", "/once", query=self._target)).body
-            )
-
-    def _record_grant(self, acquired: Mapping[str, Any], sent_at: float) -> Lease:
-        self._attempts: int = acquired["attempts"]
-        self.lease = Lease(
-            f"once {self._key.text!r}",
-            self._space.id,
-            "/once/renew",
-            {**self._target, "token": acquired["token"]},
-            self._settings.lease_seconds,
-            sent_at,
-            acquired["leaseExpiresAt"],
-            (self._key.text, acquired["generation"]),
-        )
-        return self.lease
-
-    async def _release_orphan(self, body: dict[str, Any], key: str) -> None:
-        """Repeat an acquire whose response was lost, to get its token, and release the key with it."""
-        reply = await self._space.request("POST", "/once/acquire", body, idempotency_key=key)
-        if reply.body["state"] == "ACQUIRED":
-            lease = self._record_grant(reply.body, reply.sent_at)
-            await self._count_unstarted()
-            await self._release(lease.body, asyncio.CancelledError())
 
     def prepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
@@ -328,7 +268,7 @@ class _OnceHooks(StackableHooks):
             raise
 
     async def end(self, value: Any) -> None:
-        await self._finish("complete", {"result": value})
+        await self._held.finish("complete", result=value)
 
     def restore_result(self, value: Any) -> Any:
         return self._settings.codec.decode(self._data if self._ran else payloads.unpack(self._store, value))
@@ -342,51 +282,19 @@ class _OnceHooks(StackableHooks):
         if frameworks.is_control_flow(error):
             await self.abandon(error)
             return
-        if not isinstance(error, Exception):
-            self._space.leases.end(self.lease)
-            await self._shorten_lease(self.lease.body)
+        if not isinstance(error, Exception):  # a cancellation must not use an attempt, so let the lease expire soon
+            with suppress(RunstateError):  # it then expires at its normal time
+                await self._held.finish("renew", leaseSeconds=1)
             return
         attempts = 1 if self._unstorable or isinstance(error, NonRetryableError) else self._settings.attempts
-        fields = fallback.failure(describe_error(error), attempts, self._unstarted)
         try:
-            failed = await self._finish("fail", fields)
+            failed = await self._held.fail(describe_error(error), attempts)
         except RunstateError as failure:
-            logger.warning(
-                "once: failed to record the failure of %s, so its lease will expire: %s", self._key.text, failure
-            )
+            logger.warning("failed to record the failure of %s, so its lease will expire: %s", self._label, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
-            raise OnceFailedError(describe_error(error), failed["attempts"] - self._unstarted) from error
+            raise OnceFailedError(describe_error(error), failed["attempts"] - self._held.unstarted) from error
 
     async def abandon(self, error: BaseException) -> None:
         if not self.lease.is_lost:
-            self._space.leases.end(self.lease)
-            await self._release(self.lease.body, error)
-
-    async def _release(self, owned: Mapping[str, Any], error: BaseException) -> None:
-        """Hand the key to the next caller immediately, without using an attempt."""
-        try:
-            if self._level >= 2:
-                await self._send("release", owned)
-            else:
-                fields = fallback.failure(describe_error(error), fallback.ATTEMPTS_MAX, self._unstarted + 1)
-                await self._send("fail", {**owned, **fields})
-        except RunstateError as failure:
-            logger.debug("failed to release %s, so its lease will expire: %s", self._key.text, failure)
-
-    async def _finish(self, action: str, more: dict[str, Any]) -> dict[str, Any]:
-        """Stop renewing the lease, and send the request that completes or fails the key."""
-        self._space.leases.end(self.lease)
-        return await self._send(action, {**self.lease.body, **more})
-
-    async def _send(self, action: str, body: Mapping[str, Any]) -> dict[str, Any]:
-        return await send_end(self._space, f"{action}Once", f"/once/{action}", body)
-
-    async def _shorten_lease(self, owned: Mapping[str, Any]) -> None:
-        """Let the lease expire in a second, so that a waiter takes over. Cancellation must not use an attempt."""
-        try:
-            await self._send("renew", {**owned, "leaseSeconds": 1})
-        except RunstateError as failure:
-            logger.debug(
-                "failed to shorten the lease of %s, so it will expire at its normal time: %s", self._key.text, failure
-            )
+            await self._held.release(describe_error(error))

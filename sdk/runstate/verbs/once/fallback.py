@@ -1,22 +1,13 @@
-"""Support for `once` at feature level 1, where the cluster stores no fingerprints and cannot release a key.
-
-This process keeps the fingerprints instead. A key whose function never started is reported as a non-final failure.
-Letting its lease expire would delay waiters, and `maxLapses` expiries fail a key permanently. The number of such
-failures is appended to the key's last error, and callers subtract it from the attempt count.
-"""
+"""Keep `once` fingerprints in this process at feature level 1, where the cluster stores none."""
 
 from __future__ import annotations
 
-import re
 import warnings
 from collections import OrderedDict
-from collections.abc import Hashable, Mapping
-from typing import Any
+from collections.abc import Hashable
 
-ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts
 KEYS_REMEMBERED = 50_000
 
-_UNSTARTED = re.compile(r" \[attempts that never started: (\d{1,7})\]\Z")
 _fingerprints: OrderedDict[tuple[Hashable, str], str] = OrderedDict()  # used on the private loop only
 
 
@@ -39,16 +30,3 @@ def report_collision(name: str) -> None:
         "`runstate cluster feature-level 2` and start a new run.",
         stacklevel=1,
     )
-
-
-def failure(error: str, attempts: int, unstarted: int) -> dict[str, Any]:
-    """Return the fields of `once.fail` that allow `attempts` attempts in addition to the unstarted ones."""
-    note = f" [attempts that never started: {unstarted}]" if unstarted else ""
-    return {"error": error + note, "maxAttempts": min(attempts + unstarted, ATTEMPTS_MAX)}
-
-
-def last_error(response: Mapping[str, Any]) -> tuple[str, int]:
-    """Return a key's last error and how many of its attempts never started."""
-    error = response.get("lastError", "")
-    note = _UNSTARTED.search(error)
-    return (error, 0) if note is None else (error[: note.start()], min(int(note[1]), response["attempts"]))

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from runstate import BudgetExceededError, OnceFailedError, Runstate
+from runstate._session.lease_renewer import LeaseRenewer
 
 REFUSALS = 25  # more than the lease expiries that fail a key
 
@@ -79,6 +80,26 @@ def test_cancelling_while_waiting_for_a_slot_uses_no_attempt(rs: Runstate) -> No
 
     asyncio.run(occupy())
     assert asyncio.run(render()) == 1
+
+
+def test_cancelling_just_after_the_grant_releases_the_key(rs: Runstate, monkeypatch: pytest.MonkeyPatch) -> None:
+    @rs.once(attempts=1, lease="10m")
+    async def render() -> int:
+        return attempt(rs)
+
+    async def main() -> int:
+        async def cancel_caller(*_: object) -> None:
+            monkeypatch.undo()
+            first.get_loop().call_soon_threadsafe(first.cancel)
+            await asyncio.Event().wait()
+
+        monkeypatch.setattr(LeaseRenewer, "begin_after_wait", cancel_caller)
+        first = asyncio.ensure_future(render())
+        await asyncio.wait([first])
+        assert first.cancelled()
+        return await asyncio.wait_for(render(), 10)
+
+    assert asyncio.run(main()) == 1
 
 
 def test_budget_rejection_inside_the_body_uses_an_attempt(rs: Runstate) -> None:

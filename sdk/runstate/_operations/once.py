@@ -1,0 +1,124 @@
+"""Acquire, wait for and release `once` keys, for the decorator and the MCP server. For the private loop only.
+
+Feature level 1 cannot release a key, so a key whose work never started is reported as a non-final failure. Letting its
+lease expire would delay waiters, and `maxLapses` expiries fail a key permanently. The number of such failures is
+appended to the key's last error, and callers subtract it from the attempt count.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from runstate._operations import deadlocks
+from runstate._operations.background_retry import create_or_undo, send_with_retries
+from runstate._operations.endings import send_end
+from runstate._runtime.loop import private_loop
+from runstate._session.lease import Lease
+from runstate._session.session import Space
+from runstate._transport.retrying import Reply, drop_none
+from runstate.errors import LeaseLostError
+
+ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts
+WAIT_SECONDS = 25.0  # default duration of a long poll for the result
+
+Body = Mapping[str, Any]  # a `target` is the body that names a key: `scopeId` and `key`
+
+_UNSTARTED = re.compile(r" \[attempts that never started: (\d{1,7})\]\Z")
+_ABANDONED = "the caller stopped before it started the work"
+
+
+async def acquire(
+    space: Space, target: Body, label: str, lease_seconds: int, fingerprint: str | None = None
+) -> HeldKey | Body:
+    """Try to acquire a key. Return it with its lease being renewed, or else the response that has its state.
+
+    If this raises or is cancelled, a grant is released in the background, so that it does not block other callers.
+    """
+    holder = {"holder": space.session.holder, "holderSession": space.session.id}
+    body = {**target, **holder, **drop_none(leaseSeconds=lease_seconds, fingerprint=fingerprint)}
+
+    async def undo(reply: Reply) -> None:
+        if reply.body["state"] == "ACQUIRED":
+            await HeldKey(space, target, label, lease_seconds, reply.body, reply.sent_at).release(_ABANDONED)
+
+    while True:
+        reply = await create_or_undo(space, "/once/acquire", body, undo)
+        if reply.body["state"] != "ACQUIRED":
+            return reply.body
+        held = HeldKey(space, target, label, lease_seconds, reply.body, reply.sent_at)
+        try:
+            await held.read_last_error()
+            await space.leases.begin_after_wait(held.lease)
+            return held
+        except LeaseLostError:  # the lease expired in transit, and another caller may hold the key
+            continue
+        except BaseException:
+            private_loop().spawn(held.release(_ABANDONED))
+            raise
+
+
+async def wait_while_held(space: Space, target: Body, seconds: float = WAIT_SECONDS) -> Body:
+    """Long-poll a key one time, and return its state."""
+    query = {**target, "waitMs": math.ceil(seconds * 1000)}
+    with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
+        return (await space.request("GET", "/once", query=query, long_poll_seconds=seconds)).body
+
+
+def parse_last_error(state: Body) -> tuple[str, int]:
+    """Return a key's last error and how many of its attempts never started."""
+    error = state.get("lastError", "")
+    note = _UNSTARTED.search(error)
+    return (error, 0) if note is None else (error[: note.start()], min(int(note[1]), state["attempts"]))
+
+
+class HeldKey:
+    """A key that this client has acquired. The last two attributes are set by `read_last_error`.
+
+    Attributes:
+        attempts: The key's failed attempts, as the cluster counts them.
+        unstarted: How many of those never started.
+        last_error: The error of the last one, or an empty string.
+    """
+
+    def __init__(self, space: Space, target: Body, label: str, seconds: int, grant: Body, sent_at: float) -> None:
+        """Record a grant. Its lease is not renewed yet. `label` names the key in messages."""
+        self.space, self._target = space, target
+        self.attempts: int = grant["attempts"]
+        self.last_error, self.unstarted = "", 0
+        body, identity = {**target, "token": grant["token"]}, (target["key"], grant["generation"])
+        self.lease = Lease(label, space.id, "/once/renew", body, seconds, sent_at, grant["leaseExpiresAt"], identity)
+
+    async def read_last_error(self) -> None:
+        """Fetch the last error. Any feature level needs its count, because the key may date from level 1."""
+        if self.attempts:
+            state = (await self.space.request("GET", "/once", query=self._target)).body
+            self.last_error, self.unstarted = parse_last_error(state)
+
+    async def finish(self, action: str, **fields: Any) -> Body:
+        """Stop renewing the lease, and send the holder's last request, such as `complete`."""
+        self.space.leases.end(self.lease)
+        return await send_end(self.space, f"{action}Once", f"/once/{action}", {**self.lease.body, **fields})
+
+    async def fail(self, error: str, attempts: int, *, started: bool = True) -> Body:
+        """Record a failure. It is final if `attempts` attempts have started."""
+        unstarted = self.unstarted if started else self.unstarted + 1
+        note = f" [attempts that never started: {unstarted}]" if unstarted else ""
+        return await self.finish("fail", error=error + note, maxAttempts=min(attempts + unstarted, ATTEMPTS_MAX))
+
+    async def release(self, reason: str) -> None:
+        """Hand the key to the next caller without using an attempt. Failures are retried in the background."""
+
+        async def send() -> None:
+            with suppress(LeaseLostError):
+                if await self.space.feature_level() >= 2:
+                    await self.finish("release")
+                else:
+                    await self.read_last_error()
+                    await self.fail(reason, ATTEMPTS_MAX, started=False)
+
+        self.space.leases.end(self.lease)
+        await send_with_retries(send, f"failed to release {self.lease.label}, so its lease will expire")
