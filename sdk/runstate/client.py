@@ -218,8 +218,8 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
         function again, so make its side effects idempotent.
 
         Results are stored as JSON and restored from the return annotation. Without a payload store, a result is limited
-        to 64 KiB. A result that cannot be stored fails the call permanently, and so does `NonRetryableError`.
-        `fn.forget(...)` deletes a result or failure.
+        to 64 KiB. A result that is too large or cannot be encoded fails the call permanently, and so does
+        `NonRetryableError`. `fn.forget(...)` deletes a result or failure.
 
         Args:
             fn: A sync or async function. Omit it to get a decorator.

@@ -3,6 +3,10 @@
 The cluster then holds a reference, `{"$runstate.payload": {"sha256": "<64 hex digits>", "bytes": <size>}}`. It contains
 no URL, so a producer cannot make a worker read from anywhere but the worker's own store. User data of the same shape is
 wrapped as `{"$runstate.payload": {"inline": <data>}}`.
+
+Work that would be lost with the value passes its call's `signal`. A failure of the store is then reported and retried
+until the signal is set, which raises LeaseLostError or StoppedError. That includes a denied request: the store has
+passed `check_store`, so the cause is one that an operator can cure, such as an expired token.
 """
 
 from __future__ import annotations
@@ -17,17 +21,32 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 
+from runstate._runtime.reporting import report
 from runstate._runtime.threads import run_in_thread
 from runstate._values.encoding import serialize
-from runstate.errors import ConfigError, NotFoundError, ResultTooLargeError, UnavailableError, ValidationError
+from runstate.errors import (
+    ConfigError,
+    LeaseLostError,
+    NotFoundError,
+    ResultTooLargeError,
+    StoppedError,
+    UnavailableError,
+    ValidationError,
+)
+from runstate.signals import AnyOf, Flag, Signal
 
 T = TypeVar("T")
+Operation = Callable[[Any, str, dict[str, float]], T]  # takes the file system, its root and the options of a request
 
 INLINE_BYTES = 65_536
 MARKER = "$runstate.payload"
-RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0)
+RETRY_SECONDS = (0.1, 0.4, 1.5, 4.0)  # the pauses within one round of tries
+ROUND_SECONDS = 30.0  # the deadline of a round, which includes the driver's own retries
+BYTES_PER_SECOND = 100_000  # the slowest transfer that a first round allows for
+OUTAGE_PAUSE_SECONDS = 30.0  # the longest pause between rounds
 
 _SETTING = "runstate.configure(payload_store=...) or RUNSTATE_PAYLOAD_STORE"
 _PERMANENT = (PermissionError, FileNotFoundError, FileExistsError, NotADirectoryError, NotImplementedError)
@@ -50,7 +69,7 @@ def is_reference(data: Any) -> bool:
     )
 
 
-def pack(store: str | None, data: Any, what: str) -> Any:
+def pack(store: str | None, data: Any, what: str, signal: Signal | None = None) -> Any:
     """Return what to send for JSON data: the data, or a reference after writing it to the store.
 
     what: names the value in errors, such as "the result".
@@ -60,18 +79,15 @@ def pack(store: str | None, data: Any, what: str) -> Any:
         ConfigError: The store cannot be used.
         UnavailableError: The store kept failing.
     """
-    return _escape(data) if fits(data) else _write(_require(store, data, what), data, what)
+    return _escape(data) if fits(data) else _write(store, data, what, signal)
 
 
-async def apack(store: str | None, data: Any, what: str) -> Any:
+async def apack(store: str | None, data: Any, what: str, signal: Signal | None = None) -> Any:
     """Async version of `pack`."""
-    if fits(data):
-        return _escape(data)
-    url = _require(store, data, what)
-    return await run_in_thread(lambda: _write(url, data, what))
+    return _escape(data) if fits(data) else await _in_thread(partial(_write, store, data, what), signal)
 
 
-def unpack(store: str | None, data: Any) -> Any:
+def unpack(store: str | None, data: Any, signal: Signal | None = None) -> Any:
     """Return the JSON data that `pack` was given.
 
     Raises:
@@ -81,13 +97,13 @@ def unpack(store: str | None, data: Any) -> Any:
         UnavailableError: The store kept failing.
     """
     if is_reference(data):
-        return _read(store, data[MARKER]["sha256"], data[MARKER]["bytes"])
+        return _read(store, data[MARKER]["sha256"], data[MARKER]["bytes"], signal)
     return data[MARKER]["inline"] if _is_escaped(data) else data
 
 
-async def aunpack(store: str | None, data: Any) -> Any:
+async def aunpack(store: str | None, data: Any, signal: Signal | None = None) -> Any:
     """Async version of `unpack`."""
-    return await run_in_thread(lambda: unpack(store, data)) if is_reference(data) else unpack(store, data)
+    return await _in_thread(partial(unpack, store, data), signal) if is_reference(data) else unpack(store, data)
 
 
 def check_store(store: str | None) -> None:
@@ -95,13 +111,13 @@ def check_store(store: str | None) -> None:
     if store is None or store in _checked:
         return
 
-    def probe(files: Any, root: str) -> None:
+    def probe(files: Any, root: str, options: dict[str, float]) -> None:
         path = f"{root}/check-{uuid.uuid4().hex}.tmp"
-        _put(files, path, b"{}")
+        _put(files, path, b"{}", options)
         with suppress(Exception):  # the SDK needs no permission to delete
-            files.rm_file(path)
+            files.rm_file(path, **options)
 
-    _retry(store, "write to", probe)
+    _try_until(store, "write to", probe, time.monotonic() + ROUND_SECONDS)
     _checked.add(store)
 
 
@@ -114,6 +130,15 @@ async def acheck_store(store: str | None) -> None:
     """Async version of `check_store`."""
     if not is_checked(store):
         await run_in_thread(lambda: check_store(store))
+
+
+async def _in_thread(call: Callable[[Signal | None], T], signal: Signal | None) -> T:
+    """Run `call` in a thread, with a signal that is also set if the caller is cancelled."""
+    left = Flag()
+    try:
+        return await run_in_thread(lambda: call(None if signal is None else AnyOf([signal, left])))
+    finally:
+        left.set()
 
 
 def _body(data: Any) -> dict[str, Any]:
@@ -129,27 +154,27 @@ def _escape(data: Any) -> Any:
     return {MARKER: {"inline": data}} if is_reference(data) or _is_escaped(data) else data
 
 
-def _require(store: str | None, data: Any, what: str) -> str:
+def _write(store: str | None, data: Any, what: str, signal: Signal | None) -> dict[str, Any]:
+    """Write the object even if it exists. That repairs a corrupt one, and restarts its age for expiry rules."""
     if store is None:
         raise ResultTooLargeError(
             f"failed to store {what}: its size of {len(serialize(_escape(data)))} bytes exceeds {INLINE_BYTES} bytes. "
             f"Set a payload store with {_SETTING}, or store the value elsewhere and pass a reference."
         )
-    return store
-
-
-def _write(store: str, data: Any, what: str) -> dict[str, Any]:
-    """Write the object even if it exists. That repairs a corrupt one, and restarts its age for expiry rules."""
     content = serialize(data)
     digest = hashlib.sha256(content).hexdigest()
-    _retry(store, f"write {what} to", lambda files, root: _put(files, f"{root}/{digest}.json", content))
+
+    def put(files: Any, root: str, options: dict[str, float]) -> None:
+        _put(files, f"{root}/{digest}.json", content, options)
+
+    _retry(store, f"write {what} to", put, len(content), signal)
     return {MARKER: {"sha256": digest, "bytes": len(content)}}
 
 
-def _put(files: Any, path: str, content: bytes) -> None:
+def _put(files: Any, path: str, content: bytes, options: dict[str, float]) -> None:
     """Create an object so that readers see all of it or nothing."""
     if files.async_impl:  # an object store, where an upload is atomic
-        files.pipe_file(path, content)
+        files.pipe_file(path, content, **options)
         return
     files.makedirs(path.rpartition("/")[0], exist_ok=True)
     temporary = f"{path}.{uuid.uuid4().hex}.tmp"
@@ -167,20 +192,20 @@ def _put(files: Any, path: str, content: bytes) -> None:
             raise
 
 
-def _read(store: str | None, digest: str, size: int) -> Any:
+def _read(store: str | None, digest: str, size: int, signal: Signal | None) -> Any:
     if store is None:
         raise ConfigError(
             f"failed to read a value of {size} bytes: it is in a payload store, and this process has none. "
             f"Set the writer's store with {_SETTING}."
         )
 
-    def get(files: Any, root: str) -> bytes | None:
+    def get(files: Any, root: str, options: dict[str, float]) -> bytes | None:
         try:
-            return bytes(files.cat_file(f"{root}/{digest}.json"))
+            return bytes(files.cat_file(f"{root}/{digest}.json", **options))
         except FileNotFoundError:
             return None
 
-    content = _retry(store, "read from", get)
+    content = _retry(store, "read from", get, size, signal)
     where = f"{digest}.json from payload_store={_redact(store)!r}"
     if content is None:
         raise NotFoundError(
@@ -196,22 +221,42 @@ def _read(store: str | None, digest: str, size: int) -> Any:
     )
 
 
-def _retry(store: str, action: str, operation: Callable[[Any, str], T]) -> T:
-    """Call `operation` with the store's file system and root path, retrying failures that may pass."""
+def _retry(store: str, action: str, operation: Operation[T], size: int, signal: Signal | None) -> T:
+    """Make one round of tries, or with a signal, as many as it takes. Each round allows for a slower transfer."""
+    rounds = 0
+    while True:
+        rounds += 1
+        deadline = time.monotonic() + ROUND_SECONDS + rounds * size / BYTES_PER_SECOND
+        try:
+            return _try_until(store, action, operation, deadline)
+        except (ConfigError, UnavailableError) as error:
+            if signal is None:
+                raise
+            if not signal.is_set():
+                report(f"waiting for the payload store, and retrying until it works: {error.message}")
+            if signal.wait(min(2 ** (rounds - 1), OUTAGE_PAUSE_SECONDS)):
+                kind = StoppedError if isinstance(signal.reason, StoppedError) else LeaseLostError
+                raise kind(f"stopped waiting for the payload store: {signal.reason}") from error
+
+
+def _try_until(store: str, action: str, operation: Operation[T], deadline: float) -> T:
+    """Retry failures that may pass. The deadline also cancels a request, but only an async driver allows that."""
     failed, delays = f"failed to {action} payload_store={_redact(store)!r}", iter(RETRY_SECONDS)
     while True:
+        files = None
         try:
-            return operation(*_open(store, failed))
+            files, root = _open(store, failed)
+            return operation(files, root, {"timeout": deadline - time.monotonic()} if files.async_impl else {})
         except ConfigError:
             raise
         except Exception as error:
-            cause = _redact(f"{type(error).__name__}: {error}")
+            cause = _redact(f"{type(error).__name__}: {error}").removesuffix(": ")
+            if isinstance(error, PermissionError) and files is not None:
+                files.clear_instance_cache()  # so that the next request reads the credentials again
             if isinstance(error, _PERMANENT) or getattr(error, "errno", None) == errno.EROFS:
                 raise ConfigError(f"{failed}: {cause}. Check the location and its permissions.") from error
-            if (delay := next(delays, None)) is None:
-                raise UnavailableError(
-                    f"{failed}: {cause}. Check the store and its credentials, then retry."
-                ) from error
+            if (delay := next(delays, None)) is None or time.monotonic() + delay >= deadline:
+                raise UnavailableError(f"{failed}: {cause}. Check the store and its credentials.") from error
         time.sleep(delay)
 
 

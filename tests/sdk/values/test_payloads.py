@@ -2,14 +2,25 @@
 
 import asyncio
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.local import LocalFileSystem
 
-from runstate import ConfigError, NotFoundError, ResultTooLargeError, UnavailableError, ValidationError
+from runstate import (
+    ConfigError,
+    LeaseLostError,
+    NotFoundError,
+    ResultTooLargeError,
+    StoppedError,
+    UnavailableError,
+    ValidationError,
+)
 from runstate._values import payloads
 from runstate._values.payloads import MARKER, apack, aunpack, check_store, pack, unpack
+from runstate.signals import Flag
 
 LARGE = {"text": "é" * 100_000}
 
@@ -17,6 +28,7 @@ LARGE = {"text": "é" * 100_000}
 @pytest.fixture
 def store(tmp_path, monkeypatch):
     monkeypatch.setattr(payloads, "RETRY_SECONDS", (0, 0))
+    monkeypatch.setattr(payloads, "OUTAGE_PAUSE_SECONDS", 0)
     return str(tmp_path / "store")
 
 
@@ -77,6 +89,76 @@ def test_brief_failures_are_retried_and_a_failed_write_leaves_nothing(store, tmp
         pack(store, LARGE, "it")
     assert not list((tmp_path / "store").iterdir())
     assert unpack(store, pack(store, LARGE, "it")) == LARGE
+
+
+@pytest.mark.parametrize("failure", [ConnectionError("unreachable"), PermissionError("The token has expired.")])
+def test_with_a_signal_failures_are_reported_and_retried_until_the_store_works(store, monkeypatch, caplog, failure):
+    open_file, failures = LocalFileSystem._open, []
+
+    def flaky(*args, **options):
+        if failures:
+            raise failures.pop()
+        return open_file(*args, **options)
+
+    monkeypatch.setattr(LocalFileSystem, "_open", flaky)
+    failures += [failure] * 10
+    reference = pack(store, LARGE, "it", Flag())
+    failures += [failure] * 10
+    assert asyncio.run(aunpack(store, reference, Flag())) == LARGE
+    assert all(str(failure) in message for message in caplog.messages)
+    assert "failed to write it to" in caplog.messages[0]
+    assert "failed to read from" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize(
+    ("reason", "expected"), [(StoppedError("it is cancelled"), StoppedError), (NotFoundError("gone"), LeaseLostError)]
+)
+def test_the_signal_ends_the_retries(store, tmp_path, monkeypatch, reason, expected):
+    (tmp_path / "store").touch()
+    signal = Flag()
+    monkeypatch.setattr(payloads, "report", lambda _: signal.set(reason))
+    with pytest.raises(expected, match=str(reason)):
+        pack(store, LARGE, "it", signal)
+
+
+def test_cancelling_the_caller_ends_the_retries(store, tmp_path, monkeypatch):
+    (tmp_path / "store").touch()
+    monkeypatch.setattr(payloads, "OUTAGE_PAUSE_SECONDS", 30)
+    threads = []
+
+    async def main():
+        writing = asyncio.ensure_future(apack(store, LARGE, "it", Flag()))
+
+        def cancel(_):
+            threads.append(threading.current_thread())
+            writing.get_loop().call_soon_threadsafe(writing.cancel)
+
+        monkeypatch.setattr(payloads, "report", cancel)
+        await asyncio.wait([writing])
+
+    asyncio.run(main())
+    threads[0].join(10)
+    assert not threads[0].is_alive()
+
+
+def test_the_deadline_cancels_the_request_to_a_silent_store(monkeypatch):
+    requests = []
+
+    class Silent(AsyncFileSystem):
+        async def _pipe_file(self, path, *_):
+            requests.append(path)
+            await asyncio.Event().wait()
+
+        _cat_file = _pipe_file
+
+    reference = pack("memory://payloads", LARGE, "it")
+    monkeypatch.setattr(payloads, "_open", lambda *_: (Silent(), "bucket"))
+    monkeypatch.setattr(payloads, "ROUND_SECONDS", 0.02)
+    monkeypatch.setattr(payloads, "BYTES_PER_SECOND", 1e9)
+    for call in (check_store, lambda store: pack(store, LARGE, "it"), lambda store: unpack(store, reference)):
+        with pytest.raises(UnavailableError, match="TimeoutError"):
+            call("s3://bucket")
+    assert len(requests) <= 3
 
 
 def test_the_check_refuses_an_unusable_store_and_remembers_a_usable_one(store, tmp_path, monkeypatch):

@@ -11,6 +11,7 @@ import pydantic
 import pytest
 
 from runstate import ConfigError, OnceFailedError, ResultTooLargeError, Runstate, TaskFailedError
+from runstate._values import payloads
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -50,6 +51,39 @@ def test_once_restores_a_model_for_every_caller(storing, size):
     blocking, concurrent = storing.once(fetch, name="fetch"), storing.once(afetch, name="fetch")
     assert blocking(NOON) == blocking(NOON) == asyncio.run(concurrent(NOON)) == Page(text="x" * size)
     assert calls == [NOON]
+
+
+@pytest.fixture
+def outage(monkeypatch):
+    """A function that makes the store fail more often than one round of tries."""
+    open_store, failures = payloads._open, []
+
+    def flaky(*args):
+        if failures:
+            raise failures.pop()
+        return open_store(*args)
+
+    monkeypatch.setattr(payloads, "_open", flaky)
+    monkeypatch.setattr(payloads, "RETRY_SECONDS", ())
+    monkeypatch.setattr(payloads, "OUTAGE_PAUSE_SECONDS", 0)
+    return lambda: failures.extend([ConnectionError("the store is unreachable")] * 5)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_once_writes_and_reads_its_result_across_an_outage_of_the_store(storing, outage, is_async):
+    calls = []
+
+    def report() -> str:
+        calls.append(outage())
+        return "x" * 70_000
+
+    async def areport() -> str:
+        return report()
+
+    call = (lambda: asyncio.run(storing.once(areport)())) if is_async else storing.once(report)
+    assert len(call()) == 70_000
+    outage()
+    assert (len(call()), len(calls)) == (70_000, 1)
 
 
 @pytest.mark.parametrize("size", [10, 200_000])

@@ -251,30 +251,32 @@ class _OnceHooks(StackableHooks):
 
     def prepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
-            return payloads.pack(self._store, data, "the result")
+            return payloads.pack(self._store, data, "the result", self.context.signal)
 
     async def aprepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
-            return await payloads.apack(self._store, data, "the result")
+            return await payloads.apack(self._store, data, "the result", self.context.signal)
 
     @contextmanager
     def _storing(self, value: Any) -> Iterator[Any]:
-        """Yield the result as JSON. An error fails the key permanently, so that the work is not paid for again."""
+        """Yield the result as JSON. If no retry can store it, the key fails, so that the work is not paid for again."""
         try:
             self._data, self._ran = self._settings.codec.encode(value), True
             yield self._data
         except Exception:
-            self._unstorable = True
+            self._unstorable = not self.context.signal.is_set()
             raise
 
     async def end(self, value: Any) -> None:
         await self._held.finish("complete", result=value)
 
     def restore_result(self, value: Any) -> Any:
-        return self._settings.codec.decode(self._data if self._ran else payloads.unpack(self._store, value))
+        data = self._data if self._ran else payloads.unpack(self._store, value, self._run.signal)
+        return self._settings.codec.decode(data)
 
     async def arestore_result(self, value: Any) -> Any:
-        return self._settings.codec.decode(self._data if self._ran else await payloads.aunpack(self._store, value))
+        data = self._data if self._ran else await payloads.aunpack(self._store, value, self._run.signal)
+        return self._settings.codec.decode(data)
 
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
