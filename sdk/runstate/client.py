@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, overload
 
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
@@ -29,6 +29,16 @@ from runstate.verbs.watching import WatchVerbs
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _OnceOptions(TypedDict, total=False):
+        name: str | None
+        key: Callable[..., str] | None
+        attempts: int | None
+        lease: Duration | None
+        ignore: str | Collection[str]
 
 
 class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
@@ -179,27 +189,11 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
     # ------------------------------------------------------------------ once
 
     @overload
-    def once(
-        self,
-        fn: Callable[P, R],
-        *,
-        name: str | None = ...,
-        key: Callable[..., str] | None = ...,
-        attempts: int | None = ...,
-        lease: Duration | None = ...,
-        ignore: str | Collection[str] = ...,
-    ) -> OnceFunction[P, R]: ...
+    def once(self, fn: Callable[P, R], **options: Unpack[_OnceOptions]) -> OnceFunction[P, R]: ...
 
     @overload
     def once(
-        self,
-        fn: None = None,
-        *,
-        name: str | None = ...,
-        key: Callable[..., str] | None = ...,
-        attempts: int | None = ...,
-        lease: Duration | None = ...,
-        ignore: str | Collection[str] = ...,
+        self, fn: None = None, **options: Unpack[_OnceOptions]
     ) -> Callable[[Callable[P, R]], OnceFunction[P, R]]: ...
 
     def once(

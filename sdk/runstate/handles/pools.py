@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from types import TracebackType
-from typing import Any, Literal, TypedDict, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, cast, overload
 
 from runstate._operations import resource_settings
 from runstate._operations.acquire import LEASE_SECONDS, Acquisition, AsyncLease, BlockingLease, release_in_background
@@ -28,6 +28,16 @@ from runstate.errors import ConflictError
 T = TypeVar("T")
 
 TIMEOUT_MS = 60_000
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _AcquireOptions(TypedDict, total=False):
+        units: int
+        key: Key
+        lease_seconds: int
+        wait: bool
+        timeout_ms: float
 
 
 class Full(TypedDict):
@@ -180,28 +190,10 @@ class PoolRef:
         return {"kind": "acquired", "lease": lease}
 
     @overload
-    async def run(
-        self,
-        fn: Callable[[PoolLease], Awaitable[T]],
-        *,
-        units: int = ...,
-        key: Key = ...,
-        lease_seconds: int = ...,
-        wait: bool = ...,
-        timeout_ms: float = ...,
-    ) -> T: ...
+    async def run(self, fn: Callable[[PoolLease], Awaitable[T]], **options: Unpack[_AcquireOptions]) -> T: ...
 
     @overload
-    async def run(
-        self,
-        fn: Callable[[PoolLease], T],
-        *,
-        units: int = ...,
-        key: Key = ...,
-        lease_seconds: int = ...,
-        wait: bool = ...,
-        timeout_ms: float = ...,
-    ) -> T: ...
+    async def run(self, fn: Callable[[PoolLease], T], **options: Unpack[_AcquireOptions]) -> T: ...
 
     async def run(
         self,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
 from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.billing.charges import Bill
@@ -30,6 +30,17 @@ from runstate.verbs.wrapper import F, check_callable, wrap_function
 
 Reserve = Amount | Callable[..., Amount]
 OnExpiry = Literal["release", "charge"]
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _BudgetOptions(TypedDict, total=False):
+        cost: Callable[[Any], Amount] | None
+        limit: Amount | None
+        currency: str | None
+        scale: int | None
+        timeout: Duration | None
+        on_expiry: OnExpiry | None
 
 
 def declared_budget_settings(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:
@@ -196,34 +207,10 @@ class BudgetVerbs(Verbs):
     """Mixin that adds `budget` to `Runstate`."""
 
     @overload
-    def budget(
-        self,
-        name: str,
-        fn: F,
-        *,
-        reserve: Reserve,
-        cost: Callable[[Any], Amount] | None = ...,
-        limit: Amount | None = ...,
-        currency: str | None = ...,
-        scale: int | None = ...,
-        timeout: Duration | None = ...,
-        on_expiry: OnExpiry | None = ...,
-    ) -> F: ...
+    def budget(self, name: str, fn: F, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> F: ...
 
     @overload
-    def budget(
-        self,
-        name: str,
-        fn: None = None,
-        *,
-        reserve: Reserve,
-        cost: Callable[[Any], Amount] | None = ...,
-        limit: Amount | None = ...,
-        currency: str | None = ...,
-        scale: int | None = ...,
-        timeout: Duration | None = ...,
-        on_expiry: OnExpiry | None = ...,
-    ) -> Budget: ...
+    def budget(self, name: str, fn: None = None, *, reserve: Reserve, **options: Unpack[_BudgetOptions]) -> Budget: ...
 
     def budget(
         self,

@@ -154,6 +154,9 @@ async def verbs() -> None:
     assert_type(await ask("a"), dict[str, float])
     assert_type(runstate.budget("b", render, reserve=1)("a"), bytes)
     assert_type(runstate.once(render, name="once")("a"), bytes)
+    runstate.once(attempts="3")  # type: ignore[call-overload]
+    runstate.slots("p", maximum=2)  # type: ignore[call-overload]
+    runstate.budget("b", limit=50)  # type: ignore[call-overload]
     runstate.setup(limits={"q": {"max": 60, "per": "minute"}}, budgets={"b": {"limit": 50}})
     await runstate.asleep("nap", until=datetime.now().astimezone())
     runstate.together("all", 3, timeout="10m")
@@ -182,6 +185,7 @@ async def work() -> None:
         review.gather(["a", "b"], need=1, accept=lambda result, document: document in result), list[dict[str, int]]
     )
     assert_type(await summary.agather([["a"]], progress=True), list[str])
+    assert_type(review.gather(["a"], return_exceptions=True), list[dict[str, int] | runstate.TaskFailedError])
     assert_type(runstate.queue("render", render)("a"), bytes)
     runstate.queue("elsewhere").send({"any": "thing"}).result()
     await runstate.aserve(queues=[review, summary], concurrency=2)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, get_args, overload
+from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
 from runstate._operations.billing.charges import Bill, UnitsBill
 from runstate._operations.billing.holds import hold_step, record_hold
@@ -33,6 +33,18 @@ from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, wrap_function
 
 Cost = Callable[[Any], int] | Literal["reported"]
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _LimitOptions(TypedDict, total=False):
+        max: int | None
+        per: Per | None
+        mode: Mode | None
+        units: Units | None
+        cost: Cost | None
+        key: CallKey
+        timeout: Duration | None
 
 
 def quota_settings(most: int | None, per: Per | None, mode: Mode | None) -> dict[str, Any]:
@@ -193,34 +205,10 @@ class LimitVerbs(Verbs):
     """Mixin that adds `limit` and `take` to `Runstate`."""
 
     @overload
-    def limit(
-        self,
-        name: str,
-        fn: F,
-        *,
-        max: int | None = ...,
-        per: Per | None = ...,
-        mode: Mode | None = ...,
-        units: Units | None = ...,
-        cost: Cost | None = ...,
-        key: CallKey = ...,
-        timeout: Duration | None = ...,
-    ) -> F: ...
+    def limit(self, name: str, fn: F, **options: Unpack[_LimitOptions]) -> F: ...
 
     @overload
-    def limit(
-        self,
-        name: str,
-        fn: None = None,
-        *,
-        max: int | None = ...,
-        per: Per | None = ...,
-        mode: Mode | None = ...,
-        units: Units | None = ...,
-        cost: Cost | None = ...,
-        key: CallKey = ...,
-        timeout: Duration | None = ...,
-    ) -> Limit: ...
+    def limit(self, name: str, fn: None = None, **options: Unpack[_LimitOptions]) -> Limit: ...
 
     def limit(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, overload
+from typing import TYPE_CHECKING, Any, TypedDict, overload
 
 from runstate._operations.acquire import Acquisition, release_quietly
 from runstate._operations.capacity.pools import acquire_slots, record_slots
@@ -24,6 +24,16 @@ from runstate.verbs.declarations import Declaration
 from runstate.verbs.once.decorator import lease_seconds
 from runstate.verbs.runs import Run, Verbs
 from runstate.verbs.wrapper import F, check_callable, wrap_function
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    class _SlotsOptions(TypedDict, total=False):
+        max: int | None
+        units: Units | None
+        key: CallKey
+        timeout: Duration | None
+        lease: Duration | None
 
 
 def pool_settings(most: int | None) -> dict[str, int]:
@@ -131,30 +141,10 @@ class SlotsVerbs(Verbs):
     """Mixin that adds `slots` to `Runstate`."""
 
     @overload
-    def slots(
-        self,
-        name: str,
-        fn: F,
-        *,
-        max: int | None = ...,
-        units: Units | None = ...,
-        key: CallKey = ...,
-        timeout: Duration | None = ...,
-        lease: Duration | None = ...,
-    ) -> F: ...
+    def slots(self, name: str, fn: F, **options: Unpack[_SlotsOptions]) -> F: ...
 
     @overload
-    def slots(
-        self,
-        name: str,
-        fn: None = None,
-        *,
-        max: int | None = ...,
-        units: Units | None = ...,
-        key: CallKey = ...,
-        timeout: Duration | None = ...,
-        lease: Duration | None = ...,
-    ) -> Slots: ...
+    def slots(self, name: str, fn: None = None, **options: Unpack[_SlotsOptions]) -> Slots: ...
 
     def slots(
         self,

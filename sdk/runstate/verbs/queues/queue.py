@@ -19,7 +19,7 @@ import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.definitions import define
@@ -47,6 +47,15 @@ R = TypeVar("R")
 
 PRIORITY_MAX = 1_000_000
 LABEL_CHARACTERS = 120
+
+if TYPE_CHECKING:
+    from typing_extensions import TypedDict, Unpack
+
+    class _GatherOptions(TypedDict, Generic[I, R], total=False):
+        need: Need
+        accept: Callable[[R, I], object] | None
+        timeout: Duration | None
+        progress: Progress
 
 
 @dataclass(frozen=True)
@@ -152,26 +161,12 @@ class Queue(Generic[I, R]):
 
     @overload
     def gather(
-        self,
-        inputs: Iterable[I],
-        *,
-        need: Need = ...,
-        accept: Callable[[R, I], object] | None = ...,
-        timeout: Duration | None = ...,
-        progress: Progress = ...,
-        return_exceptions: Literal[False] = ...,
+        self, inputs: Iterable[I], *, return_exceptions: Literal[False] = ..., **options: Unpack[_GatherOptions[I, R]]
     ) -> list[R]: ...
 
     @overload
     def gather(
-        self,
-        inputs: Iterable[I],
-        *,
-        need: Need = ...,
-        accept: Callable[[R, I], object] | None = ...,
-        timeout: Duration | None = ...,
-        progress: Progress = ...,
-        return_exceptions: bool,
+        self, inputs: Iterable[I], *, return_exceptions: bool, **options: Unpack[_GatherOptions[I, R]]
     ) -> list[R | TaskFailedError]: ...
 
     def gather(
@@ -222,26 +217,12 @@ class Queue(Generic[I, R]):
 
     @overload
     async def agather(
-        self,
-        inputs: Iterable[I],
-        *,
-        need: Need = ...,
-        accept: Callable[[R, I], object] | None = ...,
-        timeout: Duration | None = ...,
-        progress: Progress = ...,
-        return_exceptions: Literal[False] = ...,
+        self, inputs: Iterable[I], *, return_exceptions: Literal[False] = ..., **options: Unpack[_GatherOptions[I, R]]
     ) -> list[R]: ...
 
     @overload
     async def agather(
-        self,
-        inputs: Iterable[I],
-        *,
-        need: Need = ...,
-        accept: Callable[[R, I], object] | None = ...,
-        timeout: Duration | None = ...,
-        progress: Progress = ...,
-        return_exceptions: bool,
+        self, inputs: Iterable[I], *, return_exceptions: bool, **options: Unpack[_GatherOptions[I, R]]
     ) -> list[R | TaskFailedError]: ...
 
     async def agather(
