@@ -1,8 +1,8 @@
 """Choose the forward proxy of each endpoint from the `proxy` setting: a URL, `env` or `none`.
 
 Only `env` reads the standard variables. They are interpreted here because aiohttp's `trust_env` would also send
-credentials from `~/.netrc`. The TypeScript SDK and the `runstate` command follow the same rules, which
-`sdk/fixtures/proxies.json` lists. No message repeats a value, because it may contain a password.
+credentials from `~/.netrc`. The `runstate` command also uses this module, and the TypeScript SDK follows the rules in
+`sdk/fixtures/proxies.json`. No message repeats a value, because it may contain a password.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Proxy:
     authorization: str | None = field(default=None, repr=False)
 
 
-def choose(given: object, endpoints: Iterable[str]) -> dict[str, Proxy]:
-    """Return the proxy of each endpoint that has one. `given` is the `proxy` option. Raises ConfigError."""
+def choose(given: object, endpoints: Iterable[str], source: str = "proxy") -> dict[str, Proxy]:
+    """Return the proxy of each endpoint that has one. `given` is the option named `source`. Raises ConfigError."""
     if given is not None and not isinstance(given, str):
-        raise ConfigError(f"proxy: must be a string, such as {_EXAMPLE!r}, {FROM_ENVIRONMENT!r} or {DIRECT!r}")
-    source, setting = "proxy", (given or "").strip()
+        raise ConfigError(f"{source}: must be a string, such as {_EXAMPLE!r}, {FROM_ENVIRONMENT!r} or {DIRECT!r}")
+    setting = (given or "").strip()
     if not setting:
         source, setting = VARIABLE, os.environ.get(VARIABLE, "").strip() or DIRECT
     if setting.lower() == DIRECT:

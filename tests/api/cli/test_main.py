@@ -67,8 +67,13 @@ def test_module_runs_without_importing_from_the_working_directory(tmp_path: Path
     assert ran.stdout == f"runstate {__version__}\n"
 
 
-def test_help_loads_neither_servers_nor_engine() -> None:
-    heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack"
-    code = f"import sys, runstate_api.cli as cli; cli.parser(); print([m for m in {heavy!r} if m in sys.modules])"
+def test_parsing_and_finding_a_cluster_load_neither_servers_nor_engine_nor_sdk(tmp_path: Path) -> None:
+    heavy = "aiohttp", "uvloop", "lmdb", "pysyncobj", "msgpack", "runstate"
+    words = ["top", "--every", "5", "--endpoints", "http://n1:7070", "--data", str(tmp_path)]
+    code = (
+        "import sys, runstate_api.cli as cli\n"
+        f"cli.client.settings.find_connection(cli.parser().parse_args({words!r}))\n"
+        f"print([m for m in {heavy!r} if m in sys.modules])"
+    )
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout == "[]\n"

@@ -3,12 +3,15 @@
 import http.client
 import socket
 import ssl
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from runstate_api.cli.client.env_file import CA_FILE
-from runstate_api.cli.client.proxy import PROXY, Proxy, ProxyChoice
+from runstate_api.cli.client.proxy import PROXY, ProxyChoice
 from runstate_api.cli.client.tls import tls_context
+
+if TYPE_CHECKING:
+    from runstate._proxy import Proxy
 
 FAILURES = (OSError, UnicodeError, http.client.HTTPException)  # what a request on a connection can raise
 
@@ -61,7 +64,7 @@ def is_permanent(error: BaseException) -> bool:
 class _Proxied(http.client.HTTPConnection):
     """A connection for requests to `host` whose socket leads to a proxy."""
 
-    def __init__(self, host: str, port: int, timeout_seconds: float, proxy: Proxy) -> None:
+    def __init__(self, host: str, port: int, timeout_seconds: float, proxy: "Proxy") -> None:
         super().__init__(host, port, timeout=timeout_seconds)
         self._timeout_seconds = timeout_seconds
         self._proxy = proxy

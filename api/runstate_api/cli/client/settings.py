@@ -97,7 +97,7 @@ def find_connection(arguments: argparse.Namespace, environ: Mapping[str, str] = 
         trusted.append(file)
     return Connection(
         endpoints=tuple(validate_endpoint(endpoint) for endpoint in endpoints),
-        proxy=find_proxy(arguments.proxy, environ),
+        proxy=find_proxy(arguments.proxy),
         operator_key=_key(trusted, OPERATOR_KEY, "operator"),
         space_id=_first(trusted, SPACE_ID),
         api_key=_key(trusted, API_KEY, "API"),

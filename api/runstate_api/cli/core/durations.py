@@ -1,34 +1,17 @@
 """Parse the durations in flags, and format durations and relative times for display.
 
-Flags accept the same strings as the SDKs, which the server cannot import. `sdk/fixtures/durations.json` tests them all.
+The SDK parses durations with units. It is slow to import, so a plain number is converted without it.
 """
 
 import math
 import re
 from argparse import ArgumentTypeError
+from contextlib import suppress
 from datetime import datetime
-from itertools import pairwise
 
 _TIME = re.compile(r"(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")
 
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
-
-_NUMBER = re.compile(r"[0-9]+(?:\.[0-9]+)?")
-_TERM = re.compile(rf"({_NUMBER.pattern})\s*([A-Za-z]+)")
-_TERMS = re.compile(rf"{_TERM.pattern}(?:,?(?:\s+and\s)?\s*{_TERM.pattern})*")
-_CALENDAR_UNIT = re.compile(r"(?<![a-z])(?:mo|mon|month|y|yr|year)s?(?![a-z])", re.IGNORECASE)
-_SECONDS = {
-    name: seconds
-    for seconds, names in (
-        (0.001, "ms msec msecs millisecond milliseconds"),
-        (1.0, "s sec secs second seconds"),
-        (60.0, "m min mins minute minutes"),
-        (3600.0, "h hr hrs hour hours"),
-        (86_400.0, "d day days"),
-        (604_800.0, "w wk wks week weeks"),
-    )
-    for name in names.split()
-}
 
 
 def duration(text: str) -> float:
@@ -36,17 +19,17 @@ def duration(text: str) -> float:
 
     A plain number can be negative, so the command checks its range.
     """
+    with suppress(ValueError):
+        if text.isascii() and math.isfinite(seconds := float(text)):
+            return seconds
+
+    from runstate.errors import ConfigError
+    from runstate.units import parse_duration
+
     try:
-        seconds = float(text) if text.isascii() else math.nan
-    except ValueError:
-        seconds = _parse_units(text.strip())
-    if not math.isfinite(seconds):
-        raise ArgumentTypeError(
-            f"{text!r} is not a duration; use a number of seconds or a form such as 30s, minute, '10 minutes' or "
-            "1h30m. The units are week (w), day (d), hour (h), minute (min, m), second (s) and millisecond (ms), "
-            "largest first"
-        )
-    return seconds
+        return parse_duration(text, "")
+    except ConfigError as error:  # argparse names the flag, and a flag cannot be a timedelta
+        raise ArgumentTypeError(str(error).removeprefix(": ").replace(", a timedelta,", "")) from None
 
 
 def whole_seconds(text: str) -> int:
@@ -55,21 +38,6 @@ def whole_seconds(text: str) -> int:
     if abs(seconds - round(seconds)) > 1e-9:
         raise ArgumentTypeError(f"{text!r} is not a whole number of seconds")
     return round(seconds)
-
-
-def _parse_units(text: str) -> float:
-    """Return the seconds, or NaN if the text is not a duration."""
-    if len(text) > 2 and text.lower() in _SECONDS:  # not a bare symbol, which suggests that its number is missing
-        return _SECONDS[text.lower()]
-    terms = _TERM.findall(text) if _TERMS.fullmatch(text) else []
-    if any(unit == "M" for _, unit in terms):
-        raise ArgumentTypeError(f"{text!r} is ambiguous, because M can mean months; write m for minutes")
-    if _CALENDAR_UNIT.search(text):
-        raise ArgumentTypeError(f"{text!r} is ambiguous, because months and years vary in length; use days")
-    sizes = [_SECONDS.get(unit.lower(), 0.0) for _, unit in terms]
-    if not sizes or not all(larger > smaller for larger, smaller in pairwise([*sizes, 0.0])):
-        return math.nan
-    return sum(float(number) * size for (number, _), size in zip(terms, sizes, strict=True))
 
 
 def format_duration(seconds: float) -> str:

@@ -9,7 +9,7 @@
     checks.py      the evidence, and the checks that evaluate it
     display.py     progress and the final report
 
-This is the only server package that imports the SDK, in `scenario.py` and `worker.py`. Neither is loaded for `--help`.
+Only `scenario.py` and `worker.py` import the SDK. Neither is loaded for `--help`.
 """
 
 import argparse

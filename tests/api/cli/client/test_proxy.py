@@ -1,6 +1,5 @@
 """The commands behind a forward proxy, and with an untrusted certificate."""
 
-import base64
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,10 +12,9 @@ from runstate_api.cli import main
 from runstate_api.cli.client.http import ApiResponseError, ClusterUnavailableError, RetryingClient, operator_call
 from runstate_api.cli.client.proxy import direct, find_proxy
 from runstate_api.cli.client.settings import Connection
-from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from tests.cluster.support.certificates import Authority
 from tests.forward_proxy import PASSWORD, ForwardProxy, closed_port, forward_proxy, tls_front
-from tests.sdk.support.fixtures import cases
 
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 NODE = "http://n1:7070"
@@ -40,24 +38,28 @@ def operator_key(cluster: Cluster) -> str:
     return Path(operator_flags(cluster)[-1]).read_text().strip()
 
 
-def test_the_proxy_is_chosen_as_in_the_sdks() -> None:
-    for setting, variables, endpoint, url in cases("proxies", "chosen"):
-        chosen = find_proxy(None, {"RUNSTATE_PROXY": setting, **variables})(endpoint)
-        assert getattr(chosen, "url", None) == url, (setting, variables, endpoint)
-    for listed, endpoint, exempt in cases("proxies", "exempt"):
-        assert (find_proxy("env", {"all_proxy": "a:1", "NO_PROXY": listed})(endpoint) is None) == exempt, listed
-    for setting, credentials in cases("proxies", "credentials"):
-        chosen = find_proxy(setting, {})(NODE)
-        assert chosen is not None
-        assert chosen.authorization == (credentials and "Basic " + base64.b64encode(credentials.encode()).decode())
-    assert find_proxy("none", {"RUNSTATE_PROXY": "http://a:1"}) is direct
+def test_the_flag_overrides_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {"RUNSTATE_PROXY": "env", "http_proxy": "a:1", "no_proxy": "n2"}.items():
+        monkeypatch.setenv(name, value)
+    assert [getattr(find_proxy(flag)(NODE), "url", None) for flag in (None, "http://b:2")] == [
+        "http://a:1",
+        "http://b:2",
+    ]
+    assert find_proxy(None)("http://n2:7070") is None
+    assert find_proxy("None") is direct
 
 
-@pytest.mark.parametrize(("setting", "variables", "message"), cases("proxies", "invalid"))
-def test_a_bad_value_is_rejected_and_not_shown(setting: str, variables: dict[str, str], message: str) -> None:
-    with pytest.raises(CommandError, match=message) as caught:
-        find_proxy(None, {"RUNSTATE_PROXY": setting, **variables})(NODE)
-    assert PASSWORD not in str(caught.value)
+@pytest.mark.parametrize(
+    ("flag", "source"), [("socks5://a:1", "--proxy"), (" ", "--proxy"), (None, "RUNSTATE_PROXY"), ("env", "http_proxy")]
+)
+def test_a_bad_value_is_a_usage_error_that_names_its_source(
+    flag: str | None, source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"RUNSTATE_PROXY": "a:1", "http_proxy": "socks5://a:1", "no_proxy": ""}.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(CommandError, match=f"^{source}") as caught:
+        find_proxy(flag)(NODE)
+    assert caught.value.exit_status == EXIT_USAGE
 
 
 @both_schemes
@@ -101,7 +103,7 @@ def test_an_error_page_of_the_proxy_causes_a_failover(
     with closed_port() as dead:
         proxy.statuses[dead] = status
         endpoints = (f"{scheme}://127.0.0.1:{dead}", endpoint)
-        connection = Connection(endpoints, operator_key(cluster), proxy=find_proxy(proxy.url, {}))
+        connection = Connection(endpoints, operator_key(cluster), proxy=find_proxy(proxy.url))
         with pytest.raises(ApiResponseError, match="NOT_FOUND"):  # the node's own error
             operator_call(connection, "GET", "/admin/v1/nothing")
         with closing(RetryingClient(connection, operator_key(cluster), "/admin/v1")) as client:
@@ -113,7 +115,7 @@ def test_a_series_of_calls_needs_no_retry_when_the_proxy_closes_each_connection(
     cluster: Cluster, proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("runstate_api.cli.client.http.RETRY_TIMEOUT_SECONDS", -1)
-    connection = Connection(tuple(cluster.urls), proxy=find_proxy(proxy.url, {}))
+    connection = Connection(tuple(cluster.urls), proxy=find_proxy(proxy.url))
     with closing(RetryingClient(connection, operator_key(cluster), "/admin/v1")) as client:
         assert all(client.call("GET", "/cluster")["members"] for _ in range(3))
 

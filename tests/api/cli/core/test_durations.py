@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 import pytest
 
 from runstate_api.cli.core.durations import age, duration, format_duration, relative, whole_seconds, with_relative_times
-from tests.sdk.support.fixtures import cases
 
 NOW = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
@@ -40,16 +39,13 @@ def test_timestamps_in_a_sentence_become_relative() -> None:
     assert with_relative_times(sentence, NOW) == "'w' has it, for 25s more unless it renews; it is ready in 3h"
 
 
-def test_flags_accept_the_durations_of_the_sdks() -> None:
-    for given, milliseconds in cases("durations", "milliseconds"):
-        assert duration(str(given)) * 1000 == pytest.approx(milliseconds), given
-    for given in cases("durations", "ambiguous"):
-        with pytest.raises(ArgumentTypeError, match="is ambiguous"):
-            duration(given)
-    for given in [*cases("durations", "invalid"), "nan", "inf"]:
-        if given not in (-1, "-1"):  # each command checks its own range
-            with pytest.raises(ArgumentTypeError, match="is not a duration"):
-                duration(str(given))
+def test_flags_accept_units_and_any_finite_number() -> None:
+    assert [duration(text) for text in ("1h30m", "minute", "-1", ".5", "1e3")] == [5400, 60, -1, 0.5, 1000]
+    with pytest.raises(ArgumentTypeError, match=r"^'1M' is ambiguous"):
+        duration("1M")
+    for text in ("soon", "nan", "inf", "٣"):
+        with pytest.raises(ArgumentTypeError, match=f"^'{text}' is not a duration; use a number of seconds or a "):
+            duration(text)
 
 
 def test_a_flag_in_whole_seconds_is_not_rounded() -> None:
