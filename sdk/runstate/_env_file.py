@@ -35,9 +35,12 @@ def read(path: Path | None = None, also: tuple[str, ...] = ()) -> dict[str, str]
         raise ConfigError(
             f"failed to read {path}: it is UTF-32, or UTF-16 without a byte order mark. Save it as UTF-8."
         )
-    lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
-    values = {line[1]: _unquote(line[2]) for line in lines if line and line[1] in _VARIABLES + also}
-    return {name: value for name, value in values.items() if value}
+    return {name: value for name, value in parse(text).items() if value and name in _VARIABLES + also}
+
+
+def parse(text: str) -> dict[str, str]:
+    """Return all variables in the text of an env file. The `runstate` command also uses this."""
+    return {line[1]: _unquote(line[2]) for line in map(_ASSIGNMENT.match, text.splitlines()) if line}
 
 
 def _unquote(value: str) -> str:

@@ -1,13 +1,12 @@
 """Read and write `DIR/env`, which holds the endpoints and keys of a local cluster.
 
 Its `NAME=value` lines can be sourced by a shell or used as a container's env file. The file contains secrets, so only
-its owner can read it. It is replaced atomically, so readers never see a partial file. The Python SDK has its
-own reader, which accepts the same forms.
+its owner can read it. It is replaced atomically, so readers never see a partial file. The SDK parses the
+lines. It is slow to import, so it is loaded only if the file exists.
 """
 
 import codecs
 import os
-import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,8 +24,6 @@ CA_FILE = "RUNSTATE_CA_FILE"  # certificate of the private CA that signed the no
 
 NAME = "env"
 
-_ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
-
 
 def read_environment_file(path: Path) -> dict[str, str]:
     """Return the file's variables, or {} if it does not exist.
@@ -43,18 +40,10 @@ def read_environment_file(path: Path) -> dict[str, str]:
         text = decode_text(data)
     except EncodingError as error:
         raise CommandError(f"failed to read {path}: it {error}") from None
-    lines = (_ASSIGNMENT.match(line) for line in text.splitlines())
-    return {line[1]: _unquote(line[2]) for line in lines if line}
 
+    from runstate._env_file import parse
 
-def _unquote(value: str) -> str:
-    """Remove a value's quotes and a comment after it."""
-    if not value.startswith(("'", '"')):
-        return re.split(r"(?:^|\s)#", value)[0].strip()
-    try:
-        return " ".join(shlex.split(value, comments=True)).strip()
-    except ValueError:  # an unclosed quote
-        return value.strip().strip("\"'")
+    return parse(text)
 
 
 def write_environment_file(path: Path, values: Mapping[str, str]) -> None:
