@@ -9,11 +9,12 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from runstate._operations.consuming import deliveries
 from runstate._runtime.loop import run_async
+from runstate._session.lease import Lease
 from runstate._session.session import Session, Space
 from runstate.config import Options, process_holder
 from runstate.errors import (
@@ -25,12 +26,12 @@ from runstate.errors import (
     UnavailableError,
     ValidationError,
 )
+from runstate.handles.claims import ClaimLease
 from runstate.handles.consumer import return_abandoned
 from runstate.handles.mailbox_settings import MailboxesAPI
 from runstate.handles.scopes import ScopeHandle, ScopesAPI
 from runstate.mcp import hooks
 from runstate.mcp.settings import Settings, check_name
-from runstate.signals import Signal
 
 T = TypeVar("T")
 Result = dict[str, Any]
@@ -40,16 +41,6 @@ EXIT_SECONDS = 3.0  # clients kill a server about 4 s after closing its input
 TEXT_BYTES = 60_000  # the cluster stores values of up to 64 KiB
 
 logger = logging.getLogger("runstate")
-
-
-class Losable(Protocol):
-    """The part of a lease that shows its loss."""
-
-    @property
-    def is_lost(self) -> bool: ...
-
-    @property
-    def signal(self) -> Signal: ...
 
 
 @dataclass(frozen=True)
@@ -67,8 +58,19 @@ class Held:
     kind: str
     key: str
     view: Mapping[str, Any]
-    lease: Losable
+    lease: Lease | ClaimLease
     release: Callable[[], Awaitable[object]] = field(repr=False)
+
+
+@dataclass(frozen=True)
+class HeldDelivery(Held):
+    """A task or a message."""
+
+    received: deliveries.LeasedMessage
+
+    @classmethod
+    def of(cls, kind: str, key: str, view: Result, received: deliveries.LeasedMessage) -> HeldDelivery:
+        return cls(kind, key, view, received.lease, lambda: run_async(received.finish("take-back")), received)
 
 
 class Agent:

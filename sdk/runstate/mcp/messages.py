@@ -7,23 +7,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
 from runstate._operations.consuming.deliveries import LeasedMessage, mailbox_id
 from runstate._runtime.loop import run_async
 from runstate.errors import LeaseLostError, NotFoundError
 from runstate.handles.scopes import ScopeHandle
-from runstate.mcp.agents import Agent, Held, Result, check_text
+from runstate.mcp.agents import Agent, HeldDelivery, Result, check_text
 from runstate.mcp.settings import check_name
 
 QUEUE_PREFIX = "mcp-inbox:"
 ATTEMPTS = 1000  # the most that the cluster accepts; each recipient that is killed uses one
 PAGE_MESSAGES = 20
-
-
-@dataclass(frozen=True)
-class _HeldMessage(Held):
-    received: LeasedMessage
 
 
 async def send(agent: Agent, run: ScopeHandle, to: str, text: str) -> Result:
@@ -43,7 +37,7 @@ async def inbox(agent: Agent, run: ScopeHandle, ack: Sequence[str], wait_seconds
     while True:
         # An acknowledged message may arrive again first, if its lease ended after it was read.
         for message_id in ack:
-            if isinstance(held := agent.holding("message").get(message_id), _HeldMessage):
+            if isinstance(held := agent.holding("message").get(message_id), HeldDelivery):
                 await _acknowledge(agent, held)
         count = len(agent.holding("message"))
         received = None if count >= PAGE_MESSAGES else await agent.receive(run, queue_id, 0 if count else wait_seconds)
@@ -59,14 +53,12 @@ async def inbox(agent: Agent, run: ScopeHandle, ack: Sequence[str], wait_seconds
     return result
 
 
-def _hold(received: LeasedMessage) -> _HeldMessage:
+def _hold(received: LeasedMessage) -> HeldDelivery:
     message_id, payload = received.message["id"], received.message["payload"]
     view = {**(payload if isinstance(payload, dict) else {"text": payload}), "id": message_id}
-    return _HeldMessage(
-        "message", message_id, view, received.lease, lambda: run_async(received.finish("take-back")), received
-    )
+    return HeldDelivery.of("message", message_id, view, received)
 
 
-async def _acknowledge(agent: Agent, held: _HeldMessage) -> None:
+async def _acknowledge(agent: Agent, held: HeldDelivery) -> None:
     with suppress(LeaseLostError):  # it is delivered again
         await agent.finish(held, lambda: run_async(held.received.finish("complete")))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations.consuming.deliveries import LeasedMessage, format_error
@@ -11,17 +10,12 @@ from runstate._runtime.loop import run_async
 from runstate._transport.retrying import drop_none
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
-from runstate.mcp.agents import Agent, Held, Result, check_text
+from runstate.mcp.agents import Agent, Held, HeldDelivery, Result, check_text
 from runstate.mcp.settings import check_name
 
 QUEUE = "mcp-tasks"
 PAGE_TASKS = 50
 PREVIEW_CHARACTERS = 500
-
-
-@dataclass(frozen=True)
-class _HeldTask(Held):
-    received: LeasedMessage
 
 
 async def add(agent: Agent, run: ScopeHandle, title: str, details: str, priority: int) -> Result:
@@ -54,16 +48,14 @@ async def take_next(agent: Agent, run: ScopeHandle, wait_seconds: float) -> Resu
     return {"task": None, "hint": "No task is ready. `tasks` shows whether other agents are still working."}
 
 
-def _hold(received: LeasedMessage) -> _HeldTask:
+def _hold(received: LeasedMessage) -> HeldDelivery:
     message = received.message
     view = {"task_id": message.get("taskId", message["id"]), "title": message.get("taskKey")}
-    return _HeldTask(
-        "task", view["task_id"], view, received.lease, lambda: run_async(received.finish("take-back")), received
-    )
+    return HeldDelivery.of("task", view["task_id"], view, received)
 
 
 def _assignment(held: Held) -> Result:
-    assert isinstance(held, _HeldTask)
+    assert isinstance(held, HeldDelivery)
     return {**held.view, "details": held.received.message["payload"], "attempt": held.received.message["attempt"]}
 
 
@@ -77,7 +69,7 @@ async def fail(agent: Agent, run: ScopeHandle, task_id: str, error: str, retry: 
 
 async def _finish(agent: Agent, run: ScopeHandle, task_id: str, how: str, **fields: Any) -> Result:
     held = agent.holding("task").get(task_id)
-    if not isinstance(held, _HeldTask):
+    if not isinstance(held, HeldDelivery):
         task = await _find(run, task_id)
         state = task["state"].lower() + (f" with {task['holder']!r}" if "holder" in task else "")
         raise ValidationError(
