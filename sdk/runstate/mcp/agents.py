@@ -30,7 +30,7 @@ from runstate.handles.claims import ClaimLease
 from runstate.handles.consumer import return_abandoned
 from runstate.handles.mailbox_settings import MailboxesAPI
 from runstate.handles.scopes import ScopeHandle, ScopesAPI
-from runstate.mcp import hooks
+from runstate.mcp import hooks, pages
 from runstate.mcp.settings import Settings, check_name
 
 T = TypeVar("T")
@@ -154,11 +154,12 @@ class Agent:
             self._note_lost(held, reason)
         await self.release(self._held.values())
 
-    def take_lost(self) -> list[Result]:
-        """Return the leases that were lost since the last call of this method."""
+    def take_lost(self) -> Result:
+        """Return the result fields for the lost leases that have not been reported yet, as many as fit."""
         self._collect_lost()
-        lost, self._lost = self._lost, []
-        return lost
+        report = pages.abridge("lost", self._lost, "Your next call lists them.", pages.SIDE_LIST_BYTES)
+        del self._lost[: len(report["lost"])]
+        return report if report["lost"] else {}
 
     async def close(self) -> None:
         await self.release(self._held.values())
@@ -258,11 +259,12 @@ class Agents:
                 raise UnavailableError("the cluster did not complete the call in time, and may have applied it.")
             result = task.result()
         except RunstateError as error:
-            lost = agent.take_lost()
-            notice = f"\nYou no longer hold: {json.dumps(lost, ensure_ascii=False)}" if lost else ""
-            raise CallFailed(_explain(agent, error) + notice) from None
-        lost = agent.take_lost()
-        return {**result, "lost": lost} if lost else result
+            message = _explain(agent, error)
+            if lost := agent.take_lost():
+                listed = json.dumps(lost["lost"], ensure_ascii=False)
+                message += f"\nYou no longer hold: {listed} {lost.get('more_lost', '')}".rstrip()
+            raise CallFailed(message) from None
+        return agent.take_lost() | result
 
     async def release_idle(self) -> None:
         """Release the leases of agents without recent tool calls or hook activity. Runs until it is cancelled."""
@@ -323,7 +325,7 @@ def _explain(agent: Agent, error: RunstateError) -> str:
 
 def check_text(text: str, what: str) -> str:
     """Return a text that is small enough to store. Raises ValidationError."""
-    size = len(json.dumps(text, ensure_ascii=False).encode())
+    size = pages.json_bytes(text)
     if size > TEXT_BYTES:
         raise ValidationError(
             f"{what}: {size:,} bytes is more than the limit of {TEXT_BYTES:,}. Shorten it, or write it to a file and "

@@ -10,8 +10,10 @@ from typing import Any
 
 from runstate._runtime.loop import run_async
 from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
 from runstate.errors import ConflictError, TimeoutError, ValidationError
 from runstate.handles.scopes import ScopeHandle
+from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Held, Result
 from runstate.mcp.paths import FILE, Resolver, overlaps, split_key
 from runstate.mcp.settings import check_name
@@ -19,6 +21,7 @@ from runstate.mcp.settings import check_name
 RESOURCE = "resource:"
 KEY_CHARACTERS = 512
 TARGETS_MAX = 200
+PAGE_LOCKS = 300  # more than fit on a page
 
 Targets = dict[str, dict[str, str]]  # for each claim key, the path or resource as the agent gave it
 Claim = Mapping[str, Any]
@@ -43,14 +46,15 @@ async def _lock(agent: Agent, run: ScopeHandle, targets: Targets, deadline: floa
             if not conflicts:
                 while acquired:
                     agent.hold(acquired.popitem()[1])
-                return {"acquired": True, "locks": list(targets.values())}
+                return {"acquired": True, **pages.abridge("locks", list(targets.values()), "You hold them too.")}
             await agent.release([acquired.pop(key) for key in list(acquired)])
             if time() >= deadline:
+                views = [{**targets[key], **_describe_holder(claim)} for key, claim in conflicts.items()]
                 return {
                     "acquired": False,
-                    "conflicts": [{**targets[key], **_describe_holder(claim)} for key, claim in conflicts.items()],
                     "hint": "Nothing was locked, so do not change these. Do other work, retry with wait_seconds, or "
                     "send the holder a message. If it may be waiting for one of your locks, unlock that first.",
+                    **pages.abridge("conflicts", views, "`locks` lists every lock."),
                 }
             key, claim = next(iter(conflicts.items()))
             # Jitter separates two agents that keep taking each other's next key.
@@ -105,17 +109,22 @@ async def unlock(
         released = [held for key, held in owned.items() if key in targets or held.view.get("path") in paths]
         not_held = [view for key, view in targets.items() if key not in owned]
     await agent.release(released)
-    return {"released": [held.view for held in released], "not_held": not_held}
+    result = pages.abridge("released", [held.view for held in released], "They were released too.")
+    return result | pages.abridge("not_held", not_held, "Pass fewer items to see them.", pages.SIDE_LIST_BYTES)
 
 
-async def locks(agent: Agent, run: ScopeHandle) -> Result:
-    claims, owned = await list_claims(agent.space, run.id), agent.holding("lock")
-    return {
-        "locks": [
+async def locks(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
+    def describe(page: Mapping[str, Any]) -> list[Result]:
+        owned = agent.holding("lock")
+        return [
             {**describe_key(claim["key"]), **_describe_holder(claim), "yours": claim["key"] in owned}
-            for claim in claims
+            for claim in page["claims"]
+            if claim["state"] == "HELD"
         ]
-    }
+
+    query = drop_none(scopeId=run.id, limit=PAGE_LOCKS, cursor=cursor or None)
+    found, more = await pages.fetch(agent.space, "/claims", query, describe)
+    return {**more, "locks": found}
 
 
 async def list_claims(space: Space, run_id: str) -> list[Claim]:

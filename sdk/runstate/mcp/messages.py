@@ -12,6 +12,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, mailbox_id
 from runstate._runtime.loop import run_async
 from runstate.errors import LeaseLostError, NotFoundError
 from runstate.handles.scopes import ScopeHandle
+from runstate.mcp import pages
 from runstate.mcp.agents import Agent, HeldDelivery, Result, check_text
 from runstate.mcp.settings import check_name
 
@@ -39,23 +40,27 @@ async def inbox(agent: Agent, run: ScopeHandle, ack: Sequence[str], wait_seconds
         for message_id in ack:
             if isinstance(held := agent.holding("message").get(message_id), HeldDelivery):
                 await _acknowledge(agent, held)
-        count = len(agent.holding("message"))
-        received = None if count >= PAGE_MESSAGES else await agent.receive(run, queue_id, 0 if count else wait_seconds)
+        messages = [held.view for held in agent.holding("message").values()]
+        count = pages.count_fitting(messages)
+        full = count < len(messages) or count >= PAGE_MESSAGES
+        received = None if full else await agent.receive(run, queue_id, 0 if count else wait_seconds)
         if received is None:
             break
         agent.hold(_hold(received))
         if received.message["id"] in ack:
             wait_seconds = 0
-    result: Result = {"agent": agent.name, "messages": [held.view for held in agent.holding("message").values()]}
-    if result["messages"]:
-        more = " More may be waiting." if count >= PAGE_MESSAGES else ""
-        result["hint"] = f"Call inbox with these IDs in `ack`, or the messages are returned again.{more}"
-    return result
+    result: Result = {"agent": agent.name}
+    if count:
+        result["hint"] = "Call inbox with these IDs in `ack`, or the messages are returned again."
+    if full:
+        result["more"] = "More may be waiting. Acknowledge these to get them."
+    return {**result, "messages": messages[:count]}
 
 
 def _hold(received: LeasedMessage) -> HeldDelivery:
     message_id, payload = received.message["id"], received.message["payload"]
-    view = {**(payload if isinstance(payload, dict) else {"text": payload}), "id": message_id}
+    fields = payload if isinstance(payload, dict) else {"text": payload}
+    view = {"id": message_id} | {name: value for name, value in fields.items() if name != "id"}
     return HeldDelivery.of("message", message_id, view, received)
 
 

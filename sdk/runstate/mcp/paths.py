@@ -38,7 +38,7 @@ class Resolver:
         path = self._resolve(text)
         if os.path.isdir(path) or os.path.basename(text) in ("", ".", ".."):
             raise ValidationError(
-                f"{text!r} is a directory, and a lock covers one file. List the files in it that you will change."
+                f"{text!r:.200} is a directory, and a lock covers one file. List the files in it that you will change."
             )
         return self._key(path)
 
@@ -54,15 +54,15 @@ class Resolver:
         given = Path(os.path.expanduser(text))
         base = Path() if given.is_absolute() else self._base(text)
         if not os.path.lexists(base / given) and _is_pattern(str(given), base):
-            raise ValidationError(f"{text!r} is a pattern, and patterns are not expanded. List the files instead.")
+            raise ValidationError(f"{text!r:.200} is a pattern, and patterns are not expanded. List the files instead.")
         return _as_stored(Path(os.path.realpath(base / given)))
 
     def _base(self, text: str) -> Path:
         base = self._root or Path.cwd()
         if self._root is None and _worktree(base) is None:  # desktop clients start servers in an arbitrary directory
             raise ValidationError(
-                f"{text!r} is relative, but the server's directory {base} is not in a git repository. Use an absolute "
-                "path, or start the server with --root."
+                f"{text!r:.200} is relative, but the server's directory {base} is not in a git repository. Use an "
+                "absolute path, or start the server with --root."
             )
         return base
 

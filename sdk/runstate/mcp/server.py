@@ -24,6 +24,8 @@ from runstate.mcp.settings import Settings
 from runstate.version import __version__
 
 WAIT_SECONDS_MAX = 25.0
+# A text is returned whole, and Claude Code would move a result of over 50,000 characters to a file.
+TOOL_META = {"anthropic/maxResultSizeChars": 100_000}
 
 INSTRUCTIONS = """\
 runstate coordinates you with other agents that work at the same time. Call `lock` before you edit a file, and \
@@ -51,6 +53,7 @@ Paths = Annotated[
 Resources = Annotated[
     list[str], Field(description="Names that the agents agree on for anything else, such as 'staging-db'.")
 ]
+Cursor = Annotated[str, Field(description="The `next_cursor` of the previous page.")]
 TaskId = Annotated[str, Field(description="The `task_id` that task_next returned.")]
 Key = Annotated[str, Field(description="Names the work exactly as other agents would, such as 'test-report:3f2a9c1'.")]
 
@@ -88,9 +91,9 @@ class _Tools:
         """
         return await self._call(agent, locks.unlock, paths, resources, all)
 
-    async def locks(self, agent: Label = "") -> Result:
+    async def locks(self, cursor: Cursor = "", agent: Label = "") -> Result:
         """List the locked files and resources of all agents, to choose work that does not conflict with theirs."""
-        return await self._call(agent, locks.locks)
+        return await self._call(agent, locks.locks, cursor)
 
     async def task_add(
         self,
@@ -122,7 +125,7 @@ class _Tools:
     async def task_fail(
         self,
         task_id: TaskId,
-        error: Annotated[str, Field(description="What went wrong.")],
+        error: Annotated[str, Field(description="What went wrong. The first 4,096 characters are kept.")],
         retry: Annotated[bool, Field(description="False if another attempt cannot succeed.")] = True,
         agent: Label = "",
     ) -> Result:
@@ -133,7 +136,7 @@ class _Tools:
         self,
         state: Literal["all", "pending", "running", "succeeded", "failed"] = "all",
         task_id: Annotated[str, Field(description="Return only this task, with its complete result.")] = "",
-        cursor: Annotated[str, Field(description="The `next_cursor` of the previous page.")] = "",
+        cursor: Cursor = "",
         agent: Label = "",
     ) -> Result:
         """List the tasks, oldest first, with their states, holders and results. This takes no task."""
@@ -188,9 +191,9 @@ class _Tools:
         """Take units of a shared rate limit before you use the service that it protects. Proceed only if `granted`."""
         return await self._call(agent, status.take, quota, units, wait_seconds)
 
-    async def status(self, agent: Label = "") -> Result:
+    async def status(self, cursor: Cursor = "", agent: Label = "") -> Result:
         """Show your name, what each agent holds and waits for, and the number of tasks in each state."""
-        return await self._call(agent, status.status)
+        return await self._call(agent, status.status, cursor)
 
 
 def build(agents: Agents, settings: Settings) -> MCPServer[None]:
@@ -201,7 +204,7 @@ def build(agents: Agents, settings: Settings) -> MCPServer[None]:
         if not name.startswith("_"):
             reads = name in ("locks", "tasks", "status")
             hints = ToolAnnotations(read_only_hint=reads, destructive_hint=False, open_world_hint=False)
-            server.add_tool(tool, description=inspect.getdoc(tool), annotations=hints)
+            server.add_tool(tool, description=inspect.getdoc(tool), annotations=hints, meta=TOOL_META)
     return server
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from runstate.errors import NotFoundError, TimeoutError
 from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle
+from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Result
 from runstate.mcp.locks import describe_key
 from runstate.mcp.results import PREFIX
@@ -36,23 +37,39 @@ async def take(agent: Agent, run: ScopeHandle, name: str, units: int, wait_secon
     return {"granted": True, "remaining": taken["remaining"]}
 
 
-async def status(agent: Agent, run: ScopeHandle) -> Result:
+async def status(agent: Agent, run: ScopeHandle, cursor: str) -> Result:
     details = await DiagnosticsAPI(agent.space).run(run.id)
+    # The cursor is the key of the last row shown, so no row is skipped when earlier ones disappear.
+    rows = {
+        f"held {worker['holder']} {held['kind']} {held['id']} {held['scopeId']}": (worker["holder"], _describe(held))
+        for worker in details["workers"]
+        for held in worker["holds"]
+    }
+    for waiter, view in (
+        *((waiter, describe_key(waiter["key"])) for waiter in details["waitingClaims"]),
+        *((waiter, {"quota": waiter["allowance"]}) for waiter in details["waitingAllowances"]),
+        *((waiter, {"pool": waiter["permit"]}) for waiter in details["waiting"]),
+        *((waiter, {"budget": waiter["budget"]}) for waiter in details["waitingBudgets"]),
+    ):
+        rows[f"waiter {waiter['since']} {waiter['waiterId']}"] = waiter["holder"], view
+    keys = sorted(key for key in rows if key > cursor)
+    count = pages.count_fitting([{"agent": rows[key][0], "holds": [rows[key][1]]} for key in keys])
+    holds: dict[str, list[Result]] = {}
+    waiters = []
+    for key in keys[:count]:
+        holder, view = rows[key]
+        if key.startswith("held"):
+            holds.setdefault(holder, []).append(view)
+        else:
+            waiters.append({"agent": holder, **view})
     return {
         "agent": agent.name,
         "run": details["run"]["name"],
         "run_id": run.id,
-        "holders": [
-            {"agent": worker["holder"], "holds": [_describe(held) for held in worker["holds"]]}
-            for worker in details["workers"]
-        ],
-        "waiters": [
-            *({"agent": waiter["holder"], **describe_key(waiter["key"])} for waiter in details["waitingClaims"]),
-            *({"agent": waiter["holder"], "quota": waiter["allowance"]} for waiter in details["waitingAllowances"]),
-            *({"agent": waiter["holder"], "pool": waiter["permit"]} for waiter in details["waiting"]),
-            *({"agent": waiter["holder"], "budget": waiter["budget"]} for waiter in details["waitingBudgets"]),
-        ],
-        "tasks": {state.lower(): count for state, count in details["tasks"].items()},
+        "tasks": {state.lower(): number for state, number in details["tasks"].items()},
+        **pages.continuation(keys[count - 1] if count < len(keys) else None),
+        "holders": [{"agent": holder, "holds": views} for holder, views in holds.items()],
+        "waiters": waiters,
     }
 
 

@@ -10,6 +10,7 @@ from runstate._runtime.loop import run_async
 from runstate._transport.retrying import drop_none
 from runstate.errors import NotFoundError, ValidationError
 from runstate.handles.scopes import ScopeHandle
+from runstate.mcp import pages
 from runstate.mcp.agents import Agent, Held, HeldDelivery, Result, check_text
 from runstate.mcp.settings import check_name
 
@@ -41,9 +42,9 @@ async def take_next(agent: Agent, run: ScopeHandle, wait_seconds: float) -> Resu
             await agent.release([held])  # a parallel call got one first
     for current in agent.holding("task").values():
         return {
-            "task": _assignment(current),
             "hint": "You already have this task. Call task_done or task_fail before you take another. Subagents that "
             "work in parallel must each pass their own `agent`.",
+            "task": _assignment(current),
         }
     return {"task": None, "hint": "No task is ready. `tasks` shows whether other agents are still working."}
 
@@ -56,7 +57,7 @@ def _hold(received: LeasedMessage) -> HeldDelivery:
 
 def _assignment(held: Held) -> Result:
     assert isinstance(held, HeldDelivery)
-    return {**held.view, "details": held.received.message["payload"], "attempt": held.received.message["attempt"]}
+    return {**held.view, "attempt": held.received.message["attempt"], "details": held.received.message["payload"]}
 
 
 async def done(agent: Agent, run: ScopeHandle, task_id: str, result: str) -> Result:
@@ -85,9 +86,12 @@ async def tasks(agent: Agent, run: ScopeHandle, state: str, task_id: str, cursor
         return {"tasks": [_describe(await _find(run, task_id), None)]}
     query = {"scopeId": run.id, "mailboxId": await agent.queue_id(QUEUE), "limit": PAGE_TASKS}
     query |= drop_none(state=None if state == "all" else state.upper(), cursor=cursor or None)
-    page = (await run_async(agent.space.request("GET", "/tasks", query=query))).body
-    found = [_describe(task, PREVIEW_CHARACTERS) for task in page["tasks"]]
-    return {"tasks": found, **drop_none(next_cursor=page["nextCursor"])}
+    found, result = await pages.fetch(
+        agent.space, "/tasks", query, lambda page: [_describe(task, PREVIEW_CHARACTERS) for task in page["tasks"]]
+    )
+    if any("truncated" in task for task in found):
+        result["hint"] = "For the whole text of a `truncated` task, pass its `task_id`."
+    return {**result, "tasks": found}
 
 
 async def _find(run: ScopeHandle, task_id: str) -> Mapping[str, Any]:

@@ -31,6 +31,18 @@ async def test_lost_leases_are_reported_once_in_the_next_result(settings, memory
 
 
 @in_loop
+async def test_lost_leases_that_do_not_fit_follow_in_later_results(settings, memory_server, monkeypatch):
+    monkeypatch.setattr("runstate.mcp.pages.SIDE_LIST_BYTES", 1)
+    async with serving(settings) as agent:
+        for name in "abc":
+            await agent.lock(resources=[name])
+        await memory_server.async_client().scope((await agent.status())["run_id"]).cancel()
+        assert "2 more are not shown" in await agent.error("locks")
+        results = [await agent.locks() for _ in range(2)]
+        assert [(one["lost"][0]["resource"], "more_lost" in one) for one in results] == [("b", True), ("c", False)]
+
+
+@in_loop
 async def test_an_idle_agent_loses_everything_while_an_active_one_does_not(settings):
     async with two_agents(replace(settings, idle_seconds=0.7)) as (ann, bob):
         await ann.task_add(title="fix")

@@ -21,6 +21,21 @@ async def test_contention_returns_the_conflicts_and_locks_nothing(settings):
 
 
 @in_loop
+async def test_long_lists_of_targets_say_how_many_they_leave_out(settings, monkeypatch):
+    monkeypatch.setattr("runstate.mcp.pages.count_fitting", lambda items, limit_bytes: len(items[:1]))
+    async with two_agents(settings) as (ann, bob):
+        for call, name in (
+            (ann.lock, "locks"),
+            (bob.lock, "conflicts"),
+            (ann.unlock, "released"),
+            (bob.unlock, "not_held"),
+        ):
+            result = await call(resources=["a", "b", "c"])
+            assert (len(result[name]), result[f"more_{name}"][:6]) == (1, "2 more")
+        assert (await bob.lock(resources=["c"]))["acquired"]
+
+
+@in_loop
 async def test_two_servers_with_the_same_agent_name_still_conflict(settings):
     async with serving(settings) as first, serving(settings) as second:
         assert (await first.lock(resources=["db"]))["acquired"]

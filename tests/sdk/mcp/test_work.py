@@ -24,6 +24,7 @@ async def test_tasks_start_by_priority_and_record_their_results(settings):
         assert (await bob.task_done(task_id=task["task_id"], result="é" * 25_000))["state"] == "succeeded"
         (listed,) = (await ann.tasks(state="succeeded"))["tasks"]
         assert (listed["title"], listed["result"], listed["truncated"]) == ("fix", "é" * 500, True)
+        assert "pass its `task_id`" in (await ann.tasks())["hint"]
         assert (await ann.tasks(task_id=task["task_id"]))["tasks"][0]["result"] == "é" * 25_000
         assert "lost" not in await bob.status()
 
@@ -41,15 +42,21 @@ async def test_a_failed_task_is_retried_unless_the_agent_says_otherwise(settings
 
 
 @in_loop
-async def test_tasks_are_listed_in_pages(settings, monkeypatch):
-    monkeypatch.setattr("runstate.mcp.tasks.PAGE_TASKS", 2)
+async def test_lists_end_by_size_and_their_cursors_skip_nothing_when_earlier_items_disappear(settings, monkeypatch):
+    monkeypatch.setattr("runstate.mcp.pages.count_fitting.__defaults__", (900,))
+    names = [letter * 200 for letter in "abcd"]
     async with serving(settings) as agent:
-        for title in "abc":
-            await agent.task_add(title=title)
-        first = await agent.tasks()
-        second = await agent.tasks(cursor=first["next_cursor"])
-        assert [task["title"] for task in first["tasks"] + second["tasks"]] == ["a", "b", "c"]
-        assert "next_cursor" not in second
+        await agent.lock(resources=names)
+        for name in names:
+            await agent.task_add(title=name)
+        tools = agent.tasks, agent.locks, agent.status
+        first = [await tool() for tool in tools]
+        await agent.unlock(resources=names[:1])
+        for tool, page in zip(tools, first, strict=True):
+            assert "`cursor`" in page["more"]
+            last = await tool(cursor=page["next_cursor"])
+            assert not {"more", "next_cursor"} & last.keys()
+            assert [str([page, last]).count(name) for name in names] == [1] * 4
 
 
 @in_loop
@@ -82,6 +89,20 @@ async def test_a_message_waits_for_its_recipient_and_stays_until_it_is_acknowled
         assert (await bob.inbox(ack=[sent[1]["id"]]))["messages"] == []
     async with two_agents(settings) as (ann, bob):
         assert (await bob.inbox())["messages"] == []
+
+
+@in_loop
+async def test_an_inbox_page_ends_by_size_and_a_larger_message_comes_whole_and_alone(settings):
+    texts = ["a line of a diff\n" * 1000] * 2 + ["x" * 59_998, "one", "two"]
+    async with serving(settings) as server:
+        agent, page = server.named("reviewer"), {"messages": []}
+        for text in texts:
+            await agent.send(to="reviewer", text=text)
+        for expected in (texts[:1], texts[1:2], texts[2:3], texts[3:]):
+            page = await agent.inbox(ack=[message["id"] for message in page["messages"]])
+            assert [message["text"] for message in page["messages"]] == expected
+            assert list(page["messages"][0]) == ["id", "from", "text"]
+            assert ("more" in page) == (expected != texts[3:])
 
 
 @in_loop
