@@ -196,10 +196,20 @@ class _Tools:
         return await self._call(agent, status.status, cursor)
 
 
+class _Server(MCPServer[None]):
+    async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
+        """Reject unknown arguments. The library ignores them, so a misspelled `agent` would act as another agent."""
+        for tool in await self.list_tools():
+            valid = tool.input_schema["properties"]
+            if tool.name == name and (unknown := ", ".join(repr(key) for key in arguments if key not in valid)):
+                raise ToolError(f"Nothing was done: {name} does not take {unknown:.200}. It takes: {', '.join(valid)}.")
+        return await super().call_tool(name, arguments, context)
+
+
 def build(agents: Agents, settings: Settings) -> MCPServer[None]:
     """Return an MCP server with all tools."""
     instructions = INSTRUCTIONS.format(idle=settings.idle_seconds / 60)
-    server = MCPServer[None]("runstate", instructions=instructions, version=__version__, log_level="WARNING")
+    server = _Server("runstate", instructions=instructions, version=__version__, log_level="WARNING")
     for name, tool in inspect.getmembers(_Tools(agents), inspect.ismethod):
         if not name.startswith("_"):
             reads = name in ("locks", "tasks", "status")

@@ -36,6 +36,14 @@ async def test_long_lists_of_targets_say_how_many_they_leave_out(settings, monke
 
 
 @in_loop
+async def test_an_unknown_argument_is_an_error_that_lists_the_valid_ones(settings):
+    async with serving(settings) as agent:
+        error = await agent.error("lock", resources=["db"], agent_name="ann")
+        assert "lock does not take 'agent_name'. It takes: paths, resources, wait_seconds, agent." in error
+        assert (await agent.locks())["locks"] == []
+
+
+@in_loop
 async def test_two_servers_with_the_same_agent_name_still_conflict(settings):
     async with serving(settings) as first, serving(settings) as second:
         assert (await first.lock(resources=["db"]))["acquired"]
@@ -57,7 +65,7 @@ async def test_unlock_releases_only_own_locks(settings):
     async with two_agents(settings) as (ann, bob):
         await ann.lock(paths=["x", "y"], resources=["db"])
         assert await bob.unlock(paths=["x"]) == {"released": [], "not_held": [{"path": "x"}]}
-        assert "`paths` and `resources`" in await ann.error("unlock", path="x")
+        assert "`paths` and `resources`" in await ann.error("unlock")
         assert await ann.unlock(paths=["src/../x"]) == {"released": [{"path": "x"}], "not_held": []}
         (settings.root / "y").mkdir()
         assert (await ann.unlock(paths=["y"]))["released"] == [{"path": "y"}]
