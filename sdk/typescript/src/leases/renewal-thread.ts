@@ -4,6 +4,7 @@ import { once } from 'node:events';
 import { MessageChannel, type MessagePort, receiveMessageOnPort, Worker } from 'node:worker_threads';
 import type { Config } from '../config.js';
 import { LeaseLostError, type RunstateError } from '../errors.js';
+import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { describeError } from '../runtime/log.js';
 import { type Command, type LeaseTerms, type RenewerData, type Report, unpackError } from './messages.js';
@@ -13,6 +14,8 @@ import { THREAD_SOURCE } from './thread-source.js';
 import type { WatchdogTerms } from './watchdog.js';
 
 type OnError = (error: RunstateError | undefined) => void;
+
+const CLOCK_READINGS = 3; // a reading that is delayed on its way would leave the thread's clock behind
 
 let starting: Promise<RenewalThread> | undefined;
 
@@ -37,6 +40,10 @@ async function startWorker(): Promise<RenewalThread> {
   const options = { eval: true, execArgv: [], env, workerData: thread.data, transferList: [thread.data.port] };
   const worker = new Worker(THREAD_SOURCE, { ...options, name: 'runstate lease renewal' });
   await once(worker, 'message');
+  for (let sent = 0; sent < CLOCK_READINGS; sent++) {
+    worker.postMessage(now());
+    await once(worker, 'message');
+  }
   worker.on('error', (error) => {
     starting = undefined;
     thread.fail(new LeaseLostError(`the lease renewal thread failed: ${describeError(error)}`));

@@ -11,9 +11,26 @@ export interface Instant {
   wall: number;
 }
 
-/** Returns the monotonic time, which is the same in all threads of the process. */
+let offsetMs: number | undefined;
+
+/** Returns the monotonic time. Two threads can compare it only after `alignClock`. */
 export function now(): number {
+  return threadTime() + (offsetMs ?? 0);
+}
+
+/** Under Bun and Deno, this starts at zero in each thread. */
+function threadTime(): number {
   return Number(process.hrtime.bigint() / 1000n) / 1000;
+}
+
+/**
+ * Makes this thread's `now()` follow that of another thread, given an earlier reading of it.
+ *
+ * This clock is then behind the other by the age of the freshest reading, and never ahead. A deadline that it computes
+ * therefore never comes too late for the other thread.
+ */
+export function alignClock(reading: number): void {
+  offsetMs = Math.max(offsetMs ?? -Infinity, reading - threadTime());
 }
 
 export function instant(): Instant {

@@ -4,6 +4,7 @@ import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Leases } from '../../dist/leases/leases.js';
 import { renewals, startRun } from '../support/claims.js';
+import { startProgram } from '../support/program.js';
 import { json } from '../support/proxy.js';
 import { deferred, eventually, startServer } from '../support/server.js';
 
@@ -29,6 +30,20 @@ describe('a lease', { concurrency: true }, () => {
     assert.throws(() => revoked.throwIfLost(), { name: 'LeaseLostError', code: 'STALE_CLAIM' });
     assert.equal(server.warnings.length, 1);
     assert.match(server.warnings[0], /claim 'file:0' was lost/);
+  });
+
+  it('is renewed although each thread has its own clock origin, as under Bun and Deno', async (t) => {
+    const source = `
+      import { setTimeout as sleep } from 'node:timers/promises';
+      import rs from 'runstate-cluster-sdk';
+      const { bigint } = process.hrtime;
+      process.hrtime.bigint = () => bigint() + 3_600_000_000_000n;
+      const work = async (lease) => {
+        for (const granted = lease.expiresAt; lease.expiresAt <= granted; await sleep(20)) lease.throwIfLost();
+      };
+      await rs.scope(process.env.RUN_ID).claim('a').run(work, { leaseSeconds: 5 });`;
+    const program = startProgram(t, source, (await startRun(t)).env);
+    assert.deepEqual([await program.exited, program.stderr], [0, '']);
   });
 
   it('lets its function finish after a loss, and then throws', async (t) => {
