@@ -64,6 +64,7 @@ export class Lease {
     this.#automatic = automatic;
     this.#announced = !provisional;
     this.#shared.trust(sentAt, seconds);
+    this.#shared.markChecked();
     this.#shared.expiresAt = Date.parse(grant.expiresAt);
     const terms = { spaceId, renewal, seconds, sentAt, automatic };
     this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.#onLost(reason));
@@ -88,7 +89,8 @@ export class Lease {
     if (!this.signal.aborted && !this.#ended && this.#finishing === 0 && this.#shared.isLost) {
       const { thread, config } = this.#owner;
       thread.poll();
-      this.#onLost(this.#reason ?? expiryError(this.#automatic, thread.blockedMs > config.maxBlockedMs));
+      const blocked = thread.blockedMs > config.maxBlockedMs;
+      this.#onLost(this.#reason ?? expiryError(this.#automatic, blocked, this.#shared.uncheckedMs));
     }
     return this.signal.aborted;
   }

@@ -8,6 +8,8 @@ import type { Instant } from '../runtime/clock.js';
 import type { Operation } from '../transport/routes.js';
 import type { WatchdogTerms } from './watchdog.js';
 
+const STALL_MS = 2000; // twice the longest interval between the renewer's ticks
+
 /** A lease that was just granted. */
 export interface LeaseTerms {
   spaceId: string;
@@ -56,8 +58,10 @@ export function isFinal({ status = 0 }: ErrorFields): boolean {
 }
 
 /** Explains why a lease reached its deadline. Either thread may notice that first. */
-export function expiryError(automatic: boolean, stalled: boolean): LeaseLostError {
+export function expiryError(automatic: boolean, blocked: boolean, uncheckedMs: number): LeaseLostError {
   if (!automatic) return new LeaseLostError('the lease was not renewed in time');
-  const cause = stalled ? ', because the event loop was blocked for longer than maxBlocked' : '';
+  let cause = blocked ? ', because the event loop was blocked for longer than maxBlocked' : '';
+  if (uncheckedMs > STALL_MS)
+    cause = `, because the process was stalled or suspended for ${Math.round(uncheckedMs / 1000)} s`;
   return new LeaseLostError(`the lease could not be renewed in time${cause}`);
 }

@@ -163,14 +163,15 @@ export class Renewer {
     const due = new Map<Client, Map<string, Entry[]>>();
     const { blockedMs } = this.#heartbeat;
     for (const entry of this.#entries.values()) {
-      const stalled = blockedMs > entry.client.maxBlockedMs;
+      const blocked = blockedMs > entry.client.maxBlockedMs;
       if (entry.shared.isLost) {
-        this.#lose(entry, expiryError(entry.automatic, stalled));
+        this.#lose(entry, expiryError(entry.automatic, blocked, entry.shared.uncheckedMs));
         continue;
       }
+      entry.shared.markChecked();
       if (entry.isDue) {
-        entry.dueAt = stalled ? now() + Heartbeat.INTERVAL_MS : Infinity;
-        if (!stalled) {
+        entry.dueAt = blocked ? now() + Heartbeat.INTERVAL_MS : Infinity;
+        if (!blocked) {
           const spaces = getOrAdd(due, entry.client, () => new Map<string, Entry[]>());
           getOrAdd(spaces, entry.terms.spaceId, () => []).push(entry);
         }

@@ -5,7 +5,7 @@ import { type Instant, now } from '../runtime/clock.js';
 /** The fraction of a lease during which the holder may rely on it. */
 export const VALID_SHARE = 0.95;
 
-const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST] = [0, 1, 2, 3];
+const [MONOTONIC_DEADLINE, WALL_DEADLINE, EXPIRES_AT, LOST, CHECKED_AT] = [0, 1, 2, 3, 4];
 
 function allocate(count: number): BigInt64Array {
   return new BigInt64Array(new SharedArrayBuffer(count * 8));
@@ -13,7 +13,7 @@ function allocate(count: number): BigInt64Array {
 
 /** The deadline of one lease. A lease that is lost never becomes valid again. */
 export class SharedLease {
-  constructor(readonly cells: BigInt64Array = allocate(4)) {}
+  constructor(readonly cells: BigInt64Array = allocate(5)) {}
 
   /** Trusts the lease for most of `seconds`, counted from `start`. */
   trust(start: Instant, seconds: number): void {
@@ -33,6 +33,16 @@ export class SharedLease {
 
   lose(): void {
     this.#write(LOST, 1);
+  }
+
+  /** Records that the lease was valid just now. The renewer does so at least every second. */
+  markChecked(): void {
+    this.#write(CHECKED_AT, Date.now());
+  }
+
+  /** The time since `markChecked`, by the wall clock so that suspend counts. */
+  get uncheckedMs(): number {
+    return Date.now() - this.#read(CHECKED_AT);
   }
 
   /** When the lease expires, in epoch milliseconds by the cluster's clock. */

@@ -76,7 +76,7 @@ describe('a suspend that outlasts a lease', OPTIONS, () => {
       suspend(3_600_000);
       assert.ok(lease.isLost);
       suspend(-3_600_000);
-      await assert.rejects(lease.renew(), { name: 'LeaseLostError' });`;
+      await assert.rejects(lease.renew(), { name: 'LeaseLostError', message: /stalled or suspended for 360\\d s/ });`;
     await runProgram(t, source);
   });
 
@@ -85,7 +85,8 @@ describe('a suspend that outlasts a lease', OPTIONS, () => {
     const source = `
       const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
       suspend(3_600_000);
-      await assert.rejects(sleep(30_000, null, { signal: lease.signal }), { name: 'AbortError' });`;
+      await assert.rejects(sleep(30_000, null, { signal: lease.signal }), { name: 'AbortError' });
+      assert.match(lease.signal.reason.message, /stalled or suspended/);`;
     await runProgram(t, source, NO_WORKERS);
   });
 });
