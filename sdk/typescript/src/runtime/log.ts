@@ -14,23 +14,37 @@ export function isError(value: unknown): value is Error {
   return value instanceof Error || types.isNativeError(value);
 }
 
+/** Returns `undefined` if reading a thrown value throws, as its getters and conversions can. */
+function tryReading<T>(read: () => T): T | undefined {
+  try {
+    return read();
+  } catch {
+    return undefined;
+  }
+}
+
 /** Formats anything that was thrown as `Name: message`, fit for storing in the cluster. */
 export function describeError(error: unknown): string {
-  const text = isError(error) ? `${error.name}: ${error.message}` : typeof error === 'string' ? error : inspect(error);
+  const text =
+    tryReading(() =>
+      isError(error) ? `${error.name}: ${error.message}` : typeof error === 'string' ? error : inspect(error),
+    ) ?? 'a value that cannot be printed was thrown';
   return wellFormed(text.slice(0, ERROR_CHARACTERS)) || 'an empty string was thrown';
 }
 
 /** Formats anything that was thrown for a log, with its stack and cause. */
 export function errorReport(error: unknown): string {
-  return isError(error) ? inspect(error) : describeError(error);
+  return tryReading(() => (isError(error) ? inspect(error) : undefined)) ?? describeError(error);
 }
 
 /** Returns the stacks of an error and its causes. Other properties are omitted, because they can hold credentials. */
 export function stackTrace(error: unknown): string | undefined {
   const stacks: string[] = [];
-  for (let each = error; isError(each) && stacks.length <= TRACE_CAUSES; each = each.cause) {
-    const frames = String(each.stack).match(/^ +at .*/gm) ?? [];
-    stacks.push([describeError(each), ...frames].join('\n'));
-  }
+  tryReading(() => {
+    for (let each = error; isError(each) && stacks.length <= TRACE_CAUSES; each = each.cause) {
+      const frames = String(each.stack).match(/^ +at .*/gm) ?? [];
+      stacks.push([describeError(each), ...frames].join('\n'));
+    }
+  });
   return Buffer.from(stacks.join('\nCaused by: ')).toString('utf8', 0, TRACE_BYTES) || undefined;
 }

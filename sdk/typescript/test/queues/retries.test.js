@@ -1,7 +1,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { context, NonRetryableError, Runstate, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, NonRetryableError, Runstate, StoppedError, TaskFailedError } from 'runstate-cluster-sdk';
 import { RetryPolicy } from '../../dist/verbs/queues/retries.js';
 import { deferred, eventually, range } from '../support/server.js';
 import { forever, start } from './helpers.js';
@@ -65,6 +65,19 @@ describe('backoff', () => {
     assert.equal((await nack()).delaySeconds, 60);
     await eventually(() => warned('will be retried'));
   });
+});
+
+it('whatever a handler throws by itself is a failed attempt with its cause', async (t) => {
+  const { rs, serve } = await start(t);
+  const thrown = {
+    undefined: undefined,
+    'AbortError: This operation was aborted': AbortSignal.abort().reason,
+    'StoppedError: another run has ended': new StoppedError('another run has ended'),
+    'a value that cannot be printed was thrown': Object.assign(new Error(), { message: Object.create(null) }),
+  };
+  const pages = rs.queue('pages', (cause) => Promise.reject(thrown[cause]), { attempts: 2, backoff: 0 });
+  serve();
+  for (const cause of Object.keys(thrown)) await assert.rejects(pages(cause), { message: cause, attempts: 2 });
 });
 
 describe('a final error', () => {
