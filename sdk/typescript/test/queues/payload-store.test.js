@@ -20,18 +20,18 @@ it('data that looks like a reference is escaped, and comes back unchanged', asyn
   assert.deepEqual((await server.http('GET', `/tasks/${id}`)).outcome, { '$runstate.payload': { inline: REFERENCE } });
 });
 
-it('a job whose input is a reference fails without a retry', async (t) => {
+it('a job whose input is a reference is retried, because a Python worker could read it', async (t) => {
   const { rs, serve } = await start(t);
   await rs.mailboxes.ensure('pages');
   const ticket = await rs
     .scope(await rs.runId())
     .mailbox('pages')
     .submit(REFERENCE, { key: 'large' });
-  const pages = rs.queue('pages', assert.fail);
+  const pages = rs.queue('pages', assert.fail, { backoff: 0 });
   serve();
   assert.match((await ticket.result()).reason, UNREADABLE);
   const [{ attempts, input }] = await pages.failed();
-  assert.deepEqual([attempts, input], [1, undefined]);
+  assert.deepEqual([attempts, input], [5, undefined]);
 });
 
 it('a result that is a reference is an error', async (t) => {

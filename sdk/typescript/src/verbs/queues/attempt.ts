@@ -13,7 +13,7 @@ import type { Call } from '../../operations/call.js';
 import { isRefusal } from '../../operations/queues/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
-import { copyPayload, isReference, pack, unpack } from '../../operations/payloads.js';
+import { copyPayload, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController } from '../../runtime/signals.js';
@@ -120,7 +120,7 @@ export class Attempt {
   async #nextStep(error: unknown): Promise<Nack> {
     const [{ retries, name }, { space, message }] = [this.#queue, this.#received];
     try {
-      if (this.#call.unstorable || isReference(message.payload) || retries.isFinal(error)) return { retry: false };
+      if (this.#call.unstorable || retries.isFinal(error)) return { retry: false };
     } catch (failure) {
       space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
     }
