@@ -13,6 +13,8 @@ import { chooseProxies, type Proxy } from './proxy.js';
 /** Receives the SDK's warnings, such as a failed job or a lost lease. */
 export interface Logger {
   warn(message: string): unknown;
+  /** Receives the reason why a worker stops. */
+  info?(message: string): unknown;
 }
 
 /** The options of a client. An omitted option comes from the environment or has its default. */
@@ -49,7 +51,7 @@ export interface RunstateOptions {
   retries?: number | undefined;
   /** How long the event loop may stay blocked before the client stops renewing leases. Defaults to 10 minutes. */
   maxBlocked?: Duration | undefined;
-  /** Defaults to `console`. */
+  /** By default, messages go to stderr. */
   logger?: Logger | undefined;
 }
 

@@ -52,8 +52,19 @@ export class Session {
   }
 
   warn(message: string): void {
+    this.#log(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
+  }
+
+  /** Logs a routine event. Without a logger, it goes to stderr unless the program `requested` the event itself. */
+  info(message: string, requested: boolean): void {
+    const { logger } = this.#options;
+    if (logger !== undefined) this.#log(() => logger.info?.(`runstate: ${message}`));
+    else if (!requested) this.warn(message);
+  }
+
+  #log(write: () => unknown): void {
     try {
-      attach(() => (this.#options.logger ?? console).warn(`runstate: ${message}`));
+      attach(write);
     } catch (error) {
       debug('the logger failed: %s', error); // it must not interrupt a release or a charge
     }

@@ -29,6 +29,7 @@ interface Joined {
   readonly joining: SingleFlightCache;
   readonly ended: LinkedController;
   info?: RunInfo;
+  endRequested?: true;
 }
 
 function stoppedError(why: string, cause?: unknown): StoppedError {
@@ -61,6 +62,11 @@ export class Run {
     return this.#joined.ended.signal;
   }
 
+  /** Whether this client has asked to end the run or an ancestor. A long poll can see the end before that call returns. */
+  get endRequested(): boolean {
+    return this.#joined.endRequested ?? this.#parent?.endRequested ?? false;
+  }
+
   markStopped(why: string, cause?: unknown): void {
     this.#joined.ended.abort(stoppedError(why, cause));
   }
@@ -81,6 +87,7 @@ export class Run {
   async end(how: 'cancel' | 'complete'): Promise<void> {
     const [space, { ended }] = [this.space.pin(), this.#joined];
     if (ended.signal.aborted) return;
+    this.#joined.endRequested = true;
     try {
       await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
     } catch (error) {

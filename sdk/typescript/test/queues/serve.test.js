@@ -29,6 +29,8 @@ const worker = (options = '{}') => `
   console.log('listeners', process.listenerCount('SIGTERM') + process.listenerCount('SIGINT'));
 `;
 
+const STOPPING = "runstate: worker of queue 'reviews' is stopping because";
+
 async function send(program, signal) {
   program.kill(signal);
   await program.printed(signal);
@@ -46,7 +48,7 @@ describe('a worker process', { concurrency: true }, () => {
       program.kill('SIGUSR2');
       assert.equal(await program.exited, 0);
       assert.match(program.stdout, /listeners 0/);
-      assert.equal(program.stderr, '');
+      assert.equal(program.stderr, `${STOPPING} it received ${signal}; waiting for 1 running job\n`);
       serve();
       assert.deepEqual([await current.result(), await next.result()], ['done', 'another worker']);
     });
@@ -60,6 +62,7 @@ describe('a worker process', { concurrency: true }, () => {
     await send(program, 'SIGINT');
     program.kill('SIGINT');
     assert.equal(await program.exited, 'SIGINT');
+    assert.match(program.stderr, /returning job .* because the worker received a second SIGINT/);
     serve();
     assert.equal(await job.result({ timeout: 20 }), 1);
   });
@@ -86,7 +89,11 @@ describe('a worker process', { concurrency: true }, () => {
     const program = startProgram(t, worker("{ shutdownTimeout: '100ms' }"), server.env);
     await program.printed('started');
     program.kill('SIGTERM');
-    assert.deepEqual([await program.exited, program.stderr], [0, '']);
+    assert.equal(await program.exited, 0);
+    assert.deepEqual(program.stderr.split('\n').slice(1), [
+      `runstate: returning job ${job.id} (heeds) to queue 'reviews', because the shutdown timeout of 0.1 s has passed`,
+      '',
+    ]);
     serve();
     assert.equal(await job.result({ timeout: 20 }), 1);
   });
@@ -96,7 +103,8 @@ describe('a worker process', { concurrency: true }, () => {
     const program = startProgram(t, worker(), server.env);
     assert.equal(await rs.queue('reviews', { attempts: 1 })('quick'), 'done');
     await rs.stop();
-    assert.deepEqual([await program.exited, program.stderr], [0, '']);
+    assert.equal(await program.exited, 0);
+    assert.ok(program.stderr.startsWith(`${STOPPING} the run has ended`), program.stderr);
   });
 });
 
@@ -185,6 +193,28 @@ describe('serve', { concurrency: true }, () => {
       await assert.rejects(rs.serve(options), ConfigError);
     }
   });
+});
+
+describe('the reason for a stop', () => {
+  for (const [why, printed, stop] of [
+    ['its signal was aborted', false, (rs, worker) => worker.stop()],
+    ['the run has ended', false, (rs) => rs.finish()],
+    ['of UnavailableError', true, (rs) => rs.close()],
+  ]) {
+    it(`"${why}" goes to the logger, and ${printed ? 'otherwise' : 'never'} to stderr`, async (t) => {
+      const { server, serve } = await start(t);
+      const [info, warn] = [t.mock.fn(), t.mock.method(console, 'warn', () => {})];
+      for (const logger of [{ info, warn() {} }, undefined]) {
+        const rs = server.client({ logger });
+        const [review, worker] = [rs.queue('reviews', String), serve({}, rs)];
+        await review(logger === undefined);
+        await Promise.allSettled([stop(rs, worker), worker.ended]);
+      }
+      const count = ({ mock }) =>
+        mock.calls.filter((call) => call.arguments[0].startsWith(`${STOPPING} ${why}`)).length;
+      assert.deepEqual([count(info), count(warn)], [1, Number(printed)]);
+    });
+  }
 });
 
 describe('idle workers', () => {

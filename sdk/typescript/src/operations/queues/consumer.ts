@@ -28,6 +28,9 @@ const LOST_GRACE_MS = 5000; // how long a shutdown waits for a handler that has 
 const CHARGE_WAIT_MS = 1000; // how long a shutdown waits for the budget charges of unfinished handlers
 const STARVED_MS = 10_000; // how long a shutdown lets other workers start the tasks that a handler waits for
 
+/** The reason with which the SDK aborts `stop` or `force`. Its message follows "because" in the log. */
+export class StopRequest extends Error {}
+
 export interface ConsumerSettings {
   /** Names the queue in messages. */
   label: string;
@@ -40,6 +43,8 @@ export interface ConsumerSettings {
   force?: AbortSignal;
   /** The IDs of the other queues that stop with this one. */
   served?: Set<string>;
+  /** Returns whether the program has ended the run itself. */
+  endRequested?(): boolean;
   /** Polls once for at most `max` deliveries, whose leases are renewed automatically. */
   receive(max: number, signal: AbortSignal): Promise<LeasedMessage[]>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
@@ -70,10 +75,23 @@ export class Consumer {
       for (;;) await this.#takeNext(signal);
     } catch (error) {
       if (!signal.aborted && !(error instanceof errors.StoppedError)) this.#fatal ??= { error };
+      this.#logStop(signal.aborted ? signal.reason : error);
     }
     this.#stop.unlink();
     await this.#shutDown();
     if (this.#fatal) throw this.#fatal.error;
+  }
+
+  #logStop(reason: unknown): void {
+    const log = (why: string, requested = false): void => {
+      const count = [...this.#working.keys()].filter(({ lease }) => !lease.ended).length;
+      const waiting = count === 0 ? '' : `; waiting for ${count} running job${count === 1 ? '' : 's'}`;
+      this.#space.session.info(`worker of ${this.#settings.label} is stopping because ${why}${waiting}`, requested);
+    };
+    if (this.#fatal) log(`of ${describeError(this.#fatal.error)}`);
+    else if (reason instanceof StopRequest) log(reason.message);
+    else if (reason instanceof errors.StoppedError) log('the run has ended', this.#settings.endRequested?.());
+    else log('its signal was aborted', true);
   }
 
   get #freeSlots(): number {
@@ -156,12 +174,10 @@ export class Consumer {
       wasStarved = isStarved();
       await sleep(STARVED_MS, signal);
     } while (!(wasStarved && isStarved()));
-    const why = 'it waits for jobs that no worker has taken';
-    this.#space.session.warn(`returning ${received.lease.label} to its queue, because ${why}`);
   }
 
   async #shutDown(): Promise<void> {
-    const { shutdownMs, force } = this.#settings;
+    const { shutdownMs, force, label } = this.#settings;
     const waiting = new LinkedController([force]);
     const handlers = [...this.#working].map(([received, working]) =>
       Promise.race([
@@ -170,13 +186,19 @@ export class Consumer {
         this.#whenStarved(received, waiting.signal),
       ]),
     );
-    await waitAtMost(abortable(Promise.all(handlers), waiting.signal), shutdownMs);
+    let why = `the shutdown timeout of ${shutdownMs / 1000} s has passed`;
+    const waited = Promise.all(handlers).then(() => (why = 'it waits for jobs that no worker has taken'));
+    await waitAtMost(abortable(waited, waiting.signal), shutdownMs);
+    const because = force?.reason instanceof StopRequest ? force.reason.message : why;
     waiting.abort();
     waiting.unlink();
 
     // Charge first, because returning a job frees its reservation for other workers.
     await waitAtMost(Promise.all([...this.#unpaid].map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
     const returns = [...this.#working.keys()].map((received) => {
+      if (!received.lease.ended && !received.lease.isLost) {
+        this.#space.session.warn(`returning ${received.description} to ${label}, because ${because}`);
+      }
       const returning = received.takeBack();
       received.lease.lose(new errors.LeaseLostError('the worker shut down, and returned it to its queue'));
       return returning;

@@ -61,6 +61,12 @@ export class LeasedMessage {
     this.#slice = slice;
   }
 
+  /** Names the job or message in the log. */
+  get description(): string {
+    const { id, taskId, label, taskKey } = this.message;
+    return taskId === undefined ? `message ${id}` : `job ${taskId} (${label ?? taskKey})`;
+  }
+
   /** Whether the handler counts against its consumer's concurrency. */
   get occupiesSlot(): boolean {
     return this.#slotVacatedFor.size === 0;

@@ -111,7 +111,7 @@ export class Attempt {
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
     if (wasLost) return;
-    const job = `job ${message.taskId} (${message.label ?? message.taskKey}) of queue '${this.#queue.name}'`;
+    const job = `${received.description} of queue '${this.#queue.name}'`;
     const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
     space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);
   }

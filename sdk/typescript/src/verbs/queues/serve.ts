@@ -3,7 +3,7 @@
 import { checkCount, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
-import { Consumer, type ConsumerSettings } from '../../operations/queues/consumer.js';
+import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/queues/consumer.js';
 import { receive } from '../../operations/queues/deliveries.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
@@ -46,7 +46,7 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
           stop: [stop.signal, queue.run.signal],
           concurrency: concurrency ?? queue.concurrency,
         }).catch((error: unknown) => {
-          stop.abort();
+          stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
           throw error;
         }),
       ),
@@ -72,11 +72,11 @@ function servable(queues: Iterable<object>): QueueDefinition[] {
 /** Makes SIGTERM and Ctrl-C abort `stop`, and a second Ctrl-C abort `force`. Returns a function that undoes this. */
 function handleSignals(stop: LinkedController, force: LinkedController): () => void {
   let interrupts = 0;
-  const onTerminate = (): void => stop.abort();
+  const onTerminate = (): void => stop.abort(new StopRequest('it received SIGTERM'));
   const onInterrupt = (): void => {
-    if (interrupts++ === 0) return stop.abort();
+    if (interrupts++ === 0) return stop.abort(new StopRequest('it received SIGINT'));
     remove(); // returning the jobs can take long during an outage, so another signal must end the process
-    force.abort();
+    force.abort(new StopRequest('the worker received a second SIGINT'));
   };
   const remove = (): void => void process.off('SIGTERM', onTerminate).off('SIGINT', onInterrupt);
   process.on('SIGTERM', onTerminate).on('SIGINT', onInterrupt);
@@ -92,6 +92,7 @@ function serveQueue(
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
+    endRequested: () => run.endRequested,
     async receive(max, signal) {
       try {
         address = await queue.address(signal);
