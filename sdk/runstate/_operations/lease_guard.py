@@ -51,11 +51,6 @@ class LeaseGuard:
             self._interrupted = True
             task.cancel()
 
-    @property
-    def cancelled(self) -> bool:
-        """After `leave`, whether other code cancelled the task. Always False on Python 3.10."""
-        return _cancelling(self._task()) > self._cancelling
-
     def leave(self, kind: type[BaseException] | None) -> bool:
         """Stop guarding, and return whether to raise LeaseLostError. `kind` is the block's exception type, if any."""
         self._left = True

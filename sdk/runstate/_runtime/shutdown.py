@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal as signals
 import threading
+import traceback
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Protocol
+from typing import Any, Protocol
 
 from runstate.errors import StoppedError
 from runstate.signals import Flag, Signal
 
 POLL_SECONDS = 0.1  # polling interval for events that support no callback
+STOP_SIGNALS = (signals.SIGTERM, signals.SIGINT)
+
+_workers: set[Flag] = set()  # the flags that those signals set
+_replaced: dict[int, Any] = {}  # the program's own handlers
+_forking = threading.local()
 
 
 class Event(Protocol):
@@ -23,34 +30,72 @@ class Event(Protocol):
 
 
 @contextmanager
-def handle_shutdown_signals() -> Iterator[Flag]:
-    """Yield a flag that SIGTERM and Ctrl-C set during the block. A second Ctrl-C raises KeyboardInterrupt.
+def handle_shutdown_signals(stop: Flag, *, replace: bool) -> Iterator[None]:
+    """Set `stop` on SIGTERM during the block, unless the program handles that signal. Needs the main thread.
 
-    Only the main thread receives signals. In other threads, they do not set the flag.
+    With `replace`, take over both SIGTERM and Ctrl-C in any case. A second Ctrl-C raises KeyboardInterrupt.
     """
-    flag = Flag()
-    if threading.current_thread() is not threading.main_thread():
-        yield flag
+    is_free = signals.getsignal(signals.SIGTERM) in (signals.SIG_DFL, _on_signal)
+    if threading.current_thread() is not threading.main_thread() or not (replace or is_free):
+        yield
         return
-
-    def on_signal(number: int, _: object) -> None:
-        if flag.is_set() and number == signals.SIGINT:
-            raise KeyboardInterrupt
-        flag.set(StoppedError("the worker was asked to stop"))
-
-    before = {number: signals.signal(number, on_signal) for number in (signals.SIGTERM, signals.SIGINT)}
+    _workers.add(stop)
+    for number in STOP_SIGNALS if replace else [signals.SIGTERM]:
+        _replaced.setdefault(number, signals.signal(number, _on_signal) or signals.SIG_DFL)
     try:
-        yield flag
+        yield
     finally:
-        for number, handler in before.items():
-            signals.signal(number, signals.SIG_DFL if handler is None else handler)
+        _workers.discard(stop)
+        while _replaced and not _workers:
+            replaced, handler = _replaced.popitem()
+            if signals.getsignal(replaced) is _on_signal:  # or else the program has installed another since
+                signals.signal(replaced, handler)
+
+
+def _on_signal(number: int, _: object) -> None:
+    if not _workers:  # the program has reinstalled this handler after the last worker ended
+        signals.signal(number, signals.SIG_DFL)
+        signals.raise_signal(number)
+    if number == signals.SIGINT and any(_workers):
+        raise KeyboardInterrupt
+    for stop in _workers:
+        stop.set(StoppedError(f"it received {signals.Signals(number).name}"))
+
+
+def _before_fork() -> None:
+    """Block the signals, because Python discards those that reach a child before its handlers can be restored."""
+    _forking.mask = signals.pthread_sigmask(signals.SIG_BLOCK, list(_replaced))
+
+
+def _after_fork() -> None:
+    signals.pthread_sigmask(signals.SIG_SETMASK, _forking.mask)
+
+
+def _restore_in_child() -> None:
+    """Give a forked child the program's own handlers. `multiprocessing` ends its children with SIGTERM."""
+    _workers.clear()
+    while _replaced:
+        signals.signal(*_replaced.popitem())
+    _after_fork()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_restore_in_child)
+
+
+def raised_by_signal(error: BaseException) -> bool:
+    """Return whether the exception comes from the handler of SIGTERM or Ctrl-C, not from the code it interrupted."""
+    terminate, interrupt = (getattr(signals.getsignal(number), "__code__", None) for number in STOP_SIGNALS)
+    if isinstance(error, KeyboardInterrupt) and interrupt is None:  # Python's own handler leaves no frame
+        return threading.current_thread() is threading.main_thread()
+    return any(frame.f_code in (terminate, interrupt) for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 @asynccontextmanager
 async def forward_event(event: Event | None, stop: Flag) -> AsyncIterator[None]:
     """Set `stop` when `event` is set during the block."""
     if isinstance(event, Signal):
-        remove = event.add_callback(stop.set)
+        remove = event.add_callback(lambda: stop.set(event.reason))
         try:
             yield
         finally:

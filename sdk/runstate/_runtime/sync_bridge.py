@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 
 from runstate._native import greenlet_starter, start_thread, uses_gevent
 from runstate._runtime import holds
+from runstate._runtime.shutdown import raised_by_signal
 from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
 from runstate.signals import Flag, call_in
 
@@ -76,7 +77,13 @@ def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.
 def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
     try:
         with _interruptible(loop, task):
-            return loop.run_until_complete(task)
+            while not task.done():
+                try:
+                    loop.run_until_complete(task)
+                except SystemExit as error:  # asyncio also raises it out of the loop if it ends another task
+                    if raised_by_signal(error):
+                        raise
+            return task.result()
     except BaseException:
         if not task.done():
             task.cancel()

@@ -1,4 +1,4 @@
-"""Renew a client's leases on the private loop, regardless of what the caller's threads are doing.
+"""Renew a client's leases on the private loop, which needs nothing from the caller's threads but the GIL.
 
 A lease is renewed after a third of its duration, with jitter. Renewals that are due at about the same time share one
 request. A transient failure is retried until the lease's local deadline. A permanent rejection marks the lease as lost
@@ -18,6 +18,7 @@ from typing import Any
 
 from runstate._runtime import clock
 from runstate._runtime.deadline_heap import DeadlineHeap
+from runstate._runtime.reporting import report
 from runstate._session.lease import VALID_SHARE, Lease, Renewal
 from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
@@ -156,8 +157,7 @@ class LeaseRenewer:
         self._timer = None
         now = clock.now()
         while (first := self._deadlines.first()) and first[0] <= now:
-            how = "could not be" if first[1] in self._renewing else "was not"
-            self._lose(first[1], LeaseLostError(f"the lease {how} renewed in time"))
+            self._expire(first[1], now - self._timer_at)
         due: dict[str, list[Lease]] = {}
         while (first := self._due.first()) and first[0] - first[1].guaranteed_seconds * BATCH_WINDOW_SHARE <= now:
             self._due.discard(first[1])
@@ -172,6 +172,20 @@ class LeaseRenewer:
         for heap in (self._due, self._deadlines):
             if (first := heap.first()) is not None:
                 self._arm(first[0])
+
+    def _expire(self, lease: Lease, stalled_seconds: float) -> None:
+        if lease not in self._renewing:
+            self._lose(lease, LeaseLostError("the lease was not renewed in time"))
+        elif stalled_seconds < lease.seconds * RENEW_SHARE:
+            self._lose(lease, LeaseLostError("the lease could not be renewed in time"))
+        else:
+            why = f"its renewals could not run for {stalled_seconds:.0f} s, and its lease is {lease.seconds} s"
+            report(
+                f"{lease.label} was lost: {why}. Probably a C call held the GIL, or the process was suspended. "
+                "Use a longer lease, or make such calls in a subprocess."
+            )
+            self.untrack(lease)
+            lease.lose(LeaseLostError(why))
 
     # ------------------------------------------------------------------ renewing
 

@@ -12,8 +12,8 @@ Example:
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypedDict, TypeVar
@@ -23,6 +23,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, format_erro
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import HoldView
+from runstate.errors import LeaseLostError
 from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 
 D = TypeVar("D", bound="Delivery")
@@ -42,6 +43,10 @@ class Resources(TypedDict):
     grants: list[str]
     consumptions: list[str]
     reservations: list[str]
+
+
+def _describe(error: BaseException | str | None) -> str | None:
+    return None if error is None else format_error(error)
 
 
 class DeliveryView(HoldView):
@@ -74,9 +79,9 @@ class DeliveryView(HoldView):
             "reservations": message.get("reservations", []),
         }
 
-    @property
-    def _must_start_renewing(self) -> bool:
-        return not self._received.renewed_by_consumer or self._lease.is_lost  # starting raises the loss
+    async def _retry(self, delay_seconds: int | None, error: str | None) -> None:
+        with suppress(LeaseLostError):
+            await self._received.finish("nack", retry=True, delaySeconds=delay_seconds, error=error)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._lease.label} attempt {self.attempt}>"
@@ -106,8 +111,7 @@ class Delivery(DeliveryView):
             delay_seconds: The delay before the next attempt. Defaults to the queue's retry delay.
             error: The cause, which the cluster records as the last error.
         """
-        text = None if error is None else format_error(error)
-        await run_async(self._received.retry(delaySeconds=delay_seconds, error=text), shield=True)
+        await run_async(self._retry(delay_seconds, _describe(error)), shield=True)
 
     async def reject(self, error: BaseException | str | None = None) -> None:
         """Fail permanently, without another attempt. A task becomes `FAILED` and a message becomes a dead letter.
@@ -118,8 +122,7 @@ class Delivery(DeliveryView):
         Raises:
             LeaseLostError: The lease was lost.
         """
-        text = None if error is None else format_error(error)
-        await run_async(self._received.finish("nack", retry=False, error=text), shield=True)
+        await run_async(self._received.finish("nack", retry=False, error=_describe(error)), shield=True)
 
     async def renew(self, lease_seconds: int | None = None) -> None:
         """Extend the lease, and that of any slots admitted with the task.
@@ -130,15 +133,11 @@ class Delivery(DeliveryView):
         Raises:
             LeaseLostError: The lease was lost.
         """
-        await run_async(self._received.renew(lease_seconds))
+        await run_async(self._received.space.leases.renew(self._lease, lease_seconds))
 
     async def __aenter__(self: D) -> D:
-        try:
-            if self._must_start_renewing:
-                await run_async(self._received.start_renewing())
-        except asyncio.CancelledError as error:  # __aexit__ will not run
-            await run_async(self._received.give_up(error), shield=True)
-            raise
+        self._lease.raise_if_lost()
+        self._received.start()
         self._block = LeaseGuard(self._lease)
         self._hold = deadlocks.holding(self._lease)
         self._hold.__enter__()
@@ -153,8 +152,6 @@ class Delivery(DeliveryView):
         if failure is None:
             await run_async(self._received.complete(), shield=True)
             return
-        if self._received.from_consumer and self._block.cancelled:
-            self._received.interrupt()
         await run_async(self._received.give_up(failure), shield=True)
         if loss is not None:
             raise loss from loss.__cause__
@@ -169,27 +166,19 @@ class BlockingDelivery(DeliveryView):
 
     def retry(self, delay_seconds: int | None = None, error: BaseException | str | None = None) -> None:
         """Fail this attempt and return the message or task to the queue. See `Delivery.retry`."""
-        text = None if error is None else format_error(error)
-        run_sync(self._received.retry(delaySeconds=delay_seconds, error=text), shield=True)
+        run_sync(self._retry(delay_seconds, _describe(error)), shield=True)
 
     def reject(self, error: BaseException | str | None = None) -> None:
         """Fail permanently, without another attempt. See `Delivery.reject`."""
-        text = None if error is None else format_error(error)
-        run_sync(self._received.finish("nack", retry=False, error=text), shield=True)
+        run_sync(self._received.finish("nack", retry=False, error=_describe(error)), shield=True)
 
     def renew(self, lease_seconds: int | None = None) -> None:
         """Extend the lease, and that of any slots admitted with the task. See `Delivery.renew`."""
-        run_sync(self._received.renew(lease_seconds))
+        run_sync(self._received.space.leases.renew(self._lease, lease_seconds))
 
     def __enter__(self: B) -> B:
-        try:
-            if self._must_start_renewing:
-                run_sync(self._received.start_renewing())
-        except Exception:
-            raise
-        except BaseException as error:  # Ctrl-C; __exit__ will not run
-            run_sync(self._received.give_up(error), shield=True)
-            raise
+        self._lease.raise_if_lost()
+        self._received.start()
         self._hold = deadlocks.holding(self._lease)
         self._hold.__enter__()
         return self

@@ -17,13 +17,12 @@ Example:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
 from typing import Any, TypedDict, cast
 
 from runstate._operations.acquire import LEASE_SECONDS
-from runstate._operations.consuming.deliveries import LeasedMessage, Source, mailbox_id, receive
-from runstate._operations.lease_guard import is_async
+from runstate._operations.consuming.deliveries import LeasedMessage, Source, mailbox_id, receive, return_abandoned
 from runstate._runtime import timestamps
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
@@ -31,7 +30,7 @@ from runstate._runtime.sync_bridge import run_coroutine
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
-from runstate.handles.consumer import OnError, consume, handle, handle_in_thread, return_abandoned
+from runstate.handles.consumer import BlockingMailboxConsumer, MailboxConsumer, OnError
 from runstate.handles.deliveries import AdmittedWork, BlockingAdmittedWork, BlockingDelivery, Delivery
 from runstate.handles.mailbox_settings import MailboxStatus, queue_settings
 from runstate.handles.requirements import TaskRequirements
@@ -252,13 +251,9 @@ class MailboxRef(_Mailbox):
             RunstateError: Polling failed permanently, for example with `AuthError`, or a `budget`, `limit` or `slots`
                 decorator on the handler is misconfigured.
         """
-        await consume(
-            lambda: self._locate(admit, lease_seconds, wait_ms, include_descendants),
-            lambda received: handle(received, handler, on_error),
-            concurrency=concurrency,
-            shutdown_timeout=shutdown_timeout,
-            stop_event=stop_event,
-        )
+        locate = partial(self._locate, admit, lease_seconds, wait_ms, include_descendants)
+        consumer = MailboxConsumer(self._name or str(self._id), concurrency, locate, handler, on_error)
+        await consumer.run(stop_event, shutdown_timeout)
 
 
 class BlockingMailboxRef(_Mailbox):
@@ -344,17 +339,6 @@ class BlockingMailboxRef(_Mailbox):
         must check `delivery.signal`. An async handler runs on an event loop in this thread and receives a `Delivery`.
         If a synchronous handler returns an awaitable, as a lambda around an async function does, that loop awaits it.
         """
-        work: Callable[[LeasedMessage], Coroutine[Any, Any, None]]
-        if is_async(handler):
-            work = lambda received: handle(received, handler, on_error)  # noqa: E731
-        else:
-            work = partial(handle_in_thread, handler=handler, on_error=on_error)
-        run_coroutine(
-            consume(
-                lambda: self._locate(admit, lease_seconds, wait_ms, include_descendants),
-                work,
-                concurrency=concurrency,
-                shutdown_timeout=shutdown_timeout,
-                stop_event=stop_event,
-            )
-        )
+        locate = partial(self._locate, admit, lease_seconds, wait_ms, include_descendants)
+        consumer = BlockingMailboxConsumer(self._name or str(self._id), concurrency, locate, handler, on_error)
+        run_coroutine(consumer.run(stop_event, shutdown_timeout))

@@ -27,7 +27,6 @@ from runstate.errors import (
     ValidationError,
 )
 from runstate.handles.claims import ClaimLease
-from runstate.handles.consumer import return_abandoned
 from runstate.handles.mailbox_settings import MailboxesAPI
 from runstate.handles.scopes import ScopeHandle, ScopesAPI
 from runstate.mcp import hooks, pages
@@ -188,10 +187,11 @@ class Agent:
             )
             received = await deliveries.receive(source)
             if received is not None:
-                await received.start_renewing()
+                received.lease.raise_if_lost()
+                received.start()
             return received
 
-        return await run_async(receive(), return_abandoned)
+        return await run_async(receive(), deliveries.return_abandoned)
 
     def _collect_lost(self) -> None:
         for held in [held for held in self._held.values() if held.lease.is_lost]:

@@ -78,7 +78,7 @@ async def _finish(agent: Agent, run: ScopeHandle, task_id: str, how: str, **fiel
             "same `agent` as you did to task_next, or call task_next for new work."
         )
     await agent.finish(held, lambda: run_async(held.received.finish(how, **fields)))
-    return {**held.view, "state": str(held.received.state).lower()}
+    return {**held.view, "state": str(held.received.task_state).lower()}
 
 
 async def tasks(agent: Agent, run: ScopeHandle, state: str, task_id: str, cursor: str) -> Result:

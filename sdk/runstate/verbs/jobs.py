@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from runstate._operations import deadlocks
-from runstate._operations.consuming.deliveries import waiting_for_queue
+from runstate._operations.consuming.intake import waiting_for_queue
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread
@@ -21,6 +21,7 @@ from runstate._session.session import Space
 from runstate._values import payloads
 from runstate._values.codec import PLAIN, Codec
 from runstate.errors import RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
+from runstate.signals import Signal
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunInfo
 
@@ -170,9 +171,9 @@ def _is_unfinished(task: Task) -> bool:
     return task["state"] not in TERMINAL_STATES
 
 
-async def job_result(space: Space, codecs: JobCodecs, task: Task) -> Any:
-    """Return the result of a task that succeeded. Runs on the caller's loop."""
-    return codecs.result.decode(await payloads.aunpack(space.session.config.payload_store, task["outcome"]))
+async def job_result(space: Space, codecs: JobCodecs, task: Task, signal: Signal | None = None) -> Any:
+    """Return the result of a task that succeeded. Runs on the caller's loop. For `signal`, see `payloads`."""
+    return codecs.result.decode(await payloads.aunpack(space.session.config.payload_store, task["outcome"], signal))
 
 
 async def ajob_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:

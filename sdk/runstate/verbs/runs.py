@@ -66,6 +66,7 @@ class Run:
         self.name = None if name is None else check_name(name, "run")
         self.deadline = None if deadline is None else parse_deadline(deadline, "deadline")
         self.parent = parent
+        self.end_requested = False  # a long poll can see the end of the run before `end` returns
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
         self._lock = _native.Lock()
@@ -127,6 +128,7 @@ class Run:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
         cached = self._cached()
         if not cached.flag.is_set():
+            self.end_requested = True
             try:
                 await self.space.request("POST", f"/scopes/{(await self.join()).id}/{action}")
             except NotFoundError as error:

@@ -23,7 +23,6 @@ from runstate import (
     ValidationError,
     WaitTimeoutError,
 )
-from runstate._runtime.loop import run_sync
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
@@ -268,25 +267,6 @@ def test_cancellation_while_entering_a_block_returns_the_delivery(shared_space: 
             await again.complete()
 
     in_a_run(shared_space, work)
-
-
-def test_ctrl_c_while_entering_a_block_leaves_its_delivery_to_others(
-    blocking: Runstate, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    box = blocking.scopes.create().mailbox("jobs")
-    box.send(1)
-    delivery = box.receive(lease_seconds=600)
-    assert delivery is not None
-
-    def interrupted(call: Any) -> None:
-        monkeypatch.undo()
-        run_sync(call)
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr("runstate.handles.deliveries.run_sync", interrupted)
-    with pytest.raises(KeyboardInterrupt), delivery:
-        pytest.fail("it was interrupted before")
-    assert box.receive(wait_ms=10_000) is not None
 
 
 @pytest.mark.parametrize("wait_ms", [0, 20_000])

@@ -56,7 +56,7 @@ def test_flag_can_be_set_by_a_signal_handler_at_any_line() -> None:
 
 
 def test_sigterm_requests_shutdown_and_a_later_ctrl_c_raises() -> None:
-    with handle_shutdown_signals() as asked:
+    with handle_shutdown_signals(asked := Flag(), replace=True):
         told: list[bool] = []
         asked.add_callback(lambda: told.append(True))
         signal.raise_signal(signal.SIGTERM)

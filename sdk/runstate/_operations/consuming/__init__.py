@@ -1,1 +1,1 @@
-"""The requests of a consumer, which receives and completes many deliveries at a time. For the private loop only."""
+"""Receive deliveries, run their handlers and report their outcomes, many at a time."""

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from enum import IntEnum, auto
 from typing import Any
 
-from runstate._operations.background_retry import Call, send_with_retries
+from runstate import _native
+from runstate._operations.background_retry import send_with_retries
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import user_frames
 from runstate._session.lease import Lease
@@ -31,8 +33,8 @@ TRACEBACK_CHARACTERS = 8_192  # and the end of a traceback
 
 logger = logging.getLogger("runstate")
 
-# Takes the message ID, the request fields and a callback for the moment of sending. Returns the response.
-SendCompletion = Callable[[str, Mapping[str, Any], Callable[[], object]], Awaitable[Mapping[str, Any]]]
+Fields = Mapping[str, Any]
+SendCompletion = Callable[[Fields], Awaitable[Fields]]
 
 # The delivery whose handler is running in this context. Set by the consumer.
 HANDLING: ContextVar[LeasedMessage | None] = ContextVar("runstate_handling", default=None)
@@ -51,81 +53,108 @@ async def mailbox_id(space: Space, name: str) -> str:
     return await space.session.cache.get((space.id, "mailboxes", name), fetch)
 
 
+class State(IntEnum):
+    """The state of a delivery. It only moves forward, and may skip states."""
+
+    RECEIVED = auto()  # the lease expires unless the holder renews it
+    RUNNING = auto()  # the lease is renewed automatically
+    FINISHING = auto()  # the consumer's handler has returned, so its slot is free once the completion is sent
+    INTERRUPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
+    ENDED = auto()
+
+
 class LeasedMessage:
-    """A message or task that this client holds until it reports one outcome.
+    """A message or task that this client holds until it reports one outcome. Its plain methods are thread-safe.
 
     Attributes:
         space: The pinned space.
         message: The message as `recv` returns it. An admitted task also has `grants`, `consumptions` and
             `reservations`.
-        lease: The lease of the delivery.
+        lease: The lease of the delivery. It ends when an outcome is reported, and in a forked child.
         queue_id: The ID of its queue.
-        state: A task's state after the reported outcome, or None before that.
-        pending_in: The IDs of the queues with tasks that the handler waits for, and that no worker has started.
-        on_slot_change: Called with this object when `occupies_slot` may have changed.
-        send_completion: Sends its completion together with others, if it has a consumer that can.
-        renewed_by_consumer: Its consumer has arranged for `keep_renewing`, so the handler need not start the renewals.
-        work_done: Only the completion remains, so the consumer can give the slot away as soon as that is sent.
+        state: How far the delivery has come.
+        task_state: A task's state after the reported outcome, or None before that.
     """
 
-    def __init__(self, space: Space, key: str | None, lease: Lease, message: Mapping[str, Any], queue_id: str) -> None:
+    def __init__(self, space: Space, key: str | None, lease: Lease, message: Fields, queue_id: str) -> None:
         """`key` is the idempotency key by which the delivery can be withdrawn, or None if its request had several."""
         self.space = space
         self.message = message
-        self.lease = lease  # ends when an outcome is reported, and in a forked child
+        self.lease = lease
         self.queue_id = queue_id
-        self.state: str | None = None
-        self.pending_in: frozenset[str] = frozenset()
-        self.on_slot_change: Callable[[LeasedMessage], object] = lambda _: None
-        self.send_completion: SendCompletion | None = None
-        self.renewed_by_consumer = self.work_done = False
-        self._slot_vacated_for: set[object] = set()
+        self.state = State.RECEIVED
+        self.task_state: str | None = None
         self._key = key
-        self._renewing = False
-        self._interrupted = False
-        self._returned = False
-        # A consumer cancels its tasks only at shutdown. Elsewhere, a cancellation may just be a timeout.
-        self.from_consumer = False
+        self._send_completion: SendCompletion | None = None
+        self._advancing = _native.Lock()
         self._finishing = asyncio.Lock()
 
-    @property
-    def occupies_slot(self) -> bool:
-        """Whether the handler counts against its consumer's concurrency."""
-        return not self._slot_vacated_for
+    def advance(self, state: State) -> State:
+        """Move to `state`, unless the delivery is already past it. Return the previous state."""
+        with self._advancing:
+            before, self.state = self.state, max(self.state, state)
+        return before
 
-    def vacate_slot(self, reason: object, vacated: bool = True) -> None:
-        """Let the consumer start another handler while any reason applies."""
-        (self._slot_vacated_for.add if vacated else self._slot_vacated_for.discard)(reason)
-        self.on_slot_change(self)
+    def start(self, send_completion: SendCompletion | None = None) -> None:
+        """Start automatic renewal as the work begins, unless the lease is lost. Only the first call has an effect."""
+        if not self.lease.is_lost and self.advance(State.RUNNING) is State.RECEIVED:
+            self._send_completion = send_completion
+            private_loop().post(self._track)
 
-    @property
-    def slot_released(self) -> bool:
-        """Whether the slot is vacated for good."""
-        return self in self._slot_vacated_for
+    async def complete(self, result: Fields | None = None) -> None:
+        """Report success, retrying through an outage for as long as the lease is valid."""
+        while True:
+            try:
+                await self.finish("complete", result=result)
+                return
+            except UnavailableError as error:
+                if not is_transient(error):
+                    raise
+                logger.warning("failed to record the completion of %s, retrying: %s", self.lease.label, error)
+                self.lease.raise_if_lost()
+            await asyncio.sleep(RETRY_SECONDS)
 
-    def release_slot(self) -> None:
-        """Vacate the slot for good."""
-        self.vacate_slot(self)
+    async def give_up(self, error: BaseException, **retry: Any) -> None:
+        """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
-    def on_blocked(self, queue_ids: frozenset[str]) -> None:
-        """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
-        self.pending_in = queue_ids
-        self.vacate_slot("blocked", self.queue_id in queue_ids)
+        `retry` holds further fields of the nack, such as its delay. Only the first call has an effect.
+        """
+        state = self.advance(State.ENDED)
+        if state is State.RECEIVED:
+            await self.withdraw()
+        if state in (State.RECEIVED, State.ENDED):
+            return
+        # A worker that ends the lease itself, at a timeout, still holds it on the cluster.
+        lost, failed = self.lease.is_lost and self.lease.signal.reason is not error, isinstance(error, Exception)
+        if not failed:  # a handler thread may still be running, and must see the loss
+            self.lease.lose(LeaseLostError("its worker stopped, and returned it to its queue"))
+        fields = {"retry": True, "error": format_error(error) if failed else None, **retry}
+        if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
+            fields["traceback"] = format_traceback(error)
+        returning = self._return("take-back") if state is State.INTERRUPTED else self._return("nack", **fields)
+        if lost:
+            private_loop().spawn(returning)  # another worker may already have it
+        else:
+            await returning
 
-    async def start_renewing(self) -> None:
-        """Start automatic renewal as the work begins. Raises LeaseLostError if the lease is already lost."""
-        self.lease.raise_if_lost()
-        self.keep_renewing()
+    async def withdraw(self) -> None:
+        """Undo the delivery, because its work never started."""
+        if self.lease.ended:
+            return
+        self.advance(State.ENDED)
+        self.lease.lose(LeaseLostError("it was withdrawn before its work began"))
+        if self._key is None:
+            await self._return("take-back")
+        else:
+            self.space.leases.end(self.lease)
+            await withdraw(self.space, self._key)
 
-    def keep_renewing(self) -> None:
-        """Like `start_renewing`, but do nothing if the lease is lost."""
-        if not (self.lease.ended or self.lease.is_lost):
-            self._renewing = True
-            self.space.leases.begin(self.lease)
+    async def _return(self, how: str, **fields: Any) -> None:
+        async def send() -> None:
+            with suppress(LeaseLostError):
+                await self.finish(how, **fields)
 
-    async def renew(self, seconds: int | None) -> None:
-        """See `Delivery.renew`."""
-        await self.space.leases.renew(self.lease, seconds)
+        await send_with_retries(send, f"failed to return {self.lease.label} to its queue, so its lease will expire")
 
     async def finish(self, how: str, **fields: Any) -> None:
         """Report the outcome, unless one was already reported. `how` is `complete`, `nack` or `take-back`.
@@ -139,116 +168,39 @@ class LeasedMessage:
                 return
             self.space.leases.untrack(self.lease)  # ignore the response to a renewal in flight
             try:
-                self.state = (await self._send(how, {"token": self._token, **drop_none(**fields)})).get("state")
+                self.task_state = (await self._send(how, {**self.lease.body, **drop_none(**fields)})).get("state")
             except LeaseLostError as error:
-                self._end(error)
+                self.lease.lose(error)
+                self._end()
                 raise self.lease.lost_error() from error
             except RunstateError:
-                if self._renewing:
-                    self.space.leases.begin(self.lease)
-                else:
-                    self.space.leases.let_expire(self.lease)
+                self._track()
                 raise
             self._end()
             if self._key is not None:
                 self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
-    async def _send(self, how: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        if how == "complete" and self.send_completion is not None:
-            return await self.send_completion(self.message["id"], body, self._on_completion_sent)
-        return (await self.space.request("POST", f"{self._path}/{how}", body)).body
+    async def _send(self, how: str, body: Fields) -> Fields:
+        if how == "complete" and self._send_completion is not None:
+            return await self._send_completion(body)
+        return (await self.space.request("POST", f"/messages/{quote_segment(self.message['id'])}/{how}", body)).body
 
-    def _on_completion_sent(self) -> None:
-        if self.work_done:
-            self.release_slot()
+    def _track(self) -> None:
+        """Renew the lease while the work runs. Otherwise only report its loss."""
+        if not self.lease.ended:
+            working = State.RECEIVED < self.state < State.ENDED
+            (self.space.leases.begin if working else self.space.leases.let_expire)(self.lease)
 
-    async def complete(self, result: Mapping[str, Any] | None = None) -> None:
-        """Report success, retrying through an outage for as long as the lease is valid."""
-        while True:
-            try:
-                await self.finish("complete", result=result)
-                return
-            except UnavailableError as error:
-                if not is_transient(error):
-                    raise
-                logger.warning("failed to record the completion of %s, retrying: %s", self.lease.label, error)
-                self.lease.raise_if_lost()
-            await asyncio.sleep(RETRY_SECONDS)
-
-    async def retry(self, **fields: Any) -> None:
-        """Return the message for another attempt. Does nothing if the lease is lost or has ended."""
-        await self._finish_unless_lost("nack", retry=True, **fields)
-
-    async def _finish_unless_lost(self, how: str, **fields: Any) -> None:
-        try:
-            await self.finish(how, **fields)
-        except LeaseLostError:
-            logger.debug("%s was lost before it could be returned to its queue", self.lease.label)
-
-    def interrupt(self) -> None:
-        """Record that the worker is shutting down, so that `give_up` uses no attempt."""
-        self._interrupted = True
-
-    async def give_up(self, error: BaseException, **retry: Any) -> None:
-        """Return the message after its work ended with `error`. Failures are retried in the background or logged.
-
-        `retry` holds further fields of the nack, such as its delay. Only the first call has an effect.
-        """
-        if self._returned:
-            return
-        if not self._renewing:
-            await self.withdraw()
-            return
-        # A worker that ends the lease itself, at a timeout, still holds it on the cluster.
-        lost, failed = self.lease.is_lost and self.lease.signal.reason is not error, isinstance(error, Exception)
-        self._renewing, self._returned = False, True
-        if not failed:  # cancelled; a handler thread may still be running, and must see the loss
-            self.lease.lose(LeaseLostError("its work was cancelled, so it was returned to its queue"))
-        fields = {"retry": True, "error": format_error(error) if failed else None, **retry}
-        if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
-            fields["traceback"] = format_traceback(error)
-        how, fields = ("take-back", {}) if self._interrupted else ("nack", fields)
-        returning = self._return_with_retries(lambda: self._finish_unless_lost(how, **fields))
-        if lost:
-            private_loop().spawn(returning)  # another worker may already have it
-        else:
-            await returning
-
-    async def withdraw(self) -> None:
-        """Undo the delivery, because its work never started."""
-        if self.lease.ended:
-            return
-        self._end(LeaseLostError("it was withdrawn before its work began"))
-        if self._key is not None:
-            await withdraw(self.space, self._key)
-            return
-
-        async def take_back() -> None:
-            with suppress(LeaseLostError):
-                await self._send("take-back", {"token": self._token})
-
-        await self._return_with_retries(take_back)
-
-    async def _return_with_retries(self, send: Call) -> None:
-        await send_with_retries(send, f"failed to return {self.lease.label} to its queue, so its lease will expire")
-
-    def _end(self, lost: LeaseLostError | None = None) -> None:
-        if lost is not None:
-            self.lease.lose(lost)
+    def _end(self) -> None:
+        self.advance(State.ENDED)
         self.space.leases.end(self.lease)
-
-    @property
-    def _path(self) -> str:
-        return f"/messages/{quote_segment(self.message['id'])}"
-
-    @property
-    def _token(self) -> str:
-        return str(self.lease.body["token"])
 
 
 def format_error(error: BaseException | str) -> str:
     """Format an error for the cluster."""
-    text = error if isinstance(error, str) else f"{type(error).__name__}: {error}"
+    text = error if isinstance(error, str) else type(error).__name__
+    with suppress(Exception):  # from a faulty `__str__`
+        text += "" if isinstance(error, str) else f": {error}"
     return _escape_surrogates(text[:ERROR_CHARACTERS])
 
 
@@ -261,24 +213,6 @@ def format_traceback(error: BaseException) -> str:
 
 def _escape_surrogates(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
-
-
-@contextmanager
-def waiting_for_queue(queue_id: str) -> Iterator[None]:
-    """Surround a wait for tasks of a queue.
-
-    A handler that waits for its own queue vacates its concurrency slot, because otherwise the awaited tasks might never
-    start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
-    """
-    handling, reason = HANDLING.get(), object()
-    if handling is None or handling.queue_id != queue_id:
-        yield
-        return
-    handling.vacate_slot(reason)
-    try:
-        yield
-    finally:
-        handling.vacate_slot(reason, False)
 
 
 @dataclass(frozen=True)
@@ -305,7 +239,7 @@ class Source:
 
 
 async def receive(source: Source) -> LeasedMessage | None:
-    """Receive the next message or task, or None if none comes in time. Renewal begins with `start_renewing`."""
+    """Receive the next message or task, or None if none comes in time. Renewal begins with `start`."""
     path = "/tasks/admit" if source.admission else f"/mailboxes/{quote_segment(source.queue_id)}/recv"
     key = source.space.new_key()
     reply = await _poll(source, path, key)
@@ -347,7 +281,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
     return reply
 
 
-def _leased(source: Source, key: str | None, reply: Reply, delivery: Mapping[str, Any]) -> LeasedMessage:
+def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> LeasedMessage:
     message = {**delivery, "id": delivery["messageId"]} if source.admission else delivery["message"]
     lease = Lease(
         f"task {message['taskKey']!r}" if "taskKey" in message else f"message {message['id']}",
@@ -386,6 +320,12 @@ async def _track(space: Space, batch: list[LeasedMessage]) -> list[LeasedMessage
 def withdraw_all(batch: Iterable[LeasedMessage]) -> None:
     """Return deliveries whose work never started to their queue, in the background."""
     for received in batch:
+        return_abandoned(received)
+
+
+def return_abandoned(received: LeasedMessage | None) -> None:
+    """Like `withdraw_all`, for the result of `receive`."""
+    if received is not None:
         private_loop().spawn(received.withdraw())
 
 

@@ -9,22 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from runstate._operations.consuming.completions import Completions
 from runstate._operations.consuming.deliveries import (
+    HANDLING,
     WAIT_MS_MAX,
+    Fields,
     LeasedMessage,
+    SendCompletion,
     Source,
+    State,
     admit_many,
     receive,
     withdraw_all,
 )
 from runstate._operations.long_poll import retry_transient
 from runstate._runtime.reporting import report
-from runstate._session.session import Space
 
 MIN_POLL_INTERVAL_SECONDS = 0.25  # between long polls that return nothing
 PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a backlog
@@ -32,6 +38,9 @@ PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a 
 # equal durations they would keep ending together.
 POLL_SHARE = (0.8, 1.0)
 DELIVERIES_MAX = 64  # the server's limit for one admission
+
+# The intake that counts the slot of `HANDLING`.
+INTAKE: ContextVar[Intake] = ContextVar("runstate_intake")
 
 
 class Intake:
@@ -51,6 +60,7 @@ class Intake:
         self._concurrency = concurrency
         self._allowed = allowed
         self._occupying: set[LeasedMessage] = set()
+        self._vacated_for: dict[LeasedMessage, set[object]] = {}  # has every delivery until its slot is released
         self._slot_changed = asyncio.Event()
         self._idle = asyncio.Event()  # clear while it admits from a backlog, until every slot is occupied
         self._idle.set()
@@ -92,6 +102,7 @@ class Intake:
         source = await self._locate()
         source = replace(source, wait_ms=min(source.wait_ms, WAIT_MS_MAX) * random.uniform(*POLL_SHARE))
         if await source.space.feature_level() < 2:
+            self._completions = None
             return await _receive_each(source, 1)
         count = max(min(self._free, self._allowed(), DELIVERIES_MAX), 1)
         expected, self._expected = self._expected, 0
@@ -109,27 +120,62 @@ class Intake:
             batch = await _receive_each(source, count)
             if len(batch) == count and (expected or time() - began < PROMPT_SECONDS):
                 self._expected = max(2 * count if expected else 1, expected)
-        for received in batch:
-            received.send_completion = self._completions_for(source.space).send
+        if self._completions is None or self._completions.space.leases is not source.space.leases:
+            self._completions = Completions(source.space, self._idle)  # `configure` can change the settings
         return batch
-
-    def _completions_for(self, space: Space) -> Completions:
-        known = self._completions
-        if known is None or known.space.leases is not space.leases:  # `configure` has changed the settings
-            known = self._completions = Completions(space, self._idle)
-        return known
 
     def _occupy(self, batch: list[LeasedMessage]) -> list[LeasedMessage]:
         count = max(self._free, 1)  # handlers that had vacated their slots may have resumed during the poll
         withdraw_all(batch[count:])
         for received in batch[:count]:
-            received.on_slot_change = self._on_slot_change
+            self._vacated_for[received] = set()
             self._occupying.add(received)
         return batch[:count]
 
-    def _on_slot_change(self, received: LeasedMessage) -> None:
-        (self._occupying.add if received.occupies_slot else self._occupying.discard)(received)
-        self._slot_changed.set()
+    def sender_for(self, received: LeasedMessage) -> SendCompletion | None:
+        """Return what sends the completion of a delivery of the latest batch together with others, if that can be."""
+        return None if self._completions is None else partial(self._complete, self._completions, received)
+
+    async def _complete(self, completions: Completions, received: LeasedMessage, fields: Fields) -> Fields:
+        def on_sent() -> None:
+            if received.state is State.FINISHING:
+                self.release(received)
+
+        return await completions.send(received.message["id"], fields, on_sent)
+
+    def vacate(self, received: LeasedMessage, reason: object, vacated: bool) -> None:
+        """Add or remove a reason for which a delivery lends its slot to another."""
+        if (reasons := self._vacated_for.get(received)) is not None:
+            (reasons.add if vacated else reasons.discard)(reason)
+            (self._occupying.discard if reasons else self._occupying.add)(received)
+            self._slot_changed.set()
+
+    def release(self, received: LeasedMessage) -> None:
+        """Free a delivery's slot for good."""
+        self.vacate(received, self, True)
+        self._vacated_for.pop(received, None)
+
+    def __contains__(self, received: LeasedMessage) -> bool:
+        """Return whether a delivery's slot has yet to be released. This is safe in any thread."""
+        return received in self._vacated_for
+
+
+@contextmanager
+def waiting_for_queue(queue_id: str) -> Iterator[None]:
+    """Surround a wait for tasks of a queue.
+
+    A handler that waits for its own queue vacates its concurrency slot, because otherwise the awaited tasks might never
+    start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
+    """
+    handling, reason = HANDLING.get(), object()
+    if handling is None or handling.queue_id != queue_id:
+        yield
+        return
+    INTAKE.get().vacate(handling, reason, True)
+    try:
+        yield
+    finally:
+        INTAKE.get().vacate(handling, reason, False)
 
 
 async def _receive_each(source: Source, count: int) -> list[LeasedMessage]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, TypeVar, overload
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
@@ -23,66 +24,36 @@ R = TypeVar("R")
 
 ATTEMPTS = 5
 
+if TYPE_CHECKING:
+    from typing_extensions import TypedDict, Unpack
+
+    class _Options(TypedDict, Generic[I], total=False):
+        slots: Resource | None
+        limit: Resource | None
+        budget: Mapping[str, Any] | None
+        attempts: int | None
+        lease: Duration | None
+        concurrency: int | None
+        key: Callable[[I], str] | None
+        label: Callable[[I], str] | None
+        backoff: Backoff | Duration | None
+        timeout: Duration | None
+        non_retryable: ErrorTypes | None
+
 
 class QueueVerbs(Verbs):
     """Mixin that adds `queue` and `serve` to `Runstate`."""
 
     @overload
     def queue(  # type: ignore[overload-overlap]
-        self,
-        name: str,
-        handler: Callable[[I], Coroutine[Any, Any, R]],
-        *,
-        slots: Resource | None = ...,
-        limit: Resource | None = ...,
-        budget: Mapping[str, Any] | None = ...,
-        attempts: int | None = ...,
-        lease: Duration | None = ...,
-        concurrency: int | None = ...,
-        key: Callable[[I], str] | None = ...,
-        label: Callable[[I], str] | None = ...,
-        backoff: Backoff | Duration | None = ...,
-        timeout: Duration | None = ...,
-        non_retryable: ErrorTypes | None = ...,
+        self, name: str, handler: Callable[[I], Coroutine[Any, Any, R]], **options: Unpack[_Options[I]]
     ) -> AsyncQueue[I, R]: ...
 
     @overload
-    def queue(
-        self,
-        name: str,
-        handler: Callable[[I], R],
-        *,
-        slots: Resource | None = ...,
-        limit: Resource | None = ...,
-        budget: Mapping[str, Any] | None = ...,
-        attempts: int | None = ...,
-        lease: Duration | None = ...,
-        concurrency: int | None = ...,
-        key: Callable[[I], str] | None = ...,
-        label: Callable[[I], str] | None = ...,
-        backoff: Backoff | Duration | None = ...,
-        timeout: Duration | None = ...,
-        non_retryable: ErrorTypes | None = ...,
-    ) -> BlockingQueue[I, R]: ...
+    def queue(self, name: str, handler: Callable[[I], R], **options: Unpack[_Options[I]]) -> BlockingQueue[I, R]: ...
 
     @overload
-    def queue(
-        self,
-        name: str,
-        handler: None = None,
-        *,
-        slots: Resource | None = ...,
-        limit: Resource | None = ...,
-        budget: Mapping[str, Any] | None = ...,
-        attempts: int | None = ...,
-        lease: Duration | None = ...,
-        concurrency: int | None = ...,
-        key: Callable[[Any], str] | None = ...,
-        label: Callable[[Any], str] | None = ...,
-        backoff: Backoff | Duration | None = ...,
-        timeout: Duration | None = ...,
-        non_retryable: ErrorTypes | None = ...,
-    ) -> OpenQueue: ...
+    def queue(self, name: str, handler: None = None, **options: Unpack[_Options[Any]]) -> OpenQueue: ...
 
     def queue(
         self,
@@ -156,11 +127,12 @@ class QueueVerbs(Verbs):
         concurrency: int | None = None,
         queues: Iterable[Queue[Any, Any]] | None = None,
         signal: Event | None = None,
+        shutdown_timeout: Duration | None = None,
+        handle_signals: bool = True,
     ) -> None:
         """Run a worker until the run ends, `signal` is set, or the process receives SIGTERM or Ctrl-C.
 
         The worker finishes its current jobs before it returns. A second Ctrl-C returns them to the queue immediately.
-        In `aserve`, cancelling the task takes the place of SIGTERM and Ctrl-C.
 
         If a handler raises, the job is retried. The worker reports the error to the `runstate` logger, or to stderr if
         logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
@@ -170,13 +142,17 @@ class QueueVerbs(Verbs):
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
             queues: The queues to serve. Defaults to all that were defined with a handler through this client.
             signal: An `asyncio.Event` or `threading.Event` that stops the worker.
+            shutdown_timeout: How long to wait for running jobs when stopping. They then return to the queue without
+                using an attempt. By default, there is no limit.
+            handle_signals: Whether SIGTERM and Ctrl-C stop the worker. Only the main thread can handle signals.
 
         Raises:
             ConfigError: There is no queue to serve, or one of `queues` has no handler.
             RunstateError: A queue cannot be served, for example because of an `AuthError` or a `ConflictError`.
         """
-        with handle_shutdown_signals() as asked:
-            run_coroutine(self._serve(concurrency, queues, asked, signal))
+        stop = Flag()
+        with handle_shutdown_signals(stop, replace=True) if handle_signals else nullcontext():
+            run_coroutine(self._serve(concurrency, queues, stop, signal, shutdown_timeout))
 
     async def aserve(
         self,
@@ -184,15 +160,25 @@ class QueueVerbs(Verbs):
         concurrency: int | None = None,
         queues: Iterable[Queue[Any, Any]] | None = None,
         signal: Event | None = None,
+        shutdown_timeout: Duration | None = None,
+        handle_signals: bool = True,
     ) -> None:
-        """Async version of `serve`, which installs no signal handlers.
+        """Async version of `serve`. It handles SIGTERM only if the program, or a server such as uvicorn, does not.
 
-        Cancel it once to finish the current jobs and stop. Cancel it again to return them to the queue immediately.
+        Cancel it once to finish the current jobs and stop, as Ctrl-C does under `asyncio.run` from Python 3.11. Cancel
+        it again to return them to the queue immediately.
         """
-        await self._serve(concurrency, queues, Flag(), signal)
+        stop = Flag()
+        with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext():
+            await self._serve(concurrency, queues, stop, signal, shutdown_timeout)
 
     async def _serve(
-        self, concurrency: int | None, queues: Iterable[Queue[Any, Any]] | None, stop: Flag, signal: Event | None
+        self,
+        concurrency: int | None,
+        queues: Iterable[Queue[Any, Any]] | None,
+        stop: Flag,
+        signal: Event | None,
+        shutdown_timeout: Duration | None,
     ) -> None:
         chosen = list(self._run.space.session.served.values() if queues is None else queues)
         if not chosen:
@@ -205,7 +191,5 @@ class QueueVerbs(Verbs):
             queue.codecs.check()
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.raise_if_stopped()
-        if concurrency is not None:
-            check_count(concurrency, "concurrency")
         async with forward_event(signal, stop):
-            await serve([(queue, concurrency or queue.settings.concurrency) for queue in chosen], stop)
+            await serve(chosen, concurrency, stop, shutdown_timeout)

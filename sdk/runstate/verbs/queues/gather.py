@@ -18,6 +18,7 @@ from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report
 from runstate._values import payloads
 from runstate.errors import ConfigError, TaskFailedError, TimeoutError
+from runstate.signals import Signal
 from runstate.units import Duration
 from runstate.verbs.jobs import Job, JobCodecs, ajob_error, job_result, parse_timeout
 from runstate.verbs.queues.gather_group import Group
@@ -42,6 +43,7 @@ class GatherCall:
         progress: Progress,
         *,
         aligned: bool,
+        run_ended: Signal,
     ) -> None:
         """Validate `need`. Raises ConfigError.
 
@@ -57,6 +59,7 @@ class GatherCall:
         self._codecs = codecs
         self._inputs = inputs
         self._aligned = aligned
+        self._run_ended = run_ended
         self._tasks = tasks
         self._need = None if need == "all" else need
         self._accept = accept
@@ -167,7 +170,7 @@ class GatherCall:
         space, indexes = self._group.space, self._input_indexes[job["id"]]
         input = self._inputs[indexes[0]]
         if job["state"] == "SUCCEEDED":
-            result = await job_result(space, self._codecs, job)
+            result = await job_result(space, self._codecs, job, self._run_ended)
             good = True if self._accept is None else self._accept(result, input)
             good = bool(await good if inspect.isawaitable(good) else good)
             if good:

@@ -16,7 +16,8 @@ from typing import Any
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.consuming.deliveries import HANDLING, waiting_for_queue
+from runstate._operations.consuming.deliveries import HANDLING
+from runstate._operations.consuming.intake import waiting_for_queue
 from runstate._operations.long_poll import retry_transient
 from runstate._session.batch import send_batch, submit_many
 from runstate._session.session import Space

@@ -242,7 +242,17 @@ class Queue(Generic[I, R]):
         tasks = [await self._atask(input) for input in given]
         incremental = need != "all" or accept is not None or bool(progress)
         group = Group(self.run.space, self.address, incremental=incremental)
-        call = GatherCall(group, self.codecs, given, tasks, need, accept, progress, aligned=return_exceptions)
+        call = GatherCall(
+            group,
+            self.codecs,
+            given,
+            tasks,
+            need,
+            accept,
+            progress,
+            aligned=return_exceptions,
+            run_ended=self.run.signal,
+        )
         with self.run.monitor():
             return await call.results_within(timeout)
 

@@ -7,7 +7,7 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from runstate import Runstate
-from runstate.handles import consumer
+from runstate._operations.consuming import consumer
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 

@@ -1,0 +1,184 @@
+"""The consumer loop: receive a delivery for each free slot, and process it in a task on the caller's event loop.
+
+When asked to stop, a consumer takes no new deliveries and waits for running handlers. Deliveries that outlast the
+shutdown timeout go back to the queue without using an attempt. So do all deliveries of a consumer that is cancelled,
+and those that wait for a task which only this worker might start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Iterable, Set
+from functools import partial
+
+from runstate._operations import deadlocks
+from runstate._operations.billing import charges
+from runstate._operations.consuming import django
+from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage, Source, State, withdraw_all
+from runstate._operations.consuming.intake import INTAKE, Intake
+from runstate._operations.consuming.refusals import Backoff, is_temporary
+from runstate._runtime.loop import private_loop, run_async
+from runstate._runtime.reporting import report
+from runstate._runtime.shutdown import Event, forward_event
+from runstate.errors import RunstateError, StoppedError
+from runstate.signals import Flag, call_in
+from runstate.units import Duration, check_count, parse_duration
+
+CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
+CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
+STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
+
+_RUN_ENDED = StoppedError("its run has ended")
+
+logger = logging.getLogger("runstate")
+
+
+class Consumer:
+    """Consumes one queue, once. A subclass says what to poll, and how to process a delivery."""
+
+    def __init__(self, name: str, concurrency: int, served: Set[str] = frozenset()) -> None:
+        """`name` is the queue's, and `served` has the IDs of the other queues that stop with it."""
+        self._name = name
+        self._concurrency = check_count(concurrency, "concurrency")
+        self._served = served
+        self._intake = Intake(self.locate, concurrency, self._allowed)
+        self._backoff = Backoff()
+        self._stop = Flag()  # its reason follows "because" in the log
+        self._stop_event: Event | None = None
+        self._fatal: BaseException | None = None
+        self._working: dict[asyncio.Task[None], LeasedMessage] = {}
+        self._starved: set[LeasedMessage] = set()  # wait for tasks of the served queues that no worker has started
+        self._unpaid: set[charges.Bill] = set()
+
+    async def locate(self) -> Source:
+        """Return what to poll. Runs on the private loop."""
+        raise NotImplementedError
+
+    async def process(self, received: LeasedMessage) -> None:
+        """Run the handler and report the outcome. Raise a RunstateError only for a refusal (see `refusals`)."""
+        raise NotImplementedError
+
+    def has_ended(self, error: RunstateError) -> bool:
+        """Return whether a poll failed because the run has ended."""
+        return isinstance(error, StoppedError)
+
+    def expects_end(self) -> bool:
+        """Return whether the end of the run is no news to the program."""
+        return True
+
+    async def run(self, stop_event: Event | None, shutdown_timeout: Duration | None) -> None:
+        """Process deliveries until `stop_event` is set or the run ends, then wait for the running handlers."""
+        seconds = math.inf
+        if shutdown_timeout is not None and shutdown_timeout != math.inf:
+            seconds = parse_duration(shutdown_timeout, "shutdown_timeout")
+        loop, self._stop_event, why = asyncio.get_running_loop(), stop_event, "the worker was interrupted"
+        taking = loop.create_task(self._take())
+        self._stop.add_callback(lambda: call_in(loop, taking.cancel))
+        try:
+            async with forward_event(stop_event, self._stop):
+                await asyncio.wait([taking])
+                self._log_stop()
+            await self._drain(seconds)
+            why = f"shutdown_timeout={shutdown_timeout} has passed"
+        finally:
+            taking.cancel()
+            await self._return_unfinished(taking, why)
+        if self._fatal is not None:
+            raise self._fatal
+
+    async def _take(self) -> None:
+        while not self._stopping():
+            await self._backoff.wait()
+            try:
+                batch = await run_async(self._intake.next(), withdraw_all)
+            except Exception as error:
+                if isinstance(error, RunstateError) and self.has_ended(error):
+                    self._stop.set(_RUN_ENDED)
+                else:
+                    self._fail(error)
+                return
+            for received in batch:
+                # Only now, so that the leases expire if this loop is blocked and cannot start the handlers.
+                received.start(self._intake.sender_for(received))
+                task = asyncio.create_task(self._work(received))
+                self._working[task] = received
+                task.add_done_callback(self._on_done)
+
+    def _stopping(self) -> bool:
+        return self._stop.is_set() or (self._stop_event is not None and self._stop_event.is_set())
+
+    def _allowed(self) -> int:
+        if self._stopping() or self._backoff.due:
+            return 0
+        return 1 if self._backoff.probing else self._concurrency
+
+    async def _work(self, received: LeasedMessage) -> None:
+        charges.UNPAID.set(self._unpaid)
+        HANDLING.set(received)
+        INTAKE.set(self._intake)
+        try:
+            with deadlocks.observing(received.lease, partial(self._on_blocked, received)):
+                async with django.request_context():
+                    await self.process(received)
+        except (RunstateError, SystemExit) as error:  # the latter from a callback or a signal handler
+            if isinstance(error, RunstateError) and is_temporary(error):
+                self._backoff.note_refusal(received.lease.label, error)
+            else:
+                self._fail(error)
+        else:
+            self._backoff.reset()
+
+    def _on_blocked(self, received: LeasedMessage, queue_ids: frozenset[str]) -> None:
+        """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
+        self._intake.vacate(received, "blocked", received.queue_id in queue_ids)
+        (self._starved.add if queue_ids & {received.queue_id, *self._served} else self._starved.discard)(received)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        received = self._working.pop(task)
+        self._starved.discard(received)
+        if received in self._intake:
+            private_loop().post(partial(self._intake.release, received))
+
+    def _fail(self, error: BaseException) -> None:
+        self._fatal = self._fatal or error
+        self._stop.set(StoppedError(f"of {type(error).__name__}: {error}"))
+
+    def _log_stop(self) -> None:
+        reason, count = self._stop.reason, sum(not received.lease.ended for received in self._working.values())
+        text = f"worker of queue {self._name!r} is stopping because {reason or 'the program asked it to'}"
+        text += f"; waiting for {count} running job{'s' * (count > 1)}" if count else ""
+        (logger.info if reason is None or (reason is _RUN_ENDED and self.expects_end()) else report)(text)
+
+    async def _drain(self, seconds: float) -> None:
+        """Wait for the running handlers. Cancel those that keep waiting for tasks which this worker no longer takes."""
+        time, starved = asyncio.get_running_loop().time, set[LeasedMessage]()
+        until = time() + seconds
+        while self._working and time() < until:
+            for task, received in self._working.items():
+                if received in starved & self._starved:
+                    self._interrupt([received], "it waits for jobs that no worker has taken")
+                    task.cancel()
+            starved = self._starved - starved
+            await asyncio.wait(self._working, timeout=min(until - time(), STARVED_SECONDS))
+
+    def _interrupt(self, deliveries: Iterable[LeasedMessage], why: str) -> None:
+        for received in deliveries:
+            if received.advance(State.INTERRUPTED) < State.FINISHING:
+                report(f"returning {received.lease.label} to queue {self._name!r}, because {why}")
+
+    async def _return_unfinished(self, taking: asyncio.Task[None], why: str) -> None:
+        left = dict(self._working)
+        self._interrupt(left.values(), why)
+        try:
+            if self._unpaid:  # charge first: returning a job frees its reservation for other workers
+                paying = asyncio.create_task(run_async(charges.pay_unfinished(self._unpaid), shield=True))
+                await asyncio.wait([paying], timeout=CHARGE_WAIT_SECONDS)
+                paying.cancel()  # the charges continue on the private loop
+        finally:
+            for task in left:
+                task.cancel()
+            await asyncio.wait([taking, *left], timeout=CANCEL_GRACE_SECONDS)
+        for received in left.values():  # includes handlers that never started or that ignore cancellation
+            await run_async(received.give_up(asyncio.CancelledError()), shield=True)

@@ -1,0 +1,49 @@
+"""Call a user's handler, so that whatever it raises by itself is an ordinary exception and fails only its attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+from collections.abc import Awaitable, Callable
+from typing import Any, NoReturn
+
+from runstate._operations.consuming.deliveries import HANDLING, State
+from runstate._runtime.shutdown import raised_by_signal
+from runstate._runtime.sync_bridge import resolve_awaitable
+
+
+class HandlerError(Exception):
+    """The handler raised the `__cause__`, which is not an `Exception`. `sys.exit` raises one, for example."""
+
+
+def call_handler(loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a synchronous handler in this thread. An awaitable result is awaited on `loop`."""
+    process = os.getpid()
+    try:
+        value = handler(*arguments)
+    except BaseException as error:
+        _raise_failure(error, process)
+    return resolve_awaitable(await_handler(value), loop) if inspect.isawaitable(value) else value
+
+
+async def await_handler(work: Awaitable[Any]) -> Any:
+    """Await an async handler. A cancellation by its consumer or by the loss of its lease propagates unchanged."""
+    process = os.getpid()
+    try:
+        return await work
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        if isinstance(error, asyncio.CancelledError):
+            await asyncio.sleep(0)  # a closing loop cancels all tasks at once, so let the consumer notice
+            received = HANDLING.get()
+            if received is None or received.state is State.INTERRUPTED or received.lease.is_lost:
+                raise
+        _raise_failure(error, process)
+
+
+def _raise_failure(error: BaseException, process: int) -> NoReturn:
+    if isinstance(error, Exception) or os.getpid() != process or raised_by_signal(error):  # a forked child may exit
+        raise error
+    raise HandlerError(f"the handler raised {error!r}").with_traceback(error.__traceback__) from error

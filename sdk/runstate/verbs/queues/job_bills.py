@@ -1,0 +1,62 @@
+"""Open the bills of one attempt at a job, from the reservations that admitted it. For the private loop only."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.charges import Bill
+from runstate._operations.call_tracking import Progress
+from runstate._operations.lookup import get_by_name, with_named
+from runstate._runtime import money
+from runstate._session.session import Space
+from runstate.verbs.jobs import Address
+from runstate.verbs.requirements import JobRequirements
+
+
+async def open_bills(
+    space: Space, job: Mapping[str, Any], needs: JobRequirements, address: Address, progress: Progress
+) -> list[Bill]:
+    """Return a bill for each budget that the job requires, and for the one that this worker declares in `needs`."""
+    own, held = None if address.requirements_replaced else needs.budget, job["reservations"]
+    required = await _budget_requirements(space, job) if held else []
+    charges = []
+    for each in required:
+        if each["name"] != own:
+            budget = await get_by_name(space, "budgets", each["name"])
+            amount = money.parse(money.with_exact(each, budget["scale"])["reserve"], "reserve")
+            charges.append((Charge(space, budget, address.run.id, held), amount))
+    if own is not None:
+        admitted = len(charges) < len(required)
+        charges.append(await _charge_own(space, own, needs, address.run.id, held if admitted else []))
+    # Every bill must be paid, so none is opened before the last step that can fail.
+    return [Bill(each, amount, needs.cost if each.name == needs.budget else None, progress) for each, amount in charges]
+
+
+async def _budget_requirements(space: Space, task: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the job's budget requirements, as its producer or its queue declared them."""
+    if "requirements" not in task:  # feature level 1
+        task = (await space.request("GET", f"/tasks/{task['taskId']}")).body
+    if "requirements" not in task:
+        task = (await space.request("GET", f"/mailboxes/{task['mailboxId']}")).body
+    return list((task["requirements"] or {}).get("budgets", []))
+
+
+async def _charge_own(
+    space: Space, name: str, needs: JobRequirements, run_id: str, held: list[str]
+) -> tuple[Charge, int]:
+    """Return the charge and amount for this worker's budget. `held` is empty if the job has no reservation in it."""
+    budget, amount = await get_by_name(space, "budgets", name), money.parse(needs.reserve, "reserve")
+    charge = Charge(space, budget, run_id, held)
+    rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
+
+    async def reserve_own(current: Mapping[str, Any]) -> Charge:
+        own = await reserve(space, current, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
+        return Charge(space, current, run_id, [own["reservationId"]])
+
+    if not held or (rounded_down and await space.feature_level() < 2):
+        # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
+        await charge.settle(0)
+        charge = await with_named(space, "budgets", name, reserve_own)
+    return charge, amount
