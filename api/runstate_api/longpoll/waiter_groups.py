@@ -4,6 +4,7 @@ A `WaiterGroup` holds the requests that the same work can satisfy. It evaluates 
 topic of the last offer, when the offer's deadline passes, and when a woken request finishes. It wakes as many waiters
 as the offer counts, minus the shares of those already woken: one new message wakes one request, and ten wake ten. If
 there are more items than waiters, it divides them evenly, and a request that accepts several asks for its share.
+A waiter from which all the work is withheld keeps its position, and those after it are served.
 
 No wakeup is lost, because the group checks again whether a woken request succeeds, fails, finds nothing or disconnects.
 A check and the registration of its topics happen in one step of the event loop, so no entry is applied in between.
@@ -19,6 +20,7 @@ import asyncio
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import count
 from operator import attrgetter
 
@@ -141,6 +143,7 @@ class WaiterGroup:
         self._numbers = count()
         self._promised = 0  # the shares of the waiters that were woken and have not finished
         self._topics: tuple[Topic, ...] = ()  # registered with the WatchRegistry
+        self._withheld = False  # whether the last offer left out work that a new waiter might get
         self._next_check: asyncio.Handle | None = None  # scheduled for the next loop iteration
         self._timer: asyncio.TimerHandle | None = None
         self._empty_index = 0  # the last entry in which a proposal of this group found nothing
@@ -183,6 +186,8 @@ class WaiterGroup:
         self._queue.append(waiter)
         if len(self._queue) == 1:  # with earlier waiters, either there is no work or a check is pending
             self._check()
+        elif self._withheld:
+            self.wake()
 
     def leave(self, waiter: Waiter) -> None:
         """Remove a waiter that has finished or given up."""
@@ -214,10 +219,11 @@ class WaiterGroup:
     def _check(self) -> None:
         """Wake as many waiters as there is work for."""
         self._cancel_check()
-        offer = self._offer()
+        start, offer = self._first_servable()
         if offer is None:
             self._go_idle()
             return
+        self._withheld = offer.withheld
         available = self._count(offer)
         now = self._loop.time()
         # Include the entry that found nothing: a later operation in it may have touched a topic.
@@ -227,7 +233,8 @@ class WaiterGroup:
             self._backoff_seconds = 0.0
         paused = self._backoff_seconds > 0 and now < self._backoff_until
         if not paused and available > self._promised:
-            self._share_out(offer, self._contention.available(offer.shared, available - self._promised, self))
+            items = self._contention.available(offer.shared, available - self._promised, self)
+            self._share_out(offer, items, start)
         if not self._queue:
             self._go_idle()
             return
@@ -241,23 +248,44 @@ class WaiterGroup:
             ahead_seconds = (offer.again_at_ms - self._machine.read_wall_ms()) / 1000
             self._timer = self._loop.call_at(now + max(ahead_seconds, MIN_DELAY_SECONDS), self._check)
 
-    def _share_out(self, offer: Offer, items: int) -> None:
-        """Divide the items evenly among the first waiters, and wake those that get any.
+    def _share_out(self, offer: Offer, items: int, start: int) -> None:
+        """Divide the items evenly among the waiters from position `start` on, and wake those that get any.
 
         Other nodes divide the same items among their waiters, so a node leaves a share for each of them. A worker that
         can take more asks again at once.
         """
-        each, extra = divmod(items, max(len(self._queue), len(self._machine.members())))
-        for position, waiter in enumerate(self._queue[:items]):
+        each, extra = divmod(items, max(len(self._queue) - start, len(self._machine.members())))
+        for position, waiter in enumerate(self._queue[start : start + items]):
             self._wake(waiter, offer, min(each + (position < extra), waiter.size))
-        del self._queue[:items]
+        del self._queue[start : start + items]
 
     def _offer_for(self, waiter: Waiter) -> Offer:
         return self._machine.offer(waiter.operation, waiter.request, self._space, waiter.actor)
 
-    def _offer(self) -> Offer | None:
-        """Return the offer for the first waiter, or None if none is left. Waiters whose offer raises are failed."""
-        failed = 0
+    def _first_servable(self) -> tuple[int, Offer | None]:
+        """Return the position and offer of the first waiter from which not all work is withheld, else of the first.
+
+        The offer includes the topics and deadlines of the skipped waiters. It is None if no waiter is left.
+        """
+        offers: list[Offer] = []
+        start = 0
+        while (offer := self._offer_at(len(offers))) is not None:
+            offers.append(offer)
+            if not offer.withheld or self._count(offer):
+                start = len(offers) - 1
+                break
+        if len(offers) <= 1:
+            return 0, offers[0] if offers else None
+        return start, replace(
+            offers[start],
+            topics=tuple(dict.fromkeys(topic for one in offers for topic in one.topics)),
+            again_at_ms=min((one.again_at_ms for one in offers if one.again_at_ms is not None), default=None),
+            withheld=offers[-1].withheld,
+        )
+
+    def _offer_at(self, position: int) -> Offer | None:
+        """Return the offer for the waiter at a position, or None past the end. Waiters whose offer raises fail."""
+        failed = position
         offer = None
         while offer is None and failed < len(self._queue):
             first = self._queue[failed]
@@ -267,7 +295,7 @@ class WaiterGroup:
                 first.failure, first.failed_at = failure, self._machine.index
                 first.notify()
                 failed += 1
-        del self._queue[:failed]
+        del self._queue[position:failed]
         return offer
 
     def _count(self, offer: Offer) -> int:

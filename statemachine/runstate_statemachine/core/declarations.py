@@ -85,12 +85,14 @@ class Offer:
         again_at_ms: The wall time at which the count may change without any topic changing, or None.
         shared: The resources that other groups of requests also draw on, each with the number of items that it
             suffices for. This keeps a node from asking for more than a resource can serve.
+        withheld: Whether there may be further items that this request cannot get, but another of its group can.
     """
 
     count: int
     topics: tuple[Topic, ...]
     again_at_ms: int | None = None
     shared: tuple[tuple[Topic, int], ...] = ()
+    withheld: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,6 +50,7 @@ from runstate_statemachine.primitives.queues.records import (
     ready_order,
     subtree_partition,
     task_id_of,
+    wants_of,
 )
 from runstate_statemachine.primitives.queues.resources import Shortage, ShortageCache
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
@@ -140,7 +141,10 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
             "LINE", f"{pluralize(could_start, 'ready job is', 'ready jobs are')} ahead of it", ahead=could_start
         )
     elif not short and not queue.paused:
-        yield Reason("TAKE", "it is ready, but no worker has polled for it")
+        text = "it is ready, but no worker has polled for it"
+        if message.suspect:
+            text = "its last worker may have died, so it waits for a worker that is running no other such job"
+        yield Reason("TAKE", text)
 
 
 def _shortage_reason(view: View, shortage: Shortage) -> Reason:
@@ -164,13 +168,14 @@ def _count_ahead(view: View, queue: Queue, message: Message) -> tuple[int, int]:
         return index.before(DISPATCH.lane(message), order), 0
     known: ShortageCache = {}
     at, scanned, before, could_start = subtree_partition(queue.id, message.path[0]), 0, 0, 0
-    for first_order, wanted in index.buckets(at):
+    for first_order, bucket in index.buckets(at):
         if first_order >= order or scanned >= LANES_MAX:
             break
+        wanted = wants_of(bucket)
         if message.task and wanted == PLAIN:
             continue
         can = wanted == PLAIN or dispatch.bucket_shortage(view, queue, wanted, known) is None
-        for head_order, key in index.heads(at, wanted):
+        for head_order, key in index.heads(at, bucket):
             if head_order >= order or scanned >= LANES_MAX:
                 break
             scanned += 1

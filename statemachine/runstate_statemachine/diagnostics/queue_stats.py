@@ -26,6 +26,7 @@ from runstate_statemachine.primitives.queues.records import (
     PLAIN,
     Message,
     run_partition,
+    wants_of,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, Shortage, ShortageCache
@@ -88,17 +89,18 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
         if run is None or runs.effective(view, run) != ACTIVE:
             continue
         at = run_partition(queue.id, run.id)
-        for _, wants in index.buckets(at):
+        for _, bucket in index.buckets(at):
             if stats.scanned > RUNS_MAX + BUCKETS_MAX:
                 stats.partial = True
                 break
             stats.scanned += 1
-            _, key = next(index.heads(at, wants))
+            wants = wants_of(bucket)
+            _, key = next(index.heads(at, bucket))
             since_ms = _ready_since_ms(view, rows[key])
             group = found.get(wants)
             if group is None:
                 group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
-            group.count += index.count(at, wants)
+            group.count += index.count(at, bucket)
             group.since_ms = min(group.since_ms, since_ms)
     stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
     return stats

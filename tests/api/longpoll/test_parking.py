@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from runstate_statemachine.primitives.queues.suspects import ISOLATION_MS
 from runstate_statemachine.schema.log_entry import decode_operation
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.mailbox import ME, WAIT_MS, Box, payloads, settled
@@ -99,6 +100,27 @@ async def test_plain_message_does_not_wake_a_task_waiter(api: Api) -> None:
     assert (admission.done(), box.written("tasks.admit")) == (False, 0)
     await box.submit("t")
     assert (await admission)["taskKey"] == "t"
+
+
+@served
+async def test_suspect_goes_to_the_first_waiter_that_runs_none(api: Api) -> None:
+    box = await Box.made(api, maxAttempts=2)
+    await box.submit_many([{"taskKey": key} for key in "abcde"])
+    await box.admit_many(5)
+    api.replica.advance(30_000)
+    first = await box.admit()
+    waiting = asyncio.create_task(box.admit(WAIT_MS, leaseSeconds=3_600))
+    await eventually(lambda: box.parked == 1)
+    assert (await box.admit(WAIT_MS, holderSession="other", leaseSeconds=3_600))["taskKey"] == "b"
+    await settled(api)
+    assert (waiting.done(), box.written("tasks.admit")) == (False, 2)
+
+    await api.call("POST", f"/messages/{first['messageId']}/complete", {"token": first["token"]})
+    assert (await waiting)["taskKey"] == "c"
+    assert not api.server.handler._counters.empty_wakeups
+
+    api.replica.advance(ISOLATION_MS)
+    assert (await box.admit(WAIT_MS))["taskKey"] == "d"
 
 
 @served

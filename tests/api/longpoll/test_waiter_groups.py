@@ -1,7 +1,7 @@
 """A model test of waiter groups: no wakeup is lost.
 
-Work appears and disappears, proposals are slow or fail, clients disconnect, and time alone makes work available. Once
-everything has settled, no request may be waiting for work that exists.
+Work appears and disappears, proposals are slow or fail, clients disconnect, time alone makes work available, and some
+work is withheld from some requests. Once everything has settled, no request may be waiting for work that it can get.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from tests.api.longpoll.test_client_presence import Link
 from tests.tiers import seeds
 
 KINDS = ("a", "b")  # what a request asks for; "any" is served by both
+BARRED = "barred"  # waits in the group of "any", but the second kind is withheld from it
 OPEN_MS = 10
 BEHIND_MS = 3  # entry timestamps lag the time that readers see
 
@@ -57,7 +58,7 @@ class Shop:
         return int(self._now() * 1000)
 
     def serving(self, kind: str) -> list[str]:
-        return [one for one in KINDS if one == kind or kind == "any"]
+        return [KINDS[0]] if kind == BARRED else [one for one in KINDS if one == kind or kind == "any"]
 
     def there(self, kind: str) -> int:
         return sum(self.stock[one] for one in self.serving(kind))
@@ -74,10 +75,10 @@ class Shop:
             count = max(1, count // 2)
         elif count and self.rough == "over":
             count *= 3
-        things = self.topics(self.serving(kind))
+        things = self.topics(KINDS if kind == BARRED else self.serving(kind))
         opens_ms = None if count else self.opens_ms
         shared = () if len(things) > 1 else ((things[0], self.there(kind) if count else 1),)
-        return Offer(count, (*things, ("runs", "r")), opens_ms, shared)
+        return Offer(count, (*things, ("runs", "r")), opens_ms, shared, kind == BARRED and self.stock[KINDS[1]] > 0)
 
     def topics(self, kinds: Iterable[str]) -> list[tuple[str, str]]:
         return [("stock", f"{kind} {self.shelf}") for kind in kinds]
@@ -144,7 +145,7 @@ class Scene:
         self.parking = ParkedRequests(self.shop, self.registry, self.counters)  # type: ignore[arg-type]
         self.waiting: dict[asyncio.Task[Outcome], tuple[str, Link]] = {}
         self.ended = Counter[Any]()
-        park = SimpleNamespace(offer=None, group=lambda request: request.kind, size_field="size")
+        park = SimpleNamespace(offer=None, group=lambda request: request.kind.replace(BARRED, "any"), size_field="size")
         self.declared: Any = SimpleNamespace(name="recv", park=park)
 
     def ask(self, kind: str, wait_ms: int) -> asyncio.Task[Outcome]:
@@ -174,7 +175,7 @@ class Scene:
         shop, dice = self.shop, self.shop.random
         match dice.randrange(16):
             case 0 | 1 | 2 | 3 | 4 | 5:
-                self.ask(dice.choice((*KINDS, "any")), dice.choice((0, 3, 60_000, 60_000, 60_000)))
+                self.ask(dice.choice((*KINDS, "any", BARRED)), dice.choice((0, 3, 60_000, 60_000, 60_000)))
             case 6:
                 shop.apply(lambda: shop.stock.update(dice.choices(KINDS, k=dice.choice((1, 1, 2, 5)))))
             case 7 | 8:

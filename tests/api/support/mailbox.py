@@ -41,8 +41,8 @@ class Box:
             await eventually(lambda before=before: self.parked == before + 1)
         return tasks
 
-    async def admit(self, wait_ms: int = 0) -> Reply:
-        body = {"scopeId": self.run, "mailboxId": self.mailbox, **ME, "waitMs": wait_ms}
+    async def admit(self, wait_ms: int = 0, **fields: Any) -> Reply:
+        body = {"scopeId": self.run, "mailboxId": self.mailbox, **ME, "waitMs": wait_ms, **fields}
         return await self.api.call("POST", "/tasks/admit", {**body, "includeDescendants": True})
 
     async def admit_many(self, max_tasks: int, wait_ms: int = 0, **options: Any) -> Reply:

@@ -19,6 +19,7 @@ from tests.statemachine.support.driver import Driver, Result
 from tests.tiers import seeds
 
 KEPT_MS = 300_000  # retention of a finished message without a key, in wall time
+ISOLATION_MS = 300_000
 BACKLOG = 6
 SECONDS = st.sampled_from([1, 60, 60])
 PLACES = st.sampled_from([0, 0, 0, 0, 1, 2])
@@ -69,6 +70,8 @@ class Sent:
     last: tuple[Any, ...] = ()
     reason: str = ""
     ended_ms: int = 0
+    suspect: bool = False
+    started_ms: int = 0
 
 
 @dataclass
@@ -157,6 +160,7 @@ class MessagesModel(RuleBasedStateMachine):
         elif ended_at is not None:
             self.end(sent, "CANCELLED", "scope_cancelled")
         elif sent.state == "LEASED":
+            sent.suspect = sent.attempt + 1 >= min(3, self.model.boxes[sent.box].max_attempts)
             self.put_back(sent, 0, "attempts_exhausted")
         elif sent.due_ms <= driver.lease_ms:
             sent.state = "READY"
@@ -231,16 +235,22 @@ class MessagesModel(RuleBasedStateMachine):
     def shown(self, sent: Sent) -> str:
         return "EXPIRED" if sent.deadline_ms is not None and sent.deadline_ms <= self.driver.wall_ms else sent.state
 
+    def deliverable(self, sent: Sent) -> bool:
+        """Return whether the model's only worker can get the message."""
+        held = [one for one in self.model.sent.values() if one.state == "LEASED" and one.suspect]
+        busy = any(self.driver.lease_ms < one.started_ms + ISOLATION_MS for one in held)
+        return sent.state == "READY" and not (busy and sent.suspect)
+
     def next_up(self, box: str, run_id: str, below: bool) -> Sent | None:
         runs = [one for one in self.model.runs if one == run_id or (below and run_id in dict(self.lineage(one)))]
         if not self.model.boxes[box].inbox:
-            ready = [sent for sent in self.unsettled(box) if sent.run in runs and sent.state == "READY"]
+            ready = [sent for sent in self.unsettled(box) if sent.run in runs and self.deliverable(sent)]
             return min(ready, key=lambda sent: (-sent.priority, sent.ready_ms, sent.turn), default=None)
         firsts = [
             min((sent for sent in self.unsettled(box) if sent.run == run), key=lambda sent: sent.turn, default=None)
             for run in runs
         ]
-        ready = [first for first in firsts if first is not None and first.state == "READY"]
+        ready = [first for first in firsts if first is not None and self.deliverable(first)]
         return min(ready, key=lambda sent: sent.turn, default=None)
 
     def ready(self) -> list[Sent]:
@@ -282,6 +292,7 @@ class MessagesModel(RuleBasedStateMachine):
             return
         sent.attempt += 1
         sent.deliveries += 1
+        sent.started_ms = self.driver.lease_ms
         sent.state, sent.through, sent.seconds, sent.last = "LEASED", run_id, seconds, ()
         sent.until_ms, sent.token = self.driver.lease_ms + seconds * 1000, result["token"]
         self.spent.append((sent.id, sent.token))
@@ -336,7 +347,7 @@ class MessagesModel(RuleBasedStateMachine):
         if not self.settle(said, result, sent):
             return
         assert sent is not None
-        box = self.model.boxes[sent.box]
+        box, sent.suspect = self.model.boxes[sent.box], False
         reason = "handler_error: x" if error else "attempts_exhausted" if retry else "rejected"
         if self.ended_at(sent.run) is not None:
             self.end(sent, "CANCELLED", "scope_cancelled", said)
@@ -388,7 +399,7 @@ class MessagesModel(RuleBasedStateMachine):
         else:
             self.turns += 1
             sent.state, sent.attempt, sent.turn, sent.last = "READY", 0, self.turns, ()
-            sent.ready_ms, sent.reason, sent.token = self.driver.lease_ms, "", sent.token
+            sent.ready_ms, sent.reason, sent.suspect = self.driver.lease_ms, "", False
             assert result.body == {"messageId": sent.id, "state": "READY"}
 
     @precondition(lambda self: self.any_dead())

@@ -19,6 +19,7 @@ from tests.tiers import seeds
 HOUR_MS = 3_600_000
 WINDOW_MS = 60_000
 MAX_ATTEMPTS = 3
+ISOLATION_MS = 300_000
 QUOTA = 4
 MONEY = 100
 ENDS = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
@@ -98,6 +99,8 @@ class Task:
     tokens: list[str] = field(default_factory=list)
     generation: int = 1
     successor: Task | None = None
+    suspect: bool = False
+    started_ms: int = 0
 
     @property
     def ended(self) -> bool:
@@ -166,6 +169,7 @@ class TasksModel:
         elif task.attempt >= MAX_ATTEMPTS:
             self.end(task, "FAILED", "attempts_exhausted")
         else:
+            task.suspect = task.attempt >= 2
             self.put_back(task, self.now())
 
     def put_back(self, task: Task, due_ms: int) -> None:
@@ -211,8 +215,9 @@ class TasksModel:
             return False
         return not task.limited or task.slot or self.outstanding() < self.max_outstanding
 
-    def next(self, run: str, below: bool, admission: bool) -> Task | None:
+    def next(self, run: str, below: bool, admission: bool, holder: str) -> Task | None:
         """Return the task that is delivered next."""
+        busy = any(t.suspect and t.holder == holder and self.now() < t.started_ms + ISOLATION_MS for t in self.tasks)
         found = []
         for task in self.tasks:
             here = task.run == run or (below and self.parents.get(task.run) == run)
@@ -222,7 +227,7 @@ class TasksModel:
                 one.run == task.run and not one.ended and one.place[1] < task.place[1] for one in self.tasks
             ):
                 continue
-            if not admission or self.has_all(task):
+            if (not admission or self.has_all(task)) and not (busy and task.suspect):
                 found.append(task)
         order = (lambda t: t.place[1]) if self.mode == "INBOX" else (lambda t: (-t.priority, *t.place))
         return min(found, key=order, default=None)
@@ -301,7 +306,7 @@ class TasksModel:
 
     def admit(self, run: int, below: bool, seconds: int, take_back: int) -> None:
         self.tick()
-        expected, run_id = self.next(self.runs[run], below, admission=True), self.runs[run]
+        expected, run_id = self.next(self.runs[run], below, admission=True, holder=f"h{run}"), self.runs[run]
         given = {"scope_id": run_id, "mailbox_id": self.box, "holder": f"h{run}", "holder_session": "s"}
         admitted = self.driver.do("tasks.admit", lease_seconds=seconds, include_descendants=below, **given)
         if expected is None:
@@ -332,7 +337,7 @@ class TasksModel:
     def receive(self, run: int, below: bool) -> None:
         """Receive as a plain consumer, which gets the next task without acquiring its requirements."""
         self.tick()
-        expected = self.next(self.runs[run], below, admission=False)
+        expected = self.next(self.runs[run], below, admission=False, holder="plain")
         given = {"scope_id": self.runs[run], "mailbox_id": self.box, "holder": "plain", "holder_session": "s"}
         received = self.driver.do("messages.receive", lease_seconds=5, include_descendants=below, **given)
         if expected is None:
@@ -344,7 +349,7 @@ class TasksModel:
 
     def hand_out(self, task: Task, attempt: int, token: str, holder: str, through: str, seconds: int) -> None:
         assert token not in {known for one in self.tasks for known in one.tokens}
-        task.state, task.attempt = "RUNNING", task.attempt + 1
+        task.state, task.attempt, task.started_ms = "RUNNING", task.attempt + 1, self.now()
         assert attempt == task.attempt
         task.until_ms, task.token, task.holder, task.through = self.now() + seconds * 1000, token, holder, through
         task.tokens.append(token)
@@ -365,6 +370,7 @@ class TasksModel:
         if task is None:
             return
         done = self.settle(task, "messages.nack", retry=retry, delay_seconds=delay, error="no")
+        task.suspect = False
         if task.run in self.ended:
             self.end(task, "CANCELLED", "scope_cancelled")
         elif not retry or task.attempt >= MAX_ATTEMPTS:

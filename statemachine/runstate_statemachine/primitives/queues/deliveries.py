@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.leasing import leases
@@ -125,7 +125,7 @@ def fail(
     """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
     assert message.state == LEASED, message
     reason = f"handler_error: {error}" if error else ""
-    report: dict[str, Any] = {"error": error, "traceback": traceback, "returned": returned}
+    report: dict[str, Any] = {"error": error, "traceback": traceback, "returned": returned, "suspect": UNSET}
     if (pending := cancellation_reason(context, message)) is not None:
         return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]

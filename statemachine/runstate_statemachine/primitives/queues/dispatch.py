@@ -6,6 +6,7 @@ ignores requirements. A paused queue delivers nothing.
 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
+Suspects have buckets of their own, at most as many again, which a worker skips while it runs a suspect.
 
 Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of them, a selection examines only the
 first message of each bucket. Any other deliverable message then waits for the sweep.
@@ -19,19 +20,23 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Offer
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, subtree_topic
+from runstate_statemachine.primitives.queues import suspects
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, subtree_topic, topic
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
     PLAIN,
     READY,
     Message,
+    SuspectBucket,
     effective_status,
     run_partition,
     subtree_partition,
     tree_partition,
+    wants_of,
 )
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements, Shortage, ShortageCache
 from runstate_statemachine.primitives.queues.state import INBOX, Queue
+from runstate_statemachine.primitives.queues.suspects import Worker
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run, lineage_topics
 from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, SCOPE_CANCELLED, ApiError
@@ -62,8 +67,10 @@ def require_run(view: View, scope_id: str) -> Run:
     return run
 
 
-def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Message | None:
-    """Return the next message to deliver, or None. With `admission`, consider only tasks that can start now."""
+def next_message(
+    view: View, queue: Queue, scope_id: str, worker: Worker, *, descendants: bool, admission: bool
+) -> Message | None:
+    """Return the next message for a worker, or None. With `admission`, consider only tasks that can start now."""
     if queue.paused:
         return None
     rows = view.rows(MESSAGES)
@@ -71,12 +78,15 @@ def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, 
     best: tuple[Any, Message] | None = None
     skipped = 0
     known: ShortageCache = {}
-    for order, wants in index.buckets(at):
+    for order, bucket in index.buckets(at):
         if best is not None and order >= best[0]:
             break
+        if isinstance(bucket, SuspectBucket) and suspects.blocking(view, rows, worker) is not None:
+            continue
+        wants = wants_of(bucket)
         if admission and (wants == PLAIN or bucket_shortage(view, queue, wants, known) is not None):
             continue
-        for first_order, key in index.heads(at, wants):
+        for first_order, key in index.heads(at, bucket):
             if best is not None and first_order >= best[0]:
                 break
             message = rows[key]
@@ -89,9 +99,10 @@ def next_message(view: View, queue: Queue, scope_id: str, *, descendants: bool, 
     return None if best is None else best[1]
 
 
-def offer(view: View, queue: Queue, scope_id: str, *, descendants: bool, admission: bool) -> Offer:
-    """Return how many long polls could be served now, and when to check again."""
-    index, at = view.rows(MESSAGES).dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
+def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendants: bool, admission: bool) -> Offer:
+    """Return how many long polls could be served now, starting with that of `worker`, and when to check again."""
+    rows = view.rows(MESSAGES)
+    index, at = rows.dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
     topics: dict[Topic, None] = dict.fromkeys(
         (subtree_topic(queue.id, scope_id), queues.topic(queue.id), *lineage_topics(view, scope_id))
     )
@@ -101,8 +112,12 @@ def offer(view: View, queue: Queue, scope_id: str, *, descendants: bool, admissi
     shared: dict[Topic, int] | None = None
     opening: tuple[tuple[Topic, int], ...] = ()
     known: ShortageCache = {}
-    for _, wants in index.buckets(at):
+    blocking: Message | None = None
+    for _, bucket in index.buckets(at):
+        wants = wants_of(bucket)
         if admission and wants == PLAIN:
+            continue
+        if isinstance(bucket, SuspectBucket) and (blocking := suspects.blocking(view, rows, worker)) is not None:
             continue
         shortage = bucket_shortage(view, queue, wants, known) if admission else None
         if shortage is not None:
@@ -111,17 +126,25 @@ def offer(view: View, queue: Queue, scope_id: str, *, descendants: bool, admissi
                 again_at_ms, opening = shortage.again_at_ms, ((shortage.topics[0], 1),)
             continue
         times = queue_resources.admission_capacity(view, *bucket_requirements(queue, wants)) if admission else {}
-        available = index.lane_count(at, wants) if queue.mode == INBOX else index.count(at, wants)
+        if isinstance(bucket, SuspectBucket):
+            available = 1  # the next worker in the node's queue may be running one
+        else:
+            available = index.lane_count(at, bucket) if queue.mode == INBOX else index.count(at, bucket)
         count += min((available, *times.values()))
         if shared is not None:
             times = {resource: max(shared[resource], often) for resource, often in times.items() if resource in shared}
         shared = times
         if count >= OFFERED_MAX:
             break
-    if count and next_message(view, queue, scope_id, descendants=descendants, admission=admission) is None:
+    if count and next_message(view, queue, scope_id, worker, descendants=descendants, admission=admission) is None:
         count = 0  # all counted messages have ended; the sweep will notify the topics
+    if blocking is not None:
+        topics[topic(blocking.id)] = None
+        free_at_ms = view.wall_now_ms + suspects.isolation_left_ms(view, blocking)
+        if again_at_ms is None or free_at_ms < again_at_ms:
+            again_at_ms, opening = free_at_ms, ()
     common = tuple((shared or {}).items()) if count else opening
-    return Offer(min(count, OFFERED_MAX), tuple(topics), again_at_ms, common)
+    return Offer(min(count, OFFERED_MAX), tuple(topics), again_at_ms, common, withheld=blocking is not None)
 
 
 def bucket_shortage(view: View, queue: Queue, wants: BucketKey, known: ShortageCache | None = None) -> Shortage | None:

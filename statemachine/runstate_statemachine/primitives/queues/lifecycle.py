@@ -26,6 +26,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues import suspects
 from runstate_statemachine.primitives.queues.records import (
     ATTEMPTS,
     CANCELLED,
@@ -104,12 +105,16 @@ def _expire_lease(context: Context, message: Message) -> None:
     """End a delivery whose lease expired. The message becomes ready if its run is active and attempts remain."""
     assert message.state == LEASED, message
     emit(context, LEASE_EXPIRED, message)
+    max_attempts = context.rows(QUEUES)[message.mailbox_id].max_attempts
+    report: dict[str, Any] = {}
+    if context.feature_level >= 3:
+        report = {"suspect": suspects.is_suspect(message, max_attempts) or UNSET}
     if (pending := cancellation_reason(context, message)) is not None:
         finish(context, message, CANCELLED, pending)
-    elif message.attempt >= context.rows(QUEUES)[message.mailbox_id].max_attempts:
-        give_up(context, message, ATTEMPTS)
+    elif message.attempt >= max_attempts:
+        give_up(context, message, ATTEMPTS, **report)
     else:
-        put_back(context, message, 0)
+        put_back(context, message, 0, **report)
 
 
 def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) -> Message:
@@ -414,6 +419,7 @@ def requeue(context: Context, message: Message) -> Message:
             returned=b"",
             ended_at_ms=None,
             forget_at_ms=None,
+            suspect=UNSET,
         )
     )
     emit(context, REQUEUED, again, held=False)

@@ -218,9 +218,10 @@ class Received(Response, frozen=True):
 def _offer(view: View, request: Receive) -> Offer:
     run = dispatch.require_run(view, request.scope_id)
     queue = queues.find(view, request.mailbox_id)
-    offer = dispatch.offer(view, queue, run.id, descendants=request.include_descendants, admission=False)
+    worker = request.holder, request.holder_session
+    offer = dispatch.offer(view, queue, run.id, worker, descendants=request.include_descendants, admission=False)
     if offer.count:
-        agent_limit.require_capacity(view, request.holder, request.holder_session)
+        agent_limit.require_capacity(view, *worker)
     return offer
 
 
@@ -247,8 +248,8 @@ def receive(context: Context, request: Receive) -> Received | None:
     """
     run = dispatch.require_run(context, request.scope_id)
     queue = queues.find(context, request.mailbox_id)
-    descendants = request.include_descendants
-    message = dispatch.next_message(context, queue, run.id, descendants=descendants, admission=False)
+    worker, descendants = (request.holder, request.holder_session), request.include_descendants
+    message = dispatch.next_message(context, queue, run.id, worker, descendants=descendants, admission=False)
     if message is None:
         return None
     leased = deliveries.deliver(

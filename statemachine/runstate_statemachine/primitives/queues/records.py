@@ -9,7 +9,7 @@ The stored state can lag behind deadlines and ended runs, because the sweep does
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import lru_cache
 from typing import Any
 
@@ -87,6 +87,7 @@ class Message(Record, frozen=True):
         lease_floor: For such a task, the last lease generation of the tasks that it replaces.
         retried_as: Message ID of the task that replaces this one.
         key_released: Whether that task took over the key, because it is in the same run.
+        suspect: Whether the message may be what kills its workers (see `suspects`). Set only from feature level 3.
     """
 
     id: str
@@ -126,6 +127,7 @@ class Message(Record, frozen=True):
     lease_floor: int | UnsetType = UNSET
     retried_as: str | UnsetType = UNSET
     key_released: bool | UnsetType = UNSET
+    suspect: bool | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -165,6 +167,17 @@ def message_id_of(task_id: str) -> str:
 # ---------------------------------------------------------------------- indexes
 
 
+class SuspectBucket(Record, frozen=True):
+    """The key of a dispatch bucket of suspects. `wants` is their `bucket_key`."""
+
+    wants: Any
+
+
+def wants_of(bucket: Any) -> Any:
+    """Return the `bucket_key` of the messages in a dispatch bucket."""
+    return bucket.wants if isinstance(bucket, SuspectBucket) else bucket
+
+
 def subtree_partition(mailbox_id: str, scope_id: str) -> tuple[str, str]:
     """Return the dispatch partition of a queue's ready messages in a run and its descendants."""
     return mailbox_id, scope_id
@@ -189,7 +202,7 @@ def _lane(message: Message) -> tuple[object, ...] | None:
         return message.mailbox_id, message.path[-1]
     if message.state != READY:
         return None
-    return message.mailbox_id, message.path[-1], bucket_key(message)
+    return message.mailbox_id, message.path[-1], _dispatch_bucket(message)
 
 
 def _order(message: Message) -> tuple[int, int, int]:
@@ -201,7 +214,11 @@ def _order(message: Message) -> tuple[int, int, int]:
 def _bucket(message: Message) -> Placement | None:
     if message.state != READY:
         return None
-    return _partitions(message.mailbox_id, message.path), bucket_key(message)
+    return _partitions(message.mailbox_id, message.path), _dispatch_bucket(message)
+
+
+def _dispatch_bucket(message: Message) -> Hashable:
+    return SuspectBucket(bucket_key(message)) if message.suspect else bucket_key(message)
 
 
 @lru_cache(maxsize=1_024)
@@ -304,6 +321,12 @@ LEASED_IN_QUEUE: Ordered[Message] = Ordered(
 HELD_BY: AgentLeases[Message] = AgentLeases(
     by=lambda m: None if m.lease is None else (m.space, m.lease.holder, m.lease.session), states=(LEASED,)
 )
+# Leased suspects by worker, in the order of their deliveries.
+SUSPECTS_HELD_BY: Ordered[Message] = Ordered(
+    group=lambda m: (m.space, m.lease.holder, m.lease.session) if m.suspect and m.lease is not None else None,
+    order=lambda m: (0 if m.lease is None else m.lease.acquired_at_ms, m.number),
+    states=(LEASED,),
+)
 # Unsettled messages by (queue, run, state) and by (queue, state). Tasks by each run on their path and state,
 # without those that a retry has replaced.
 RUN_COUNTS: Sum[Message] = Sum(group=lambda m: (m.mailbox_id, m.path[-1], m.state), states=UNSETTLED)
@@ -340,6 +363,7 @@ INDEXES = (
     HELD_IN_RUN,
     LEASED_IN_QUEUE,
     HELD_BY,
+    SUSPECTS_HELD_BY,
     RUN_COUNTS,
     STATE_COUNTS,
     TASK_COUNTS,

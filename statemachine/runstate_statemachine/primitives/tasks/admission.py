@@ -106,9 +106,10 @@ class TasksAdmitted(Response, frozen=True):
 def _offer(view: View, request: AdmitTask) -> Offer:
     run = dispatch.require_run(view, request.scope_id)
     queue = queues.find(view, request.mailbox_id)
-    offer = dispatch.offer(view, queue, run.id, descendants=request.include_descendants, admission=True)
+    worker = request.holder, request.holder_session
+    offer = dispatch.offer(view, queue, run.id, worker, descendants=request.include_descendants, admission=True)
     if offer.count:
-        agent_limit.require_capacity(view, request.holder, request.holder_session)
+        agent_limit.require_capacity(view, *worker)
     return offer
 
 
@@ -174,7 +175,8 @@ def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
 
 
 def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:
-    return dispatch.next_message(view, queue, request.scope_id, descendants=request.include_descendants, admission=True)
+    worker, descendants = (request.holder, request.holder_session), request.include_descendants
+    return dispatch.next_message(view, queue, request.scope_id, worker, descendants=descendants, admission=True)
 
 
 def _admit(

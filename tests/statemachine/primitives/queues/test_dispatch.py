@@ -103,11 +103,11 @@ class Yard:
 
     def next_up(self, run: str = "", *, descendants: bool = True, admission: bool = True) -> Message | None:
         given = {"descendants": descendants, "admission": admission}
-        return dispatch.next_message(self.view(), self.mailbox, run or self.root, **given)
+        return dispatch.next_message(self.view(), self.mailbox, run or self.root, ("bob", "s1"), **given)
 
     def offer(self, *, descendants: bool = True, admission: bool = True) -> Offer:
         given = {"descendants": descendants, "admission": admission}
-        return dispatch.offer(self.view(), self.mailbox, self.root, **given)
+        return dispatch.offer(self.view(), self.mailbox, self.root, ("bob", "s1"), **given)
 
     def admit(self) -> TaskAdmitted | None:
         machine = self.driver.first
