@@ -190,6 +190,8 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
         return StoppedError(f"job {job_id} was cancelled because its run ended; send it again in a new run")
     failed = task["state"] == "FAILED"
     message = reason.removeprefix(HANDLER_ERROR_PREFIX) if failed else f"job {job_id} is {task['state']}: {reason}"
+    if failed and reason == "attempts_exhausted" and task.get("lastError"):
+        message = f"no attempts are left; last error: {task['lastError']}"
     error = TaskFailedError(message, job_id=job_id, reason=reason)
     error.job = Job(space, job_id, task["mailboxId"], codecs)
     error.label, error.attempts, error.traceback = task.get("label"), task["attempt"], task.get("traceback")

@@ -73,7 +73,7 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]
         yield from _block("Input", _format_input(task["input"]))
     if "lastError" in task:
         final = task["state"] == "FAILED" and reported_error(task.get("outcomeReason", ""))
-        yield from _block("Error" if final else "Last reported error", task["lastError"])
+        yield from _block("Error" if final else "Last error", task["lastError"])
     if task.get("traceback"):
         yield from _block("Traceback", task["traceback"])
     if attempts:

@@ -81,6 +81,8 @@ def _details(task: Row, space: SpaceReader) -> str:
         return f"retried as {task['retriedAs']}"
     if "endedAt" in task:
         reason = first_line(task.get("outcomeReason") or "")
+        if reason == "attempts_exhausted" and task.get("lastError"):
+            reason += f"; last error: {first_line(task['lastError'])}"
         return f"ended {age(task['endedAt'], space.now)} ago" + (f": {reason}" if reason else "")
     if "leaseExpiresAt" in task:
         return f"lease expires {relative(task['leaseExpiresAt'], space.now)}"

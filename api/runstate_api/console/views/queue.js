@@ -40,7 +40,8 @@ function group({ reason, count, messages }, i, queue) {
   const rows = messages.map((message) => [
     message.id,
     [
-      link(to('messages', message.id), taskName(message), 'key id'),
+      h`${link(to('messages', message.id), taskName(message), 'key id')}${
+        reason === 'attempts_exhausted' && message.error && h`<small>${message.error}</small>`}`,
       message.attempt,
       h`${ago(message.endedAt)} ago`,
     ],

@@ -128,7 +128,9 @@ function outcomeBanner(work) {
   const reason = work.outcomeReason ?? work.reason;
   if (!reason) return null;
   const failed = /FAILED|DEAD/.test(work.state);
-  return banner(h`<b>${failed ? 'Error' : 'Reason'}:</b> <span class="lines">${reasonText(reason)}</span>`,
+  const error = reason === 'attempts_exhausted' && (work.lastError ?? work.error);
+  const text = reasonText(reason) + (error ? ` Last error: ${error}` : '');
+  return banner(h`<b>${failed ? 'Error' : 'Reason'}:</b> <span class="lines">${text}</span>`,
     failed ? 'bad' : 'off');
 }
 

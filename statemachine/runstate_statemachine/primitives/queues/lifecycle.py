@@ -56,6 +56,7 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     emit,
     id_of,
+    lease_expiry_error,
     message_id_of,
     size,
     subtree_partition,
@@ -104,11 +105,13 @@ def on_task_ended(name: str, hook: TaskEndedHook) -> None:
 def _expire_lease(context: Context, message: Message) -> None:
     """End a delivery whose lease expired. The message becomes ready if its run is active and attempts remain."""
     assert message.state == LEASED, message
+    assert message.lease is not None
     emit(context, LEASE_EXPIRED, message)
     max_attempts = context.rows(QUEUES)[message.mailbox_id].max_attempts
     report: dict[str, Any] = {}
     if context.feature_level >= 3:
-        report = {"suspect": suspects.is_suspect(message, max_attempts) or UNSET}
+        suspect = suspects.is_suspect(message, max_attempts) or UNSET
+        report = {"error": lease_expiry_error(message.lease), "traceback": UNSET, "suspect": suspect}
     if (pending := cancellation_reason(context, message)) is not None:
         finish(context, message, CANCELLED, pending)
     elif message.attempt >= max_attempts:

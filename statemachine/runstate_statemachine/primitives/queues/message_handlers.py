@@ -70,7 +70,7 @@ class MessageView(Response, frozen=True):
     """A message or task.
 
     `attempt` is the number of the current or last delivery. `payload` is present until the message reaches a final
-    state. `reason` says why it ended. `error` and `traceback` were reported for the last failed attempt.
+    state. `reason` says why it ended. `error` and `traceback` are those of the last failed attempt.
     """
 
     id: str

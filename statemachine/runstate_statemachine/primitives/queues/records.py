@@ -72,7 +72,7 @@ class Message(Record, frozen=True):
         grants: IDs of the pool grants acquired with the delivery.
         reservations: IDs of the budget reservations made with the delivery.
         due_ms: Lease time at which a delayed message becomes ready.
-        error: Error reported for the last failed attempt.
+        error: Error of the last failed attempt. From feature level 3, an expired lease also sets it.
         returned: Digest of the ack or nack that ended the last delivery, UNDELIVERED after a rollback, otherwise empty.
         outcome: JSON result of a task that succeeded, or None.
         reason: Why the message ended.
@@ -423,7 +423,7 @@ event_types(
     task_retried="a task was returned to its queue for redelivery, by a nack (with its `error`) or a rollback",
     task_lapsed="a worker's lease on a task expired",
     task_succeeded="a worker completed a task",
-    task_failed="a task failed and gets no further attempt; `reason` says why, and `error` is that of the last nack",
+    task_failed="a task failed and gets no further attempt; `reason` says why, and `error` is the last attempt's",
     task_cancelled="a task was cancelled; `reason` says why",
     task_expired="a task's deadline passed",
 )
@@ -500,6 +500,11 @@ def _end_of_run(view: View, message: Message) -> tuple[str | None, int]:
     if end is None:
         return None, 0
     return end.cancels_as or runs.ENDED_REASON, runs.ended_at_ms(view, end) or 0
+
+
+def lease_expiry_error(lease: Lease) -> str:
+    """Return the error of an attempt whose lease expired. It is stored, so a new text needs a feature level."""
+    return f"the worker died, or could not renew its lease in time (worker '{lease.holder}')"
 
 
 def event_subject(task: Message) -> dict[str, Any]:

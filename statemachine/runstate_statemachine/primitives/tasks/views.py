@@ -18,6 +18,7 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     MessageStatus,
     effective_status,
+    lease_expiry_error,
     task_id_of,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
@@ -35,7 +36,7 @@ class TaskView(Response, frozen=True):
     `holder` and `leaseExpiresAt` are present while the task is RUNNING.
     `outcome` is the result of a task that SUCCEEDED, or null if the worker returned none.
     `outcomeReason` says why a task ended in any other state.
-    `lastError` is the error reported for the last failed attempt.
+    `lastError` is the error of the last failed attempt. From feature level 3, that includes an expired lease.
     `delayedUntil` is present while delivery is delayed.
     `workLimit` names the work limit in which the task takes a slot.
     `requirements` is absent if the queue's requirements apply.
@@ -93,9 +94,9 @@ def public_state(status: MessageStatus) -> State:
 
 
 def failure_text(task: Message) -> str:
-    """Return why the last attempt of a failed task failed. The stored error can be that of an earlier attempt."""
-    if not task.returned:
-        return "the lease expired: the worker crashed, hung or lost its connection"
+    """Return why the last attempt of a failed task failed. Below level 3, an expiry leaves an earlier error."""
+    if not task.returned and task.lease is not None:
+        return lease_expiry_error(task.lease)
     return task.error or "the worker reported a failure without an error message"
 
 

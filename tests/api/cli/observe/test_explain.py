@@ -33,7 +33,7 @@ def test_task_awaiting_retry_shows_its_delay_and_last_error(space: Space) -> Non
     )
     shown = space.run("explain", task).out
     assert shown.startswith("The task 't' has not started: it is delayed and becomes ready in ")
-    assert "\nLast reported error:\n  no�[2J\n" in shown
+    assert "\nLast error:\n  no�[2J\n" in shown
 
 
 def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: Space) -> None:
@@ -63,11 +63,13 @@ def test_a_failed_task_shows_its_input_error_traceback_and_every_attempt(space: 
 def test_an_earlier_error_is_not_blamed_for_an_expired_lease(space: Space) -> None:
     run, queue = space.scope(), space.queue(maxAttempts=2)
     task = space.submit(run, queue, input="x" * 60_000)
-    space.fail_next(run, queue, retry=True, error="first")
-    space.admit(run, queue)
+    space.fail_next(run, queue, retry=True, error="first", traceback="Traceback: first")
+    space.admit(run, queue, "bob")
     space.server.advance(60)
     shown = space.run("explain", task).out
-    assert "\nLast reported error:\n  first\n" in shown
+    assert "\nLast error:\n  the worker died, or could not renew its lease in time (worker 'bob')\n" in shown
+    assert "Traceback" not in shown
+    assert "attempts_exhausted; last error: the worker died" in space.run("tasks", "--state", "failed").out
     assert shown.endswith("lease expired\n")
     assert "(shortened; --json prints all of it)" in shown
 

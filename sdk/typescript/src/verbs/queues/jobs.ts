@@ -173,12 +173,15 @@ function keptInput({ input }: Task): unknown {
 
 /** Returns the error for a job that ended without a result. */
 export function jobError(space: Space, task: Task, input = keptInput(task)): StoppedError | TaskFailedError {
-  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
+  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback, lastError } = task;
   const reason = outcomeReason ?? state.toLowerCase();
   if (reason === 'scope_cancelled') {
     return new StoppedError(`job ${jobId} was cancelled because its run ended; send it again in a new run`);
   }
-  const message = state === 'FAILED' ? reason.replace(/^handler_error: /, '') : `job ${jobId} is ${state}: ${reason}`;
+  let message = state === 'FAILED' ? reason.replace(/^handler_error: /, '') : `job ${jobId} is ${state}: ${reason}`;
+  if (state === 'FAILED' && reason === 'attempts_exhausted' && lastError) {
+    message = `no attempts are left; last error: ${lastError}`;
+  }
   const job = new Job(space, jobId, task.mailboxId);
   return new TaskFailedError(message, { jobId, reason, job, input, label, attempts, traceback });
 }
