@@ -121,9 +121,9 @@ def require(view: View, lease: Lease, token: str) -> None:
         raise stale()
 
 
-def stale() -> ApiError:
-    """Return the error for a token that is no longer current, for any reason."""
-    return ApiError(STALE_CLAIM, "the token is no longer valid: the lease expired, was released or was taken over")
+def stale(cause: str = "the lease expired, was released or was taken over") -> ApiError:
+    """Return the error for a token that is no longer current. Pass the cause if it is known."""
+    return ApiError(STALE_CLAIM, f"the token is no longer valid: {cause}")
 
 
 def resource_of(token: str) -> str:

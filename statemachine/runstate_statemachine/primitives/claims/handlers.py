@@ -392,6 +392,8 @@ def release(context: Context, request: ReleaseClaim) -> ClaimReleased:
 
 
 def _require_current(context: Context, claim: Claim, token: str) -> None:
+    if claim.state == REVOKED and claim.lease.token == token:
+        raise leases.stale("the claim was revoked")
     if claim.state != HELD:
         raise leases.stale()
     leases.require(context, claim.lease, token)

@@ -26,7 +26,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups.members import MEMBERS, REJECTED, Counts, Member
-from runstate_statemachine.primitives.queues.records import SUCCEEDED, TASK_FINAL_STATES, Message
+from runstate_statemachine.primitives.queues.records import GROUP_FINALIZED, SUCCEEDED, TASK_FINAL_STATES, Message
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import ACTIVE, COMPLETED, RUNS, Run
@@ -50,7 +50,6 @@ ALL_ENDED = "all_terminal"
 DEADLINE = "deadline"
 SCOPE_CANCELLED = runs.ENDED_REASON
 
-CANCELS_AS = "group_finalized"  # cancellation reason of the gate's pending tasks
 
 event_types(
     group_created="a task group was created",
@@ -147,7 +146,7 @@ def create(
     caller_id: str | None = None,
 ) -> Group:
     """Create a group and its gate. The parent, if there is one, must be active and able to take another child."""
-    gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=CANCELS_AS, ends_as=COMPLETED)
+    gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=GROUP_FINALIZED, ends_as=COMPLETED)
     group = context.rows(GROUPS).put(
         Group(
             id=context.new_id("grp"),
@@ -255,7 +254,7 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     _emit(context, "group.finalized", decided, outcome=outcome, reason=reason, **totals)
     gate = context.rows(RUNS)[group.scope_id]
     if reason != SCOPE_CANCELLED and gate.state == ACTIVE:
-        gate = runs.end(context, gate, COMPLETED, CANCELS_AS)
+        gate = runs.end(context, gate, COMPLETED, GROUP_FINALIZED)
     if decided.forget_at_ms is not None:  # retain the task results as long as the group
         runs.retain_until(context, gate, decided.forget_at_ms)
     return decided

@@ -25,10 +25,13 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
+    CANCELLED_BY_CALLER,
     DEAD,
     EXPIRED,
+    GROUP_FINALIZED,
     LEASED,
     TASK_STATE_NAMES,
+    UNDELIVERED,
     UNSETTLED,
     Message,
     MessageStatus,
@@ -135,6 +138,9 @@ def message_view(view: View, message: Message) -> MessageView:
 
 ERROR_LENGTH_MAX = 4_096  # characters; longer errors are truncated
 TRACEBACK_BYTES_MAX = 8_192  # a longer traceback loses its start, because the end names the error
+
+# Explains the reasons for which the cluster cancels work.
+RUN_END_TEXTS = {runs.ENDED_REASON: "its run has ended", GROUP_FINALIZED: "its group was finalized"}
 
 # Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
@@ -381,8 +387,11 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     """
     message = _require_leased(context, _find_by_token(context, request))
     runs.require_active(context, message.through)
-    if cancellation_reason(context, message) is not None:
-        text = "failed to renew the lease: the message's run has ended; complete or nack it before the lease expires"
+    if (reason := cancellation_reason(context, message)) is not None:
+        text = (
+            f"failed to renew the lease: the {_noun(message)} is no longer needed, because "
+            f"{RUN_END_TEXTS.get(reason, reason)}; complete or nack it before the lease expires"
+        )
         raise ApiError(STALE_CLAIM, text)
     lease = deliveries.renew(context, message, request.lease_seconds).lease
     assert lease is not None
@@ -401,9 +410,30 @@ def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMes
 
 def _require_leased(view: View, message: Message) -> Message:
     """Return the message if its last delivery is still leased. Raises STALE_CLAIM."""
-    if effective_status(view, message).state != LEASED:
-        raise leases.stale()
+    status = effective_status(view, message)
+    if status.state != LEASED:
+        raise leases.stale(_end_of_delivery(message, status))
     return message
+
+
+def _end_of_delivery(message: Message, status: MessageStatus) -> str:
+    """Return why the last delivery of a message is no longer leased."""
+    noun = _noun(message)
+    if status.state == CANCELLED:
+        if status.reason in RUN_END_TEXTS:
+            return f"the {noun} was cancelled because {RUN_END_TEXTS[status.reason]}"
+        return f"the {noun} was cancelled" + ("" if status.reason == CANCELLED_BY_CALLER else f": {status.reason}")
+    if status.state == EXPIRED:
+        return f"the {noun}'s deadline has passed"
+    if message.returned == UNDELIVERED:
+        return "the delivery was rolled back"
+    if message.returned:
+        return f"the {noun} was already completed or nacked"
+    return "the lease expired" if message.attempt else "the message was requeued"
+
+
+def _noun(message: Message) -> str:
+    return "task" if message.task else "message"
 
 
 def _is_retry(view: View, message: Message, digest: bytes) -> bool:

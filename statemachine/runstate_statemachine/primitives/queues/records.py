@@ -404,6 +404,8 @@ assert RESULT_BYTES <= PAYLOAD_BYTES_MAX
 DEADLINE = "deadline"  # reasons for ending
 ATTEMPTS = "attempts_exhausted"
 REJECTED = "rejected"
+CANCELLED_BY_CALLER = "cancelled"  # if the caller gives no reason
+GROUP_FINALIZED = "group_finalized"
 
 event_types(
     message_sent="a message was sent to a queue",

@@ -19,6 +19,8 @@ from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
+    CANCELLED_BY_CALLER,
+    GROUP_FINALIZED,
     RUNNING,
     SUCCEEDED,
     TASK_FINAL_STATES,
@@ -61,8 +63,7 @@ from runstate_statemachine.schema.types import (
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Topic
 
-CANCELLED_BY_CALLER = "cancelled"  # the reason when none is given
-RESERVED_REASONS = ("scope_cancelled", "group_finalized")  # set only by the cluster; clients act on them
+RESERVED_REASONS = (runs.ENDED_REASON, GROUP_FINALIZED)  # set only by the cluster; clients act on them
 
 
 class NewRunTask(NewTask, frozen=True, kw_only=True):

@@ -14,7 +14,6 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import MEMBERS, Counts
 from runstate_statemachine.primitives.groups.notifications import NOTIFICATIONS
 from runstate_statemachine.primitives.groups.state import (
-    CANCELS_AS,
     FAILED,
     FINALIZED,
     GROUPS,
@@ -273,7 +272,7 @@ def test_gate_expiring_before_its_group_causes_no_internal_error(work: Work) -> 
     driver = work.driver
     made = work.group(ms=1_000)
     gate = driver.first.store.rows(RUNS)[made["scopeId"]]
-    ended = {"state": "COMPLETED", "cancels_as": CANCELS_AS, "ended_at_ms": gate.deadline_ms}
+    ended = {"state": "COMPLETED", "cancels_as": "group_finalized", "ended_at_ms": gate.deadline_ms}
     driver.write(RUNS, msgspec.structs.replace(gate, **ended))
     assert work.told(made) == (FINALIZED, FAILED, "deadline")
     driver.apply(advance_ms=1_000)
