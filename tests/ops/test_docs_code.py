@@ -2,7 +2,7 @@
 
 The Python SDK guide is tested in `tests/sdk/docs/test_readme.py`, and all TypeScript in
 `tests/typescript/test_docs.py`.
-The page on agent frameworks needs an LLM provider, and is tested in `tests/frameworks`.
+The recipes for agent frameworks and web frameworks are tested in `tests/frameworks`.
 The nginx configuration is tested in `tests/nginx`.
 """
 
@@ -38,7 +38,7 @@ def blocks(path: Path) -> list[Block]:
 SHOWN = {
     name: blocks(path)
     for name, path in {**{name: pages.DOCS / f"{name}.md" for name in pages.names()}, "README": README}.items()
-    if name not in GENERATED and name != "frameworks"
+    if name not in GENERATED and name not in ("frameworks", "workers")
 }
 TO_RUN = {
     name: [block for block in shown if block.note is None and block.language not in ("ts", "json", "toml", "nginx")]

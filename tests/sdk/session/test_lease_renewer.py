@@ -1,6 +1,7 @@
 """Leases are renewed in the background and in batches, and reported as lost before they expire."""
 
 import asyncio
+import ctypes
 import gc
 import hashlib
 import os
@@ -253,6 +254,15 @@ def test_unrenewed_lease_is_reported_lost_at_expiry(
             assert held.signal.wait(10)
             with pytest.raises(LeaseLostError, match="was not renewed in time"):
                 held.raise_if_lost()
+
+
+def test_lease_that_was_lost_because_renewals_could_not_run_names_the_gil(shared_space, caplog):
+    with Runstate(**options(shared_space)) as client:
+        lease = client.scopes.create().claim("k").acquire(lease_seconds=1)
+        ctypes.PyDLL(None).usleep(1_050_000)  # keeps the GIL
+        assert lease.signal.wait(10)
+    assert "its renewals could not run" in str(lease.signal.reason)
+    assert "held the GIL, or the process was suspended. Use a longer lease" in caplog.text
 
 
 @pytest.mark.usefixtures("short_backoff")

@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle  # noqa: TID251  users hand jobs to other processes
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -86,6 +87,23 @@ def test_once_writes_and_reads_its_result_across_an_outage_of_the_store(storing,
     assert (len(call()), len(calls)) == (70_000, 1)
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_reads_its_input_and_writes_its_result_across_outages_of_the_store(storing, name, outage, is_async):
+    def report(text: str) -> str:
+        outage()
+        return text
+
+    async def areport(text: str) -> str:
+        return report(text)
+
+    queue = storing.queue(name, areport if is_async else report, attempts=1)
+    job = queue.send("x" * 70_000)
+    payloads.check_store(queue._store)
+    outage()
+    with serving(storing):
+        assert len(job.result(10)) == 70_000
+
+
 @pytest.mark.parametrize("size", [10, 200_000])
 @pytest.mark.parametrize("is_async", [False, True])
 def test_jobs_take_and_return_typed_values(storing, name, size, is_async):
@@ -135,14 +153,18 @@ def test_a_reader_without_the_store_gets_an_error_instead_of_a_reference(client,
         client.once(lambda: "", name="large")()
 
 
-def test_an_input_that_does_not_fit_the_annotation_fails_without_a_retry(client, name):
+def test_an_input_that_does_not_fit_the_annotation_is_retried_for_a_newer_worker(client, name, memory_server):
     def fetch(request: Request) -> None:
         raise AssertionError("must not run")
 
-    client.queue(name, fetch)
-    with serving(client), pytest.raises(TaskFailedError, match=r"input of .*fetch\(\) as Request") as caught:
-        client.queue(name).send({"id": "not a UUID", "text": ""}).result(10)
-    assert caught.value.attempts == 1
+    client.queue(name, fetch, backoff="1m")
+    retries, job = client.events(types=["task.retried"]), client.queue(name).send({"url": "https://example.com"})
+    with serving(client):
+        assert re.search(r"input of .*fetch\(\) as Request", next(retries).data["error"])
+    memory_server.advance(60)
+    client.queue(name, lambda request: request["url"])
+    with serving(client):
+        assert job.result(10) == "https://example.com"
 
 
 def test_a_handler_with_two_parameters_is_rejected_when_it_is_defined(client, name):

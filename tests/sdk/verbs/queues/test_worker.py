@@ -1,0 +1,196 @@
+"""Tests for a worker's life: what its handlers raise, signals, forks and the shutdown timeout."""
+
+import argparse
+import asyncio
+import multiprocessing
+import os
+import signal
+import sys
+import threading
+import time
+
+import pytest
+
+import runstate
+from runstate import ConfigError, TaskFailedError
+from tests.sdk.support.settings import options
+from tests.sdk.support.workers import serving
+
+
+class UnprintableError(Exception):
+    def __str__(self):
+        raise RuntimeError
+
+
+def raising(error):
+    def handler(*_):
+        raise error
+
+    return handler
+
+
+def as_kind(kind, handler):
+    async def async_handler(*arguments):
+        return handler(*arguments)
+
+    return {"sync": handler, "async": async_handler, "awaitable": lambda *arguments: async_handler(*arguments)}[kind]
+
+
+def status(client, job):
+    found = client.scope(client.run_id()).task(job.id).status()
+    return found["state"], found["attempt"]
+
+
+def serve_until_failed(client, job):
+    """Serve in the main thread, where an exception could end the process. Return the job's error."""
+    stop, errors = threading.Event(), []
+
+    def wait():
+        try:
+            job.result(10)
+        except TaskFailedError as error:
+            errors.append(error)
+        finally:
+            stop.set()
+
+    threading.Thread(target=wait).start()
+    client.serve(signal=stop)
+    return errors[0]
+
+
+@pytest.mark.parametrize("kind", ["sync", "async", "awaitable"])
+@pytest.mark.parametrize(
+    ("handler", "cause"),
+    [
+        (lambda _: argparse.ArgumentParser().parse_args(["--unknown"]), "SystemExit(2)"),
+        (raising(asyncio.CancelledError()), "CancelledError"),
+        (raising(KeyboardInterrupt()), "KeyboardInterrupt"),
+        (raising(UnprintableError()), "UnprintableError"),
+    ],
+)
+def test_whatever_a_handler_raises_is_a_failed_attempt_with_backoff(client, name, kind, handler, cause):
+    events = client.events(types=["task.retried"])
+    backoff = runstate.Backoff("20ms", jitter=False)
+    error = serve_until_failed(client, client.queue(name, as_kind(kind, handler), attempts=2, backoff=backoff).send(1))
+    assert cause in str(error)
+    assert "test_worker.py" in error.traceback
+    assert (error.attempts, next(events).data["delayMs"]) == (2, 20)
+
+
+def test_sys_exit_in_a_task_of_a_handler_fails_only_the_attempt(client, name):
+    async def handler(input):
+        await asyncio.gather(as_kind("async", sys.exit)(input))
+
+    assert "SystemExit(3)" in str(serve_until_failed(client, client.queue(name, handler, attempts=1).send(3)))
+
+
+@pytest.mark.parametrize("kind", ["sync", "async", "awaitable"])
+def test_sys_exit_in_the_handler_of_a_consumer_fails_only_the_delivery(client, name, kind):
+    client.mailboxes.ensure(name, max_attempts=1)
+    box, stop = client.scopes.create().mailbox(name), threading.Event()
+    ticket = box.submit(1, key="k")
+    box.consume(as_kind(kind, raising(SystemExit(2))), on_error=lambda *_: stop.set(), stop_event=stop)
+    assert ticket.result()["reason"] == "handler_error: HandlerError: the handler raised SystemExit(2)"
+
+
+@pytest.fixture
+def exit_on_sigterm():
+    before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+    yield
+    signal.signal(signal.SIGTERM, before)
+
+
+@pytest.mark.usefixtures("exit_on_sigterm")
+def test_aserve_leaves_sigterm_to_a_program_that_handles_it(client, name):
+    client.queue(name, as_kind("async", signal.raise_signal)).send(signal.SIGTERM.value)
+    with pytest.raises(SystemExit, match="7"):
+        asyncio.run(client.aserve())
+
+
+def test_sigterm_stops_every_aserve_after_its_running_job(client, name, caplog):
+    async def paid_call(prompt):
+        signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(0.05)
+
+    busy, idle = client.queue(name, paid_call), client.queue(f"{name} idle", len)
+
+    async def main():
+        await asyncio.gather(client.aserve(queues=[idle]), client.aserve(queues=[busy]))
+
+    job = busy.send("a")
+    asyncio.run(main())
+    assert status(client, job) == ("SUCCEEDED", 1)
+    assert f"queue {name!r} is stopping because it received SIGTERM; waiting for 1 running job" in caplog.text
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+
+
+def test_worker_reports_that_another_client_ended_its_run(client, name, shared_space, caplog):
+    with runstate.Runstate(**options(shared_space, run=name)) as other:
+        client.queue(name, lambda _: other.stop()).send(1)
+        client.serve()
+    assert "is stopping because its run has ended" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_shutdown_timeout_returns_a_job_without_using_an_attempt(client, name, is_async, caplog):
+    signals = []
+
+    def export(_):
+        signals.append(runstate.context().signal)
+        os.kill(os.getpid(), signal.SIGTERM)
+        return signals[0].wait(600)
+
+    async def aexport(input):
+        return await export(input)
+
+    job = client.queue(name, aexport if is_async else export, attempts=1).send("all")
+    with pytest.raises(ConfigError, match="shutdown_timeout"):
+        client.serve(shutdown_timeout="soon")
+    client.serve(shutdown_timeout="50ms")
+    assert status(client, job) == ("PENDING", 0)
+    assert "its worker stopped" in str(signals[0].reason)
+    assert "because shutdown_timeout=50ms has passed" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Python 3.12 warns about forking with threads
+def test_sigterm_ends_a_child_that_a_handler_has_just_forked(client, name):
+    stop = threading.Event()
+
+    def convert(seconds):
+        stop.set()
+        children = []
+        for _ in range(3):
+            children.append(multiprocessing.get_context("fork").Process(target=time.sleep, args=[seconds]))
+            children[-1].start()
+            children[-1].terminate()
+        return [child.join() or child.exitcode for child in children]
+
+    job = client.queue(name, convert).send(5)
+    client.serve(signal=stop)
+    assert job.result(10) == [-signal.SIGTERM] * 3
+
+
+def test_handler_of_a_cancelled_job_gets_the_reason(client, name, memory_server):
+    signals, started = [], threading.Event()
+
+    def export(_):
+        signals.append(runstate.context().signal)
+        started.set()
+        signals[0].wait(20)
+
+    job = client.queue(name, export).send("all")
+    with serving(client):
+        assert started.wait(10)
+        client.scope(client.run_id()).task(job.id).cancel("the user pressed stop")
+        memory_server.advance(1)  # also renews the lease
+        assert signals[0].wait(10)
+        assert "the task was cancelled: the user pressed stop" in str(signals[0].reason)
+
+
+def test_error_of_a_job_whose_last_lease_expired_says_that_its_worker_died(client, name, memory_server):
+    job = client.queue(name, attempts=1).send("huge")
+    assert client.scope(client.run_id()).mailbox(name).admit(lease_seconds=5) is not None
+    memory_server.advance(6)
+    with pytest.raises(TaskFailedError, match="the worker died") as caught:
+        job.result(10)
+    assert caught.value.reason == "attempts_exhausted"
