@@ -165,7 +165,7 @@ class _Compiler:
             self._known[key] = record = shapes.Dataclass(kind)
             self._fill_dataclass(record, args)
         elif issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
-            self._known[key] = typed = shapes.Fields(dict)
+            self._known[key] = typed = shapes.Fields(dict, typed_dict=f"{kind.__module__}.{kind.__qualname__}")
             hints = self._hints(kind, args, typed)
             typed.fields = {name: self.compile(*hint) for name, hint in hints.items()}
             # `__required_keys__` overlooks a NotRequired inside a string annotation.

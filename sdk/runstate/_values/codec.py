@@ -19,6 +19,7 @@ from typing import Any, Literal
 
 from runstate._values.annotations import compile_annotation
 from runstate._values.comparison import Comparison
+from runstate._values.dropped import report_dropped
 from runstate._values.encoding import Encoder, is_form, serialize
 from runstate._values.shapes import ANY, Loader, Mismatch, Shape
 from runstate._values.signatures import MISSING, Site, function_name, input_annotation, result_annotation
@@ -92,7 +93,7 @@ class Codec:
                 "Define it at the top level of a module."
             )
         try:
-            return _LOADER.load(self._shape, data, "$")
+            value = _LOADER.load(self._shape, data, "$")
         except (Mismatch, RecursionError) as problem:
             if self._annotation_is_wrong:
                 return data
@@ -100,6 +101,8 @@ class Codec:
                 f"failed to restore {self._subject} as {self._annotation}: {problem}. "
                 "Correct the annotation or the code that produced the value."
             ) from problem.__cause__
+        report_dropped(value, data, self._shape)
+        return value
 
     def _encode_typed(self, value: Any) -> Any:
         # A worker may restore an input from an annotation that the producer does not know.

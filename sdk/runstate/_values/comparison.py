@@ -15,7 +15,7 @@ from runstate._values.scalars import format_scalar, is_scalar
 from runstate._values.shapes import ANY, Mismatch, Shape
 
 _JSON = (type(None), bool, int, float, str, list, dict)
-_COLLECTIONS = (list, tuple, deque, set, frozenset)
+COLLECTIONS = (list, tuple, deque, set, frozenset)
 
 
 class SecretMismatch(Mismatch):
@@ -35,23 +35,19 @@ class Comparison:
     def check(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool = False) -> None:
         """Raise Mismatch if `restored` has another type or other contents than `value`."""
         shape = shapes.resolve(shape)
-        if isinstance(shape, shapes.Union):
-            in_union = in_union or shape.restores
-            members = map(shapes.resolve, shape.options)
-            shape = next((each for each in members if each is not ANY and isinstance(restored, each.kind)), shape)
-        elif shape is ANY:
-            in_union = False
+        in_union = shape is not ANY and (in_union or (isinstance(shape, shapes.Union) and shape.restores))
+        shape = shapes.select(shape, restored)
         kind, other = generic_origin(type(value)), generic_origin(type(restored))
         if is_secret(kind) and (kind is not other or value != restored):
             raise SecretMismatch(f"{path}: JSON masks the {kind.__name__}. Pass the secret's name instead")
         if isinstance(value, Mapping) and isinstance(restored, dict):
             self._check_mapping(value, restored, shape, path, in_union)
-        elif isinstance(value, _COLLECTIONS) and isinstance(restored, _COLLECTIONS):
+        elif isinstance(value, COLLECTIONS) and isinstance(restored, COLLECTIONS):
             if kind is not other and ((in_union and shape.kind is not list) or _loses_type(value, restored, in_union)):
                 self._check_conversion(value, restored, path, in_union)
             self._check_items(value, restored, shape, path, in_union)
         elif kind is other and (is_model(kind) or dataclasses.is_dataclass(kind)) and not isinstance(value, enum.Enum):
-            self._check_record(value, restored, shape, path, in_union)
+            self._check_record(value, restored, shape, path)
         elif kind is not other and not _is_same_scalar(value, restored):
             self._check_conversion(value, restored, path, in_union)
         elif not _is_equal(value, restored):
@@ -75,7 +71,7 @@ class Comparison:
         elif type(value) not in (*_JSON, tuple) or type(restored) in _JSON:
             raise Mismatch(f"{change}. Name {type(value).__name__} in the annotation, or convert the value")
 
-    def _check_record(self, value: Any, restored: Any, shape: Shape, path: str, in_union: bool) -> None:
+    def _check_record(self, value: Any, restored: Any, shape: Shape, path: str) -> None:
         ours, theirs = field_values(value), field_values(restored)
         declared = model_fields(type(value))
         for name, item in sorted(ours.items(), key=lambda field: not is_secret(type(field[1]))):

@@ -41,6 +41,26 @@ def field_values(value: Any) -> dict[str, Any]:
     return {**{name: vars(value).get(name) for name in model_fields(kind)}, **(value.model_extra or {})}
 
 
+def names_by_key(kind: type) -> dict[str, str]:
+    """Return the field that each alias of a model stands for, or "" for a key that is known but is no whole field."""
+    names = {}
+    for name, computed in getattr(kind, "__pydantic_computed_fields__", {}).items():
+        names[name] = names[computed.alias] = ""
+    for name, field in model_fields(kind).items() if is_model(kind) else ():
+        alias = field.validation_alias or field.alias
+        for choice in getattr(alias, "choices", [alias]):
+            key, *inside = getattr(choice, "path", [choice])
+            names[key] = "" if inside else name
+    return names
+
+
+def reads_any_key(kind: Any) -> bool:
+    """Return whether a model keeps unknown keys, or has code that sees them."""
+    validators = kind.__pydantic_decorators__.model_validators.values() if is_model(kind) else ()
+    keeps = getattr(kind, "__pydantic_config__", {}).get("extra") == "allow"
+    return keeps or getattr(kind, "__pydantic_custom_init__", False) or any(v.info.mode != "after" for v in validators)
+
+
 def generic_origin(kind: type) -> type:
     """Return `Box` for the model class `Box[int]`, and any other class unchanged."""
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind

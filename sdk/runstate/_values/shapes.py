@@ -277,11 +277,12 @@ class Entries(Shape):
 
 @dataclass(eq=False)
 class Fields(Shape):
-    """A `TypedDict`, and the base class of other shapes with named fields."""
+    """A `TypedDict`, whose full name is `typed_dict`, and the base class of other shapes with named fields."""
 
     kind: Any = field()
     fields: dict[str, Shape] = field(default_factory=dict)
     required: frozenset[str] = frozenset()
+    typed_dict: str = ""
 
     def children(self) -> Iterable[Shape]:
         return self.fields.values()
@@ -384,6 +385,13 @@ def resolve(shape: Shape) -> Shape:
             shape = shape.options[0]
         else:
             return shape
+
+
+def select(shape: Shape, value: Any) -> Shape:
+    """Like `resolve`, but also select the first member of a union that has the value's class."""
+    shape = resolve(shape)
+    options = map(resolve, shape.options) if isinstance(shape, Union) else ()
+    return next((each for each in options if each is not ANY and isinstance(value, each.kind)), shape)
 
 
 def key_text(data: Any) -> str:

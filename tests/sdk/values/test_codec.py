@@ -20,9 +20,11 @@ import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field
+from pydantic import AliasChoices, AliasPath, BaseModel, Field
+from typing_extensions import TypedDict as ModelDict  # pydantic refuses that of `typing` before Python 3.12
 
 from runstate import ConfigError, ValidationError
+from runstate._values import dropped
 from runstate._values.codec import PLAIN, input_codec, result_codec
 from runstate.keys import work_key
 
@@ -191,8 +193,9 @@ PAGE = Page(url="https://example.com/a", parent=Page(url="https://example.com"))
     ],
     ids=lambda each: f"{each!r:.30}",
 )
-def test_values_come_back_with_their_types(annotation, value):
+def test_values_come_back_with_their_types(annotation, value, caplog):
     assert repr(round_trip(annotation, value)) == repr(value)
+    assert not caplog.messages
 
 
 def test_the_wire_form_is_plain_json():
@@ -347,6 +350,79 @@ def test_a_codec_can_be_pickled_without_its_function():
     copy = pickle.loads(pickle.dumps(codec_for(dataclasses.make_dataclass("Local", ["x"]))))
     with pytest.warns(UserWarning, match="Local cannot be pickled"):
         assert copy.decode({"x": 1}) == {"x": 1}
+
+
+# ------------------------------------------------------------------ dropped fields
+
+
+@dataclass(frozen=True)
+class Deletion:
+    account: str
+
+
+class Options(ModelDict):
+    account: str
+
+
+class Order(BaseModel):
+    deletion: Deletion | None = Field(None, alias="Deletion")
+    options: list[Options] = []
+    city: str = Field("", validation_alias=AliasChoices("town", AliasPath("address", "city")))
+
+
+class Migrated(BaseModel):
+    name: str
+
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"name": data["account"]}
+
+
+class Versioned(BaseModel):
+    @pydantic.model_serializer
+    def write(self):
+        return {"version": 2}
+
+
+@pydantic.dataclasses.dataclass(config={"extra": "allow"})
+class OpenRecord:
+    account: str
+
+
+NEWER = {"account": "acme", "dry_run": True}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "data", "lacking"),
+    [
+        (Deletion, NEWER, "Deletion"),
+        (dict[int, frozenset[Deletion]], {"1": [NEWER]}, "Deletion"),
+        (Tree[Point | Deletion], {"value": NEWER}, "Deletion"),
+        (NamedTuple("Batch", [("first", Deletion)]), [NEWER], "Deletion"),
+        (TypedDict("Job", {"first": Deletion}), {"first": NEWER}, "Deletion"),
+        (pydantic.RootModel[list[Deletion]], [NEWER], "Deletion"),
+        (Cat | Dog, {"kind": "dog", "dry_run": True}, "Dog"),
+        (Checked, {"at": "2026-03-01", "dry_run": True}, "Checked"),
+        (Order, {"Deletion": NEWER}, "Deletion"),
+        (Order, {"options": [NEWER]}, "Options"),
+        (Versioned, {"version": 2, "dry_run": True}, "Versioned"),
+        (Order, {"town": "Oslo", "address": {"city": "Oslo"}}, None),
+        (Aliased | Open, {"Both": "2026-03-01T12:00:00Z", "Read": 1}, None),
+        (Deletion | dataclasses.make_dataclass("Newer", ["account", "dry_run"]), NEWER, None),
+        (Event, {"at": "2026-03-01T12:00:00Z", "dry_run": True}, None),
+        (Open, NEWER, None),
+        (OpenRecord, NEWER, None),
+        (Migrated, NEWER, None),
+    ],
+    ids=lambda each: f"{each!r:.30}",
+)
+def test_a_dropped_field_is_reported_once_without_its_value(annotation, data, lacking, caplog, monkeypatch):
+    monkeypatch.setattr(dropped, "_reported", set())
+    for _ in range(2):
+        codec_for(annotation).decode(data)
+    expected = [f"dropped the stored field 'dry_run', which {__name__}.{lacking} lacks"] if lacking else []
+    assert [message.partition(";")[0] for message in caplog.messages] == expected
 
 
 # ------------------------------------------------------------------ properties

@@ -1,0 +1,51 @@
+"""Warn about stored fields that a restored value lacks, as when an old worker receives the input of a new producer."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from runstate import _native
+from runstate._runtime.reporting import report
+from runstate._values import models, shapes
+from runstate._values.comparison import COLLECTIONS
+from runstate._values.encoding import Encoder
+
+_REPORTS = 1000  # producers choose the names of fields, so the memory for them needs a limit
+_lock = _native.Lock()
+_reported: set[tuple[str, str]] = set()
+
+
+def report_dropped(value: Any, data: Any, shape: shapes.Shape) -> None:
+    """Warn once per type and field about the parts of `data` that were ignored when `value` was restored from it."""
+    if len(_reported) >= _REPORTS or not (found := set(_dropped(value, data, shape)) - _reported):
+        return
+    with suppress(shapes.Mismatch, RecursionError):  # a class may write keys that it never reads
+        found -= set(_dropped(value, Encoder(lossless=False).encode(value, "$"), shape))
+    with _lock:
+        new = sorted(found - _reported)[: _REPORTS - len(_reported)]
+        _reported.update(new)
+    for kind, key in new:
+        report(f"dropped the stored field {key!r:.80}, which {kind} lacks; deploy the code that reads a field first")
+
+
+def _dropped(value: Any, data: Any, shape: shapes.Shape) -> Iterator[tuple[str, str]]:
+    if value is data or not isinstance(data, (dict, list)):
+        return
+    kind, shape = type(value), shapes.select(shape, value)
+    typed_dict = getattr(shape, "typed_dict", "") if kind is dict else ""  # pydantic drops keys from these too
+    if getattr(kind, "__pydantic_root_model__", False):
+        yield from _dropped(value.root, data, shape.part("root"))
+    elif isinstance(data, dict) and (typed_dict or models.is_model(kind) or dataclasses.is_dataclass(kind)):
+        values, names = value if typed_dict else models.field_values(value), models.names_by_key(kind)
+        for key, item in data.items():
+            if (name := str(names.get(key, key))) in values:
+                yield from _dropped(values[name], item, shape.part(name))
+            elif key not in names and not models.reads_any_key(kind):
+                yield typed_dict or f"{kind.__module__}.{kind.__qualname__}", key
+    elif isinstance(value, dict if isinstance(data, dict) else COLLECTIONS) and len(value) == len(data):
+        items = (each.values() if isinstance(each, dict) else each for each in (value, data))
+        for index, (item, stored) in enumerate(zip(*items, strict=True)):
+            yield from _dropped(item, stored, shape.part(index))
