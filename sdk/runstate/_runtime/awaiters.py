@@ -27,6 +27,7 @@ from types import FrameType
 from typing import Any
 
 from runstate._runtime import holds
+from runstate._runtime.definitions import closure
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
 BLOCKING_CALL_DEPTH = 4  # the most frames between a blocking call of the standard library and its lock
@@ -149,19 +150,14 @@ def _woken_by(callback: Any, future: Any) -> Step:
     if name == "_run_until_complete_cb":
         return _Stack(future.get_loop()._thread_id, runs_loop=True), True
     if name in ("gather._done_callback", "shield._inner_done_callback"):
-        return _closure(function)["outer"], True
+        return closure(function)["outer"], True
     if name == "_chain_future._call_set_state":
-        return _closure(function)["destination"], True
+        return closure(function)["destination"], True
     if name == "_wait._on_completion":
-        wait = _closure(function)
+        wait = closure(function)
         needed = wait["return_when"] != asyncio.FIRST_COMPLETED or wait["counter"] == 1
         return wait["waiter"], needed and wait["timeout_handle"] is None
     return None, False
-
-
-def _closure(function: Any) -> dict[str, Any]:
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    return {name: cell.cell_contents for name, cell in cells}
 
 
 # ---------------------------------------------------------------------- threads
@@ -181,7 +177,7 @@ def _completed_by(frame: FrameType) -> Iterator[Any]:
     elif _is(frame, "threading", "_bootstrap_inner"):
         yield frame.f_locals["self"]
     elif _is(frame, "runstate._runtime.threads", "run"):
-        yield _closure(frame.f_locals["settle"])["outcome"]
+        yield closure(frame.f_locals["settle"])["outcome"]
 
 
 @functools.lru_cache(maxsize=1)

@@ -57,12 +57,18 @@ def define(function: Callable[..., Any]) -> Definition:
     if inspect.isfunction(inner):
         code, changed = _read_code(inner.__code__)
         bound += [*(inner.__defaults__ or ()), *(inner.__kwdefaults__ or {}).values()]
-        for variable, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
-            if variable not in changed and variable != inner.__name__:
-                with suppress(ValueError):  # not assigned yet
-                    bound.append(cell.cell_contents)
+        bound += [each for name, each in closure(inner).items() if name not in changed and name != inner.__name__]
     state = ascii([_state(each, changed) for each in (*receivers, *bound)])
     return Definition(name, imports, directory, code, hashlib.sha256(state.encode()).hexdigest())
+
+
+def closure(function: Any) -> dict[str, Any]:
+    """Return the variables that a function captures, except those that are not assigned yet."""
+    variables = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):
+            variables[name] = cell.cell_contents
+    return variables
 
 
 def full_name(named: type | FunctionType) -> str:

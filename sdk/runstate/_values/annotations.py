@@ -15,6 +15,7 @@ import types
 import typing
 from collections import abc
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from runstate._values import models, shapes
@@ -32,6 +33,12 @@ _MAPPINGS: dict[Any, type] = {
 }
 _QUALIFIERS = ("Annotated", "Required", "NotRequired", "ReadOnly", "Final")
 _PRIMITIVES = (type(None), bool, int, float, str)
+
+SIGNATURE_OPTIONS: dict[str, Any] = {}  # keep `inspect.signature` from failing on a lazy annotation
+if sys.version_info >= (3, 14):
+    from annotationlib import Format, get_annotations
+
+    SIGNATURE_OPTIONS = {"annotation_format": Format.FORWARDREF}
 
 
 class _Undefined(type):
@@ -68,11 +75,14 @@ def compile_annotation(annotation: Any, scope: Scope) -> Shape:
 
 
 def own_annotations(owner: Any) -> Mapping[str, Any]:
-    """Return the annotations of a class or function, without failing on undefined names."""
+    """Return the annotations of a class or function. A lazy one that cannot be evaluated is returned as text."""
     if sys.version_info >= (3, 14):
-        import annotationlib
-
-        return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
+        with suppress(Exception):
+            return get_annotations(owner)
+        # A ForwardRef's own text hides the names that are defined. The text of a lambda cannot be evaluated.
+        hints, texts = (get_annotations(owner, format=each) for each in (Format.FORWARDREF, Format.STRING))
+        failed = [name for name in hints if "ForwardRef(" in repr(hints[name]) and "<lambda>" not in texts[name]]
+        return {**hints, **{name: texts[name] for name in failed}}
     return inspect.get_annotations(owner)
 
 
@@ -93,7 +103,8 @@ class _Compiler:
         if isinstance(hint, _Undefined):
             return shapes.Unknown(f"{hint.__name__} is not defined at run time. Import it outside TYPE_CHECKING")
         if isinstance(hint, typing.TypeVar):
-            return scope.variables.get(hint) or self.compile(hint.__bound__ or Any, scope)
+            with suppress(NameError):  # a bound is evaluated lazily
+                return scope.variables.get(hint) or self.compile(hint.__bound__ or Any, scope)
         if hasattr(hint, "__supertype__"):
             return self.compile(hint.__supertype__, scope)
         origin, args = typing.get_origin(hint) or hint, typing.get_args(hint)
@@ -197,7 +208,7 @@ class _Compiler:
     def _fill_dataclass(self, shape: shapes.Dataclass, args: list[Shape]) -> None:
         fields, hints = dataclasses.fields(shape.kind), self._hints(shape.kind, args, shape)
         shape.fields = {field.name: self.compile(*hints.get(field.name, (Any, self._root))) for field in fields}
-        parameters = inspect.signature(shape.kind.__init__).parameters
+        parameters = inspect.signature(shape.kind.__init__, **SIGNATURE_OPTIONS).parameters
         named = [each for each in parameters.values() if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]
         shape.required = frozenset(each.name for each in named[1:] if each.default is each.empty)
         takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())

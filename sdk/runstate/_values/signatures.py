@@ -7,23 +7,16 @@ import builtins
 import functools
 import inspect
 import re
-import sys
 import textwrap
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from runstate._values.annotations import Scope
+from runstate._runtime.definitions import closure
+from runstate._values.annotations import SIGNATURE_OPTIONS, Scope, own_annotations
 from runstate.errors import ConfigError
 
 MISSING: Any = inspect.Signature.empty
-
-_OPTIONS: dict[str, Any] = {}
-if sys.version_info >= (3, 14):
-    import annotationlib
-
-    _OPTIONS = {"annotation_format": annotationlib.Format.FORWARDREF}
 
 
 class Site:
@@ -55,11 +48,7 @@ class Site:
         for frame in reversed(self._frames):
             # A method such as `list` or `date` must not hide the type of that name.
             local.update({name: each for name, each in frame.f_locals.items() if not inspect.isfunction(each)})
-        if inspect.isfunction(function):
-            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-                with suppress(ValueError):  # not assigned yet
-                    local[name] = cell.cell_contents
-        return Scope(module, local)
+        return Scope(module, local | closure(function) if inspect.isfunction(function) else local)
 
 
 def function_name(function: Callable[..., Any]) -> str:
@@ -74,8 +63,8 @@ def result_annotation(function: Callable[..., Any]) -> Any:
     *_, inner = _layers(function)
     if isinstance(inner, type):
         return inner
-    signature = _signature(inner)
-    return MISSING if signature is None else signature.return_annotation
+    signature = read_signature(inner)
+    return MISSING if signature is None else as_written(inner, "return", signature.return_annotation)
 
 
 def input_annotation(handler: Callable[..., Any]) -> Any:
@@ -84,18 +73,23 @@ def input_annotation(handler: Callable[..., Any]) -> Any:
     Raises:
         ConfigError: The handler cannot be called with exactly one positional argument.
     """
-    outer, inner = _signature(handler, follow_wrapped=False), _signature(handler)
+    outer, inner = read_signature(handler, follow_wrapped=False), read_signature(handler)
     if inner is None:
         return MISSING
     if outer is not None and _input_parameter(outer) is None:
         raise _arity_error(handler, outer)
-    if (parameter := _input_parameter(inner)) is not None:
-        return parameter.annotation
-    # A decorator may supply the other arguments.
-    if all(_forwards(layer) for layer in _layers(handler) if hasattr(layer, "__wrapped__")):
-        raise _arity_error(handler, inner)
-    own = None if outer is None else _input_parameter(outer)
-    return inner.parameters[own.name].annotation if own is not None and own.name in inner.parameters else MISSING
+    if (parameter := _input_parameter(inner)) is None:  # a decorator may supply the other arguments
+        if all(_forwards(layer) for layer in _layers(handler) if hasattr(layer, "__wrapped__")):
+            raise _arity_error(handler, inner)
+        own = None if outer is None else _input_parameter(outer)
+        parameter = own and inner.parameters.get(own.name)
+    return MISSING if parameter is None else as_written(handler, parameter.name, parameter.annotation)
+
+
+def as_written(function: Callable[..., Any], name: str, annotation: Any) -> Any:
+    """Return an annotation from `read_signature`, or its text if it is lazy and cannot be evaluated."""
+    *_, inner = _layers(function)
+    return own_annotations(inner).get(name, annotation) if "ForwardRef(" in repr(annotation) else annotation
 
 
 def _layers(function: Any) -> Iterator[Any]:
@@ -116,9 +110,10 @@ def _layers(function: Any) -> Iterator[Any]:
             return
 
 
-def _signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature | None:
+def read_signature(function: Callable[..., Any], follow_wrapped: bool = True) -> inspect.Signature | None:
+    """Return a signature without failing on lazy annotations, or None if the callable has none."""
     try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped, **_OPTIONS)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, **SIGNATURE_OPTIONS)
     except (TypeError, ValueError):
         return None
 

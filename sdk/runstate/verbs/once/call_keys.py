@@ -10,6 +10,7 @@ from typing import Any
 from runstate._runtime.definitions import define
 from runstate._runtime.fingerprints import Fingerprint, fingerprint
 from runstate._session.session import Space
+from runstate._values.signatures import as_written, read_signature
 from runstate.errors import ConfigError
 from runstate.keys import check_name, work_key
 from runstate.verbs.once import fallback, frameworks
@@ -30,8 +31,8 @@ class KeyMaker:
         if name is None and self._function_name in ("", "<lambda>"):
             raise ConfigError('once: the function has no name to build a key from; pass one, such as name="research"')
         self.name = check_name(name or self._function_name, "once")
-        self._custom = custom
-        self._signature = _signature(function)
+        self._function, self._custom = function, custom
+        self._signature = read_signature(function) if ignore else _signature(function)
         self._parameters = {} if self._signature is None else dict(self._signature.parameters)
         self._definition = None if name else define(function)
         self._is_method = next(iter(self._parameters), "") in ("self", "cls")
@@ -116,7 +117,8 @@ class KeyMaker:
     def _context_parameters(self) -> list[str]:
         """Return the required parameters that are annotated as a framework's context."""
         required = (each for each in self._parameters.values() if each.default is each.empty)
-        return [each.name for each in required if frameworks.names_context(each.annotation)]
+        hints = {each.name: as_written(self._function, each.name, each.annotation) for each in required}
+        return [name for name, hint in hints.items() if frameworks.names_context(hint)]
 
 
 class CallKey:
@@ -168,8 +170,10 @@ class CallKey:
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:
     try:
         return inspect.signature(function)
-    except (TypeError, ValueError):
+    except (TypeError, ValueError):  # also from a lazy annotation such as `int | "Page"`; stored keys depend on that
         return None
+    except Exception:
+        return read_signature(function)
 
 
 def _normalize_arguments(
