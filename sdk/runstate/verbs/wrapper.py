@@ -196,19 +196,19 @@ def _invoke_for_async_object(function: Callable[..., Any], args: Args, kwargs: K
     return function(*args, **kwargs)
 
 
-def _expected_by(caller: FrameType | None, kwargs: Kwargs) -> Returns:
+def _expected_by(caller: FrameType | None) -> Returns:
     if caller is None:
         return Returns.VALUE
     if caller.f_code is _invoke_for_coroutine.__code__:
         return Returns.COROUTINE
     if caller.f_code is _invoke_for_async_object.__code__:
         return Returns.ASYNC_OBJECT
-    return expected_by(caller, keywords=bool(kwargs))
+    return expected_by(caller)
 
 
 def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
-        in_loop, kind = in_a_loop(), _expected_by(sys._getframe().f_back, kwargs)
+        in_loop, kind = in_a_loop(), _expected_by(sys._getframe().f_back)
         if kind is Returns.VALUE:
             kind = calls.predictor.predict(args, kwargs, in_loop)
         elif kind is Returns.COROUTINE and calls.before and calls.predictor.predict(args, kwargs, in_loop) is not kind:

@@ -89,18 +89,52 @@ def test_first_call_waits_without_blocking_the_loop(rs, kind):
 
 
 def test_awaited_call_of_an_opaque_function_does_not_block_the_loop(rs):
-    call = stacked(rs, opaque)
+    call = rs.slots("x", timeout=5)(lambda number, **options: opaque(number))
 
-    async def wait():
-        return await call(1)
+    async def wait(form, *args, **kwargs):
+        match form:
+            case 0:
+                return await call(1)
+            case 1:
+                return await call(*args)
+            case 2:
+                return await call(*args, first=args, second=kwargs)
+            case 3:
+                return await [call][0](1 if args else 0, **(kwargs or {"fast": True}))
 
     async def main():
         async with rs.slots("x"):
-            waiting = asyncio.ensure_future(wait())
+            waiting = asyncio.gather(*(wait(form, 1) for form in range(4)))
             await asyncio.sleep(0)
-        assert await waiting == 2
+        assert await waiting == [2] * 4
 
     asyncio.run(main())
+
+
+def test_plain_function_that_c_code_calls_within_an_awaited_call_returns_its_value(rs):
+    @rs.once
+    def price(item, currency):
+        return f"{item}: 3 {currency}"
+
+    async def save(*rows, table=None):
+        return list(rows)
+
+    in_euros, rank = functools.partial(price, currency="EUR"), rs.limit("x", lambda future: -future.result())
+
+    async def main():
+        assert await save(*map(in_euros, ["tea"])) == ["tea: 3 EUR"]
+        rows = map(in_euros, ["tea"])
+        assert await save(*rows, table="prices") == ["tea: 3 EUR"]
+        done, _ = await asyncio.wait([asyncio.ensure_future(double(number)) for number in (1, 2)])
+        assert await min(done, key=rank) == 4
+
+    asyncio.run(main())
+
+
+def test_callee_that_depends_on_a_condition_is_no_evidence(rs):
+    either = rs.limit("x", lambda chosen: (chosen or double)(1))
+    neither = rs.limit("x", lambda flag: (str if flag else double)(1))
+    assert (either(str), neither(True)) == ("1", "1")
 
 
 @pytest.mark.parametrize("function", [opaque, lambda number: asyncio.ensure_future(double(number))])

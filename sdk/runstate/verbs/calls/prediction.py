@@ -10,25 +10,30 @@ Bytecode that this module does not recognize only means that there is no evidenc
 from __future__ import annotations
 
 import asyncio
+import bisect
 import dis
 import enum
 import functools
 import inspect
 import re
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import suppress
-from types import CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType
+from collections import ChainMap
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from types import BuiltinFunctionType, CodeType, FrameType, FunctionType, MemberDescriptorType, MethodType
 from typing import Any
 
 from runstate._operations.lease_guard import is_async
+from runstate._runtime.definitions import closure
+from runstate._values.annotations import own_annotations
 from runstate.verbs.calls.results import PLAIN_TYPES, has_any, has_only_protocols, is_unfinished
 
 _DEPTH = 8  # functions followed from a wrapper to an `async def`
 _SHAPES = 256  # kinds of arguments remembered for one function
 _CALLS = {"CALL", "CALL_KW", "CALL_METHOD", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX"}
-_NAMES = {"LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW"}
-_ATTRIBUTES = {"LOAD_ATTR", "LOAD_METHOD"}
-_PADDING = {"PUSH_NULL", "PRECALL", "KW_NAMES", "EXTENDED_ARG"}
+_NAMES = {"LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_FAST_CHECK"}
+# What an instruction leaves on top of the stack, in the notation of `_trace`. The default is one unknown value.
+_RESULTS: dict[str, list[str]] = {"PUSH_NULL": [""], "COPY": ["?", "?"], "LOAD_SUPER_ATTR": ["?", "?"]}
+_RESULTS |= {name: [] for name in dis.opmap if re.match("PRECALL|KW_NAMES|EXTENDED_ARG|NOT_TAKEN|POP_JUMP", name)}
+_RESULTS |= {name: ["<tuple>"] for name in ("LOAD_CONST", "BUILD_TUPLE", "LIST_TO_TUPLE", "CALL_INTRINSIC_1")}
 _ANNOTATION = re.compile(r"([\w.]+\.)?(Awaitable|Coroutine)(\[.*\])?")
 
 FORWARDING: set[CodeType] = set()  # the code of SDK wrappers, whose result is of the same kind as that of `__wrapped__`
@@ -94,28 +99,25 @@ def _shape(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
     return *kwargs, *map(summarize, (*args, *kwargs.values()))
 
 
-def expected_by(caller: FrameType, *, keywords: bool) -> Returns:
-    """Return what the caller's next instruction needs. `keywords` is whether the call has keyword arguments."""
+def expected_by(caller: FrameType) -> Returns:
+    """Return what the caller's next instruction needs, unless C code may have called the wrapper for its own use."""
     if not caller.f_code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return Returns.VALUE
-    call, kind = _call_site(caller.f_code, caller.f_lasti)
-    # In `await f(*map(wrapper, items))`, the same instruction also calls the wrapper, always without keywords.
-    return kind if keywords or call != "CALL_FUNCTION_EX" else Returns.VALUE
-
-
-@functools.lru_cache(maxsize=1024)
-def _call_site(code: CodeType, offset: int) -> tuple[str, Returns]:
-    instructions = list(dis.get_instructions(code))
-    index = sum(each.offset <= offset for each in instructions)
-    call, following = instructions[index - 1].opname, instructions[index : index + 2]
-    if call in _CALLS and following:
-        if following[0].opname == "GET_AWAITABLE":
-            return call, Returns.COROUTINE
-        if following[0].opname in ("GET_AITER", "BEFORE_ASYNC_WITH") or (
-            (following[-1].opname, following[-1].argrepr) == ("LOAD_SPECIAL", "__aexit__")
-        ):
-            return call, Returns.ASYNC_OBJECT
-    return call, Returns.VALUE
+    steps, names = _trace(caller.f_code), ChainMap(_locals(caller.f_code), caller.f_globals, caller.f_builtins)
+    index = bisect.bisect(steps, caller.f_lasti, key=lambda step: step[0].offset)
+    (call, stack), following = steps[index - 1], [each for each, _ in steps[index : index + 2]]
+    # In `await min(tasks, key=wrapper)`, a builtin calls the wrapper. A class calls its `__init__` in the same way.
+    if call.opname not in _CALLS or isinstance(_look_up(names, _callee(call, stack)), (type, BuiltinFunctionType)):
+        return Returns.VALUE
+    # In `await f(*map(wrapper, items))`, the instruction that calls `f` also runs the iterator.
+    starred = stack[-1 if call.arg == 0 else -2] if call.opname == "CALL_FUNCTION_EX" else "<tuple>"
+    if starred != "<tuple>" and type(_look_up(names.new_child(caller.f_locals), starred)) not in (tuple, list):
+        return Returns.VALUE
+    if following[0].opname == "GET_AWAITABLE":
+        return Returns.COROUTINE
+    enters = (following[-1].opname, following[-1].argrepr) == ("LOAD_SPECIAL", "__aexit__")
+    is_object = enters or following[0].opname in ("GET_AITER", "BEFORE_ASYNC_WITH")
+    return Returns.ASYNC_OBJECT if is_object else Returns.VALUE
 
 
 def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
@@ -138,73 +140,65 @@ def _returns_coroutine(function: Any, args: Sequence[Any], depth: int) -> bool:
     if not isinstance(function, FunctionType):
         call = type(function).__call__
         return isinstance(call, FunctionType) and _returns_coroutine(call, (function, *args), depth - 1)
-    if _annotated_awaitable(function):
+    # The annotations of a wrapper were copied from another function.
+    annotation = "" if hasattr(function, "__wrapped__") else str(own_annotations(function).get("return"))
+    if "] |" not in annotation and _ANNOTATION.fullmatch(annotation):
         return True
-    callees = _returned_calls(function.__code__)
-    return bool(callees) and all(_returns_coroutine(_look_up(function, args, *each), (), depth - 1) for each in callees)
-
-
-def _annotated_awaitable(function: FunctionType) -> bool:
-    if hasattr(function, "__wrapped__"):  # the annotations were copied from another function
-        return False
-    with suppress(NameError):  # Python 3.14 evaluates annotations here
-        annotation = str(function.__annotations__.get("return"))
-        return "] |" not in annotation and _ANNOTATION.fullmatch(annotation) is not None
-    return False
+    code, callees = function.__code__, _returned_calls(function.__code__)
+    given = dict(zip(code.co_varnames[: code.co_argcount], args, strict=False))
+    names = ChainMap(closure(function), given, _locals(code), function.__globals__)
+    return bool(callees) and all(_returns_coroutine(_look_up(names, each), (), depth - 1) for each in callees)
 
 
 @functools.lru_cache(maxsize=1024)
-def _returned_calls(code: CodeType) -> tuple[tuple[str, ...], ...]:
+def _returned_calls(code: CodeType) -> list[str]:
     """Return the dotted name in each `return a.b.c(...)`, or nothing if the code can return in any other way."""
-    if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR):
-        return ()
-    instructions = list(dis.get_instructions(code))
-    assigned = {each.argval for each in instructions if each.opname in ("STORE_FAST", "STORE_DEREF")}
-    callees = [_callee(instructions[: end + 1]) for end, each in enumerate(instructions) if "RETURN_" in each.opname]
-    return tuple(callees) if all(callee and callee[0] not in assigned for callee in callees) else ()
+    steps = [] if code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR) else _trace(code)
+    stores = [each.argrepr for each, _ in steps if each.opname.startswith(("STORE_FAST", "STORE_DEREF"))]
+    assigned = ", ".join(stores).split(", ")  # one instruction can assign two names
+    results = [stack[-1] if each.opname == "RETURN_VALUE" else "?" for each, stack in steps if "RETURN_" in each.opname]
+    callees = [each[:-2] for each in results if each.endswith("()") and each[:-2].partition(".")[0] not in assigned]
+    return callees if len(callees) == len(results) else []
 
 
-def _callee(instructions: list[dis.Instruction]) -> tuple[str, ...]:
-    """Return the dotted name whose call the last instruction returns, or nothing."""
-    *before, last = instructions
-    if last.opname != "RETURN_VALUE" or last.is_jump_target or not before or before[-1].opname not in _CALLS:
-        return ()
-    # Walk back to the start of the expression, noting how far the stack is above its start after each instruction.
-    steps: list[tuple[dis.Instruction, int]] = []
-    height = 1
-    for each in reversed(before):
-        if each.opname not in _PADDING:
-            steps.insert(0, (each, height))
-        height -= dis.stack_effect(each.opcode, each.arg)
-        if height == 0:
-            break
-        if each.is_jump_target:
-            return ()
-    if height != 0 or steps[0][0].opname not in _NAMES:
-        return ()
-    length = next(index for index, (each, _) in enumerate(steps) if index and each.opname not in _ATTRIBUTES)
-    # The name is the callee only if everything up to the call works above it on the stack.
-    base = steps[length - 1][1] + _null_follows(before, steps[length - 1][0])
-    if any(above <= base for _, above in steps[length:-1]):
-        return ()
-    return tuple(each.argval for each, _ in steps[:length])
+@functools.lru_cache(maxsize=256)
+def _trace(code: CodeType) -> list[tuple[dis.Instruction, list[str]]]:
+    """Return each instruction with the stack before it. A value is like "a.b" or "a.b()", "?" if unknown, or empty."""
+    steps, stack, branches = [], ["?"], dict[int, list[str]]()
+    for each in dis.get_instructions(code):
+        steps.append((each, stack := branches.get(each.offset, stack)))
+        effect, top = dis.stack_effect(each.opcode, each.arg, jump=False), _RESULTS.get(each.opname, ["?"])
+        if each.opcode in (*dis.hasjrel, *dis.hasjabs):
+            branches[each.argval] = _after(stack, dis.stack_effect(each.opcode, each.arg, jump=True), top)
+        elif each.opname in _NAMES:
+            top = [""] * (effect - 1) + [each.argval]
+        elif each.opname.count("LOAD_FAST") == 2:
+            top = list(each.argval)
+        elif each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            top = [""] * effect + [f"{stack[-1]}.{each.argval}"]
+        elif each.opname in _CALLS:
+            top = [f"{_callee(each, stack)}()"]
+        stack = _after(stack, effect, top)
+    return steps
 
 
-def _null_follows(instructions: list[dis.Instruction], load: dis.Instruction) -> bool:
-    """Return whether the callee's second stack slot is filled after it is loaded, as from Python 3.13 on."""
-    return instructions[instructions.index(load) + 1].opname == "PUSH_NULL"
+def _after(stack: list[str], effect: int, top: list[str]) -> list[str]:
+    return (stack + ["?"] * effect)[: max(len(stack) + effect - len(top), 1)] + top
 
 
-def _look_up(function: FunctionType, args: Sequence[Any], name: str, *attributes: str) -> Any:
-    """Evaluate a dotted name as the function would. Return None if that would run a property or fail."""
-    code = function.__code__
+def _callee(call: dis.Instruction, stack: list[str]) -> str:
+    return next(filter(None, stack[dis.stack_effect(call.opcode, call.arg) - 1 :]), "?")
+
+
+def _locals(code: CodeType) -> dict[str, Any]:
+    return dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars))
+
+
+def _look_up(names: Mapping[str, Any], dotted: str) -> Any:
+    """Evaluate a dotted name. Return None if that would run a property or fail."""
+    name, *attributes = dotted.split(".")
     try:
-        if name in code.co_freevars:
-            value = (function.__closure__ or ())[code.co_freevars.index(name)].cell_contents
-        elif name in (*code.co_varnames, *code.co_cellvars):
-            value = args[code.co_varnames[: code.co_argcount].index(name)]
-        else:
-            value = function.__globals__[name]
+        value = names[name]
         for attribute in attributes:
             found = inspect.getattr_static(value, attribute)
             harmless = (FunctionType, staticmethod, classmethod, functools.cached_property, MemberDescriptorType)
