@@ -18,6 +18,7 @@ import asyncio
 import atexit
 import logging
 import os
+from _queue import SimpleQueue  # gevent replaces `queue.SimpleQueue`
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import copy_context
@@ -26,7 +27,6 @@ from typing import Any, Generic, TypeVar
 
 from runstate import _native
 from runstate._runtime import holds
-from runstate._runtime.threads import run_in_thread
 from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
@@ -41,11 +41,32 @@ CANCEL_SECONDS = 1.0  # how long Ctrl-C waits for a cancelled call to end
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
+    """Resolves each host name in a new thread, because Python closes all thread pools when the main thread ends."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._spare: SimpleQueue[Callable[[], None]] = SimpleQueue()  # Python 3.12 also refuses new threads then
+        _native.start_thread(self._serve_spare, "runstate-dns")
+
+    def _serve_spare(self) -> None:
+        while True:
+            self._spare.get()()
+
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Resolve host names without the default thread pool under gevent, which cannot join it at exit."""
-        if executor is None and _native.uses_gevent():
-            return self.create_task(run_in_thread(lambda: func(*args)))
-        return super().run_in_executor(executor, func, *args)
+        outcome = self.create_future()
+
+        def run() -> None:
+            try:
+                settle = partial(outcome.set_result, func(*args))
+            except Exception as error:
+                settle = partial(outcome.set_exception, error)
+            call_in(self, lambda: outcome.done() or settle())
+
+        try:
+            _native.start_thread(run, "runstate-dns")
+        except RuntimeError:
+            self._spare.put(run)
+        return outcome
 
 
 class PrivateLoop:
@@ -286,6 +307,13 @@ def _detach_or_close(call: Call[Any], shield: bool) -> None:
         call.close()
 
 
+def running_loop() -> asyncio.AbstractEventLoop:
+    """Return the running loop. Raises RuntimeError, with a remedy, under another async library."""
+    with suppress(RuntimeError):
+        return asyncio.get_running_loop()
+    raise RuntimeError("no running event loop of asyncio; trio is not supported, so use asyncio or the blocking API")
+
+
 async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = None, *, shield: bool = False) -> T:
     """Run a coroutine on the private loop, and await its result from another event loop.
 
@@ -295,7 +323,7 @@ async def run_async(call: Call[T], undelivered: Callable[[T], None] | None = Non
         shield: Keep the call running if the caller is cancelled.
     """
     try:
-        loop = asyncio.get_running_loop()
+        loop = running_loop()
     except RuntimeError:
         _detach_or_close(call, shield)
         raise

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -15,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -269,7 +271,7 @@ def test_shielded_call_runs_even_if_the_caller_cannot_wait() -> None:
     async def in_its_own_thread() -> None:
         run_sync(tell("own thread"), shield=True)
 
-    with pytest.raises(RuntimeError, match="no running event loop"):
+    with pytest.raises(RuntimeError, match="trio is not supported"):
         run_async(tell("no loop"), shield=True).send(None)
     with pytest.raises(RuntimeError, match="wait for itself"):
         run_sync(in_its_own_thread())
@@ -368,6 +370,44 @@ def test_exit_waits_for_background_tasks_and_cancels_other_calls() -> None:
         check=False,
     )
     assert (done.returncode, done.stdout.split(), done.stderr) == (0, ["told", "cancelled"], "")
+
+
+AFTER_MAIN = """
+import asyncio, atexit, threading
+from runstate._runtime.loop import run_sync
+
+async def resolve():
+    print(bool(await asyncio.get_running_loop().getaddrinfo("localhost", 80)), flush=True)
+
+run_sync(asyncio.sleep(0))
+atexit.register(lambda: run_sync(resolve()))
+threading.Thread(target=lambda: (threading.main_thread().join(), run_sync(resolve()))).start()
+"""
+
+
+def test_host_names_resolve_after_the_main_thread_has_ended() -> None:
+    command = [sys.executable, "-W", "error", "-c", AFTER_MAIN]
+    done = subprocess.run(command, env=environ(), capture_output=True, text=True, timeout=30, check=False)
+    assert (done.stdout.split(), done.stderr) == (["True", "True"], "")
+
+
+@pytest.mark.parametrize("threads", ["allowed", "refused"])
+def test_slow_lookup_does_not_block_the_loop(monkeypatch: pytest.MonkeyPatch, threads: str) -> None:
+    answer = threading.Event()
+
+    def look_up(*_: object) -> None:
+        raise socket.gaierror("unknown name" if answer.wait(10) else "the loop was blocked")
+
+    async def resolve() -> None:
+        private_loop().loop.call_later(0.01, answer.set)
+        await private_loop().loop.getaddrinfo("localhost", 80)
+
+    private_loop()
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    if threads == "refused":  # as during the shutdown of Python 3.12
+        monkeypatch.setattr(threading.Thread, "start", mock.Mock(side_effect=RuntimeError))
+    with pytest.raises(socket.gaierror, match="unknown name"):
+        run_sync(resolve())
 
 
 def test_call_cancelled_by_loop_shutdown_has_an_unknown_outcome() -> None:
