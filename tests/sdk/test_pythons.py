@@ -1,31 +1,41 @@
-"""Run the SDK on every installed Python version from 3.10 on, with warnings as errors."""
+"""Run the SDK on the oldest and the newest supported Python, against a server on this interpreter."""
 
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import Space
-from tests.sdk.support.pythons import RELEASES, SDK, environment, found
+from chaos.harness.builds import ROOT, tree_environ
+from runstate.testing import Server
+from tests.sdk.support.pythons import RELEASES, environment, found
 
 LIFE = Path(__file__).with_name("programs") / "life.py"
+# These cover code that reads bytecode, annotations or asyncio's internals, which a new Python can disable silently.
+VERSION_DEPENDENT = [
+    "runtime/test_awaiters.py",
+    "runtime/test_loop.py::test_host_names_resolve_after_the_main_thread_has_ended",
+    "values/test_lazy_annotations.py",
+    "values/test_signatures.py",
+    "verbs/test_async_methods.py",
+    "verbs/test_deadlocks.py",
+]
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
-def test_sdk_runs_on_each_python_version(cluster_space: Space, release: str) -> None:
-    interpreter = found(release)
+@pytest.fixture(scope="module", params=RELEASES)
+def python(request: pytest.FixtureRequest) -> Path:
+    interpreter = found(request.param)
     if interpreter is None:
-        pytest.skip(f"there is no Python {release} on this machine")
-    run_program(environment(interpreter, release), cluster_space)
+        pytest.skip(f"there is no Python {request.param} on this machine")
+    return environment(interpreter, request.param)
 
 
-def run_program(python: Path, space: Space) -> None:
+def test_sdk_runs_without_warnings(python: Path, memory_server: Server) -> None:
     done = subprocess.run(
         [python, "-W", "error", "-X", "dev", LIFE],
-        env={"PYTHONPATH": str(SDK), **space.environ()},
+        env=memory_server.environ(),
         capture_output=True,
         text=True,
         timeout=120,
@@ -34,3 +44,22 @@ def run_program(python: Path, space: Space) -> None:
     # In this mode asyncio also logs slow callbacks, and on a busy machine any callback can be slow.
     said = [line for line in done.stderr.splitlines() if not line.startswith("Executing <")]
     assert (done.returncode, done.stdout, said) == (0, "well\n", [])
+
+
+def test_version_dependent_tests_pass(python: Path, tmp_path: Path) -> None:
+    options = [
+        "-q",
+        "--confcutdir=.",
+        f"--basetemp={tmp_path}",
+        "-pno:cacheprovider",
+        "-ptests.sdk.support.other_python",
+    ]
+    done = subprocess.run(
+        [python, "-m", "pytest", *options, *VERSION_DEPENDENT],
+        cwd=ROOT / "tests" / "sdk",
+        env=tree_environ() | {"SERVER_PYTHON": sys.executable},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.sdk.support.pythons import SDK
+from tests.sdk.support.pythons import RELEASES, SDK
 
 pytestmark = pytest.mark.slow
 
 TYPED = Path(__file__).with_name("programs") / "typed.py"
 
 
-@pytest.mark.parametrize("release", ["3.10", "3.13"])
+@pytest.mark.parametrize("release", RELEASES)
 def test_sdk_passes_strict_type_checking(tmp_path: Path, release: str) -> None:
     command = [
         sys.executable,

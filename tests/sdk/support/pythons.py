@@ -1,4 +1,7 @@
-"""Find the installed Python versions that the SDK supports, and build an environment for each."""
+"""Find the oldest and the newest Python that the SDK supports, and build an environment for each.
+
+Run as a module, it prints the versions that are missing.
+"""
 
 import fcntl
 import hashlib
@@ -9,16 +12,18 @@ import sys
 import tomllib
 from pathlib import Path
 
-RELEASES = ("3.10", "3.11", "3.12", "3.13", "3.14")
+RELEASES = ("3.10", "3.14")
 SDK = Path(__file__).resolve().parents[3] / "sdk"
+TEST_PACKAGES = ["gevent", "msgspec", "psutil", "pydantic", "pytest", "pytest-timeout"]
 
 
 def found(release: str) -> Path | None:
-    """Find this version's interpreter on PATH or in pyenv. Return None if there is no working one."""
+    """Return a working interpreter of this version from pyenv, `build/pythons` or PATH, or None."""
     if release == f"{sys.version_info.major}.{sys.version_info.minor}":
         return Path(sys.executable)
     versions = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv") / "versions"
     candidates = [*sorted(versions.glob(f"{release}.*/bin/python"), reverse=True)]
+    candidates += SDK.parent.glob(f"build/pythons/{release}/bin/python")
     candidates += [Path(path) for path in [shutil.which(f"python{release}")] if path]
     for candidate in candidates:
         done = subprocess.run([candidate, "-c", "import ssl, venv, ensurepip"], capture_output=True, check=False)
@@ -28,11 +33,11 @@ def found(release: str) -> Path | None:
 
 
 def environment(interpreter: Path, release: str) -> Path:
-    """Return an interpreter of this version with the SDK's dependencies. The SDK is imported from source."""
+    """Return an interpreter of this version that has the tests' packages, and imports the SDK from source."""
     root = Path(sys.prefix) / "other-pythons"
     root.mkdir(exist_ok=True)
-    needed = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["dependencies"]
-    fingerprint = hashlib.sha256(repr(needed).encode()).hexdigest()[:12]
+    needed = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["dependencies"] + TEST_PACKAGES
+    fingerprint = hashlib.sha256(repr([needed, SDK]).encode()).hexdigest()[:12]
     target = root / f"{release}-{fingerprint}"
     with (root / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -40,6 +45,7 @@ def environment(interpreter: Path, release: str) -> Path:
             shutil.rmtree(target, ignore_errors=True)
             _run(interpreter, "-m", "venv", "--without-pip", target)
             _run(sys.executable, "-m", "pip", "--python", target, "install", "--quiet", "--no-compile", *needed)
+            (target / f"lib/python{release}/site-packages/sdk.pth").write_text(str(SDK))
             (target / "done").touch()
     return target / "bin" / "python"
 
@@ -48,3 +54,7 @@ def _run(*command: object) -> None:
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "RUNSTATE"))}
     done = subprocess.run([str(word) for word in command], env=environ, capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+
+
+if __name__ == "__main__":
+    print(*(release for release in RELEASES if found(release) is None))

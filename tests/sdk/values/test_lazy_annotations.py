@@ -47,7 +47,7 @@ def test_names_that_are_imported_for_type_checking_do_not_hide_the_others():
 
 
 def test_classes_can_be_defined_after_the_function():
-    def work(kind: Literal[Later.KIND]) -> Annotated[Later, lambda: None]: ...
+    def work(kind: Literal[Later.KIND]) -> Annotated[Later, lambda: None]: ...  # noqa: F821
 
     inputs, results = input_codec(work), result_codec(work)
 

@@ -13,7 +13,6 @@ import pytest
 
 from runstate import ConfigError
 from runstate._values.codec import input_codec, result_codec
-from tests.sdk.support import pythons
 
 DAY = date(2026, 3, 1)
 
@@ -133,10 +132,5 @@ assert not {"pydantic", "fsspec"} & set(sys.modules)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", pythons.RELEASES)
-def test_every_python_restores_values_without_importing_pydantic(release):
-    interpreter = pythons.found(release)
-    if interpreter is None:
-        pytest.skip(f"Python {release} is not installed")
-    python = interpreter if str(interpreter) == sys.executable else pythons.environment(interpreter, release)
-    subprocess.run([python, "-W", "error", "-c", PROGRAM], env={"PYTHONPATH": str(pythons.SDK)}, check=True)
+def test_values_are_restored_without_importing_pydantic():
+    subprocess.run([sys.executable, "-W", "error", "-c", PROGRAM], check=True)
