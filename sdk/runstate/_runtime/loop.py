@@ -82,7 +82,7 @@ class PrivateLoop:
         self._daemons: set[asyncio.Task[Any]] = set()
         self._pauses: set[asyncio.Future[None]] = set()
         self._failure: Exception | None = None
-        self._on_stopped: Callable[[], None] = lambda: None
+        self._stopped = _native.Latch()
         started = _native.Latch()  # blocks other greenlets too, so that none starts a second loop
         _native.start_thread(lambda: self._run(started), "runstate")
         started.wait()
@@ -103,7 +103,7 @@ class PrivateLoop:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
         self.loop.close()
-        self._on_stopped()
+        self._stopped.open()
 
     def post(self, callback: Callable[[], object]) -> None:
         """Run a callback on this loop before any later `run_async` or `run_sync`, unless it is closed. Thread-safe."""
@@ -147,10 +147,8 @@ class PrivateLoop:
 
     def close(self) -> None:
         """Drain the background tasks, cancel all other tasks and stop the thread."""
-        stopped = _native.Latch()
-        self._on_stopped = stopped.open
         call_in(self.loop, self.loop.create_task, self._shut_down())
-        stopped.wait(EXIT_SECONDS + 1.0)
+        self._stopped.wait(EXIT_SECONDS + 1.0)
 
     async def _shut_down(self) -> None:
         await self.drain(EXIT_SECONDS)

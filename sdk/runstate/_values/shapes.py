@@ -82,7 +82,7 @@ class Shape:
 
     def converts(self) -> bool:
         """Return whether this shape itself, apart from its children, changes the data."""
-        return False
+        return isinstance(self, (Scalar, Choice, Row, Dataclass, Model))
 
     def children(self) -> Iterable[Shape]:
         return ()
@@ -140,9 +140,6 @@ class Primitive(Shape):
 class Scalar(Shape):
     kind: Any = field()
 
-    def converts(self) -> bool:
-        return True
-
     def load(self, data: Any, path: str, loader: Loader) -> Any:
         return parse_scalar(self.kind, data)
 
@@ -152,9 +149,6 @@ class Choice(Shape):
     """An enum."""
 
     kind: Any = field()
-
-    def converts(self) -> bool:
-        return True
 
     def load(self, data: Any, path: str, loader: Loader) -> Any:
         try:
@@ -212,9 +206,6 @@ class Row(Shape):
 
     kind: Any = field()
     items: list[Shape] = field(default_factory=list)
-
-    def converts(self) -> bool:
-        return True
 
     def children(self) -> Iterable[Shape]:
         return self.items
@@ -303,9 +294,6 @@ class Dataclass(Fields):
 
     assigned: frozenset[str] = frozenset()
 
-    def converts(self) -> bool:
-        return True
-
     def load(self, data: Any, path: str, loader: Loader) -> Any:
         if missing := self.required - _expect(data, (dict,), path).keys():
             raise Mismatch(f"{path}: {self.name} requires the field {', '.join(sorted(missing))}")
@@ -323,9 +311,6 @@ class Dataclass(Fields):
 @dataclass(eq=False)
 class Model(Fields):
     """A pydantic model. pydantic restores it, so the shapes of its fields serve only to check a round trip."""
-
-    def converts(self) -> bool:
-        return True
 
     def load(self, data: Any, path: str, loader: Loader) -> Any:
         return load_model(self.kind, data)
