@@ -19,7 +19,7 @@ from runstate._operations.consuming import django
 from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage, Source, State, withdraw_all
 from runstate._operations.consuming.intake import INTAKE, Intake
 from runstate._operations.consuming.refusals import Backoff, is_temporary
-from runstate._runtime.loop import private_loop, run_async
+from runstate._runtime.loop import private_loop, run_async, running_loop
 from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
 from runstate.errors import RunstateError, StoppedError
@@ -73,7 +73,7 @@ class Consumer:
         seconds = math.inf
         if shutdown_timeout is not None and shutdown_timeout != math.inf:
             seconds = parse_duration(shutdown_timeout, "shutdown_timeout")
-        loop, self._stop_event, why = asyncio.get_running_loop(), stop_event, "the worker was interrupted"
+        loop, self._stop_event, why = running_loop(), stop_event, "the worker was interrupted"
         taking = loop.create_task(self._take())
         self._stop.add_callback(lambda: call_in(loop, taking.cancel))
         try:

@@ -38,7 +38,7 @@ async def await_handler(work: Awaitable[Any]) -> Any:
         if isinstance(error, asyncio.CancelledError):
             await asyncio.sleep(0)  # a closing loop cancels all tasks at once, so let the consumer notice
             received = HANDLING.get()
-            if received is None or received.state is State.INTERRUPTED or received.lease.is_lost:
+            if received is None or received.state >= State.INTERRUPTED or received.lease.is_lost:
                 raise
         _raise_failure(error, process)
 

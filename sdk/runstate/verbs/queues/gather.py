@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Literal, Union
 
-from runstate._runtime.loop import run_async
+from runstate._runtime.loop import run_async, running_loop
 from runstate._runtime.reporting import report
 from runstate._values import payloads
 from runstate.errors import ConfigError, TaskFailedError, TimeoutError
@@ -75,7 +75,7 @@ class GatherCall:
     async def results_within(self, timeout: Duration | None) -> list[Any]:
         """Return the value of `Queue.gather`."""
         seconds = parse_timeout(timeout)
-        until = asyncio.get_running_loop().time() + seconds
+        until = running_loop().time() + seconds
         try:
             await asyncio.wait_for(self._collect(until), None if math.isinf(seconds) else seconds)
         except asyncio.TimeoutError as error:

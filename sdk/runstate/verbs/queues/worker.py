@@ -8,6 +8,7 @@ from typing import Any
 
 from runstate._operations.consuming.consumer import Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
+from runstate._runtime.loop import running_loop
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.units import Duration
@@ -26,9 +27,9 @@ async def serve(
     The first cancellation acts like `stop`. Cancellation after that returns the running jobs immediately. An error that
     keeps one queue from being served stops all of them and is raised.
     """
-    served: set[str] = set()
+    loop, served = running_loop(), set[str]()
     consumers = [_QueueConsumer(queue, concurrency, stop, served) for queue in queues]
-    serving = [asyncio.ensure_future(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
+    serving = [loop.create_task(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
         stop.set(StoppedError("another queue cannot be served"))
