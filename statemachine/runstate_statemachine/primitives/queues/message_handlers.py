@@ -139,8 +139,11 @@ def message_view(view: View, message: Message) -> MessageView:
 ERROR_LENGTH_MAX = 4_096  # characters; longer errors are truncated
 TRACEBACK_BYTES_MAX = 8_192  # a longer traceback loses its start, because the end names the error
 
-# Explains the reasons for which the cluster cancels work.
-RUN_END_TEXTS = {runs.ENDED_REASON: "its run has ended", GROUP_FINALIZED: "its group was finalized"}
+# Explains the reasons for which the cluster cancels work. Released TypeScript SDKs look for "run has ended".
+RUN_END_TEXTS = {
+    runs.ENDED_REASON: "its run has ended",
+    GROUP_FINALIZED: "its group was finalized and its run has ended",
+}
 
 # Events that releasing a delivery's resources can emit.
 RELEASE_EVENTS = ("grant.released", "grant.lapsed", "permit.waiter-signaled")
