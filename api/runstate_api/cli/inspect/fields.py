@@ -44,9 +44,9 @@ permissions place plan pool pools position previous_end previous_holder previous
 probed provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once
 released remaining renew_once replaces requirements reservations reserve reserved reset_every resets result_days
 retention_days retried_as retry retry_of revoked scale seconds session settings settle_by settle_hold settle_reservation
-since skipped slot soft_limit spaces spent spread status steps stored_state suspected suspended target task task_key
-task_state tasks terms threshold through time_zone type uncharged undelivered unheard units units_limit units_total used
-verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
+since skipped slot soft_limit spaces spent spread status steps stored_state suspect suspected suspended target task
+task_key task_state tasks terms threshold through time_zone type uncharged undelivered unheard units units_limit
+units_total used verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
 """
 
 _KINDS = {
