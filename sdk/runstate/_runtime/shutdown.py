@@ -85,7 +85,8 @@ if hasattr(os, "register_at_fork"):
 
 def raised_by_signal(error: BaseException) -> bool:
     """Return whether the exception comes from the handler of SIGTERM or Ctrl-C, not from the code it interrupted."""
-    terminate, interrupt = (getattr(signals.getsignal(number), "__code__", None) for number in STOP_SIGNALS)
+    functions = (getattr(handler, "func", handler) for handler in map(signals.getsignal, STOP_SIGNALS))  # of a partial
+    terminate, interrupt = (getattr(function, "__code__", None) for function in functions)
     if isinstance(error, KeyboardInterrupt) and interrupt is None:  # Python's own handler leaves no frame
         return threading.current_thread() is threading.main_thread()
     return any(frame.f_code in (terminate, interrupt) for frame, _ in traceback.walk_tb(error.__traceback__))

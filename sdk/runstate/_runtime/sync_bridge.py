@@ -80,7 +80,7 @@ def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
             while not task.done():
                 try:
                     loop.run_until_complete(task)
-                except SystemExit as error:  # asyncio also raises it out of the loop if it ends another task
+                except (SystemExit, KeyboardInterrupt) as error:  # these leave the loop from any of its tasks
                     if raised_by_signal(error):
                         raise
             return task.result()

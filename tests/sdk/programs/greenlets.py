@@ -18,6 +18,8 @@ if WHEN != "first":
 monkey.patch_all()
 
 import asyncio  # noqa: E402
+import contextlib  # noqa: E402
+import io  # noqa: E402
 import os  # noqa: E402
 import signal  # noqa: E402
 import threading  # noqa: E402
@@ -141,8 +143,10 @@ def sigterm():
         return number
 
     job = stop.send(7)
-    rs.serve()
+    with contextlib.redirect_stderr(io.StringIO()) as log:
+        rs.serve()
     assert job.result() == 7
+    assert "it received SIGTERM" in log.getvalue()
 
 
 def fork():

@@ -30,6 +30,7 @@ CANCEL_GRACE_SECONDS = 5.0  # for a cancelled handler to clean up
 CHARGE_WAIT_SECONDS = 1.0  # how long a shutdown waits for the budget charges of unfinished work
 STARVED_SECONDS = 10.0  # how long a shutdown lets other workers start the tasks that a handler waits for
 
+CANCELLED = StoppedError("its task was cancelled")
 _RUN_ENDED = StoppedError("its run has ended")
 
 logger = logging.getLogger("runstate")
@@ -149,7 +150,10 @@ class Consumer:
         reason, count = self._stop.reason, sum(not received.lease.ended for received in self._working.values())
         text = f"worker of queue {self._name!r} is stopping because {reason or 'the program asked it to'}"
         text += f"; waiting for {count} running job{'s' * (count > 1)}" if count else ""
-        (logger.info if reason is None or (reason is _RUN_ENDED and self.expects_end()) else report)(text)
+        expected = (
+            reason is None or (reason is CANCELLED and not count) or (reason is _RUN_ENDED and self.expects_end())
+        )
+        (logger.info if expected else report)(text)
 
     async def _drain(self, seconds: float) -> None:
         """Wait for the running handlers. Cancel those that keep waiting for tasks which this worker no longer takes."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from runstate._operations.consuming.consumer import Consumer
+from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._runtime.loop import running_loop
 from runstate.errors import RunstateError, StoppedError
@@ -36,7 +36,7 @@ async def serve(
         await asyncio.wait(serving)
     except asyncio.CancelledError:
         if not stop.is_set():
-            stop.set()
+            stop.set(CANCELLED)
             await asyncio.wait(serving)
         raise
     finally:

@@ -77,11 +77,25 @@ def test_whatever_a_handler_raises_is_a_failed_attempt_with_backoff(client, name
     assert (error.attempts, next(events).data["delayMs"]) == (2, 20)
 
 
-def test_sys_exit_in_a_task_of_a_handler_fails_only_the_attempt(client, name):
+@pytest.mark.parametrize("error", [SystemExit(3), KeyboardInterrupt()])
+def test_exit_in_a_task_of_a_handler_fails_only_the_attempt(client, name, error):
     async def handler(input):
-        await asyncio.gather(as_kind("async", sys.exit)(input))
+        await asyncio.gather(as_kind("async", raising(error))(input))
 
-    assert "SystemExit(3)" in str(serve_until_failed(client, client.queue(name, handler, attempts=1).send(3)))
+    assert repr(error) in str(serve_until_failed(client, client.queue(name, handler, attempts=1).send(3)))
+
+
+def test_aserve_tells_ctrl_c_from_a_keyboard_interrupt_of_its_handler(client, name, caplog):
+    async def handler(_):
+        signal.raise_signal(signal.SIGINT)
+        await asyncio.sleep(0.05)
+        raise KeyboardInterrupt
+
+    job = client.queue(name, handler, attempts=1).send(1)
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(client.aserve())
+    assert status(client, job) == ("FAILED", 1)
+    assert "is stopping because its task was cancelled; waiting for 1 running job" in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["sync", "async", "awaitable"])
