@@ -25,9 +25,17 @@ async def work(worker: Worker) -> None:
     group = await worker.run.groups.create(
         mailbox=NAME, condition="N_ACCEPTED", threshold=ENOUGH, expected_members=MEMBERS
     )
-    keys = [worker.unique() for _ in range(MEMBERS)]
-    for member in await asyncio.gather(*(group.submit({"group": group.id}, key=key) for key in keys)):
-        worker.record("groups.member", group=group.id, task=member.id)
+
+    async def add_member() -> None:
+        try:
+            member = await group.submit({"group": group.id}, key=worker.unique())
+        except ConflictError:  # a fault can delay the request until other workers have finished enough tasks
+            if (await group.status())["state"] != "FINALIZED":
+                raise
+        else:
+            worker.record("groups.member", group=group.id, task=member.id)
+
+    await asyncio.gather(*(add_member() for _ in range(MEMBERS)))
     for _ in range(ENOUGH):
         await _work_on_next_task(worker)
     while (await group.status())["state"] != "FINALIZED":
