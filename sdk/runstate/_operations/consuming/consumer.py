@@ -169,7 +169,7 @@ class Consumer:
 
     def _interrupt(self, deliveries: Iterable[LeasedMessage], why: str) -> None:
         for received in deliveries:
-            if received.advance(State.INTERRUPTED) < State.FINISHING:
+            if received.advance(State.INTERRUPTED) < State.FINISHING and not received.is_reporting:
                 report(f"returning {received.lease.label} to queue {self._name!r}, because {why}")
 
     async def _return_unfinished(self, taking: asyncio.Task[None], why: str) -> None:

@@ -95,6 +95,11 @@ class LeasedMessage:
             before, self.state = self.state, max(self.state, state)
         return before
 
+    @property
+    def is_reporting(self) -> bool:
+        """Whether an outcome is on its way to the cluster."""
+        return self._finishing.locked()
+
     def start(self, send_completion: SendCompletion | None = None) -> None:
         """Start automatic renewal as the work begins, unless the lease is lost. Only the first call has an effect."""
         if not self.lease.is_lost and self.advance(State.RUNNING) is State.RECEIVED:

@@ -13,6 +13,7 @@ import pytest
 
 import runstate
 from runstate import ConfigError, TaskFailedError
+from runstate._operations.consuming.deliveries import LeasedMessage
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
@@ -164,6 +165,23 @@ def test_shutdown_timeout_returns_a_job_without_using_an_attempt(client, name, i
     assert status(client, job) == ("PENDING", 0)
     assert "its worker stopped" in str(signals[0].reason)
     assert "because shutdown_timeout=50ms has passed" in caplog.text
+
+
+def test_job_whose_result_is_in_flight_is_not_logged_as_returned(client, name, caplog, monkeypatch):
+    stop, send = threading.Event(), LeasedMessage._send
+
+    async def send_slowly(*arguments):
+        stop.set()
+        await asyncio.sleep(0.3)
+        return await send(*arguments)
+
+    monkeypatch.setattr(LeasedMessage, "_send", send_slowly)
+    client.mailboxes.ensure(name)
+    box = client.scopes.create().mailbox(name)
+    ticket = box.submit(1, key="k")
+    box.consume(lambda _, delivery: delivery.complete(), stop_event=stop, shutdown_timeout="1ms")
+    assert ticket.result()["state"] == "SUCCEEDED"
+    assert "returning" not in caplog.text
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # Python 3.12 warns about forking with threads
