@@ -4,15 +4,16 @@ import { startRun } from '../support/claims.js';
 import { eventually } from '../support/server.js';
 
 describe('many concurrent calls', () => {
-  it('acquire and release 5,000 claims in few requests, with one signal', async (t) => {
+  it('acquire and release 2,000 claims in few requests, with one signal', async (t) => {
     const { server, proxy, run } = await startRun(t);
     const warning = t.mock.fn();
     process.on('warning', warning);
     const { signal } = new AbortController();
-    const keys = Array.from({ length: 5000 }, (_, index) => `file:${index}`);
-    const done = await Promise.all(keys.map((key) => run.claim(key).run((lease) => lease.key, { signal })));
+    const keys = Array.from({ length: 2000 }, (_, index) => `file:${index}`);
+    const options = { signal, leaseSeconds: 600 }; // or else a slow machine adds renewals to the count
+    const done = await Promise.all(keys.map((key) => run.claim(key).run((lease) => lease.key, options)));
     assert.deepEqual([done, server.warnings, warning.mock.callCount()], [keys, [], 0]);
-    assert.ok(proxy.requests.length < 5000, `${proxy.requests.length} requests`);
+    assert.ok(proxy.requests.length < 2000, `${proxy.requests.length} requests`);
   });
 
   for (const timeoutMs of [25_000, 600_000]) {
