@@ -71,7 +71,7 @@ def restart_each_after_its_crash(cluster: Cluster) -> None:
 def test_follower_killed_during_install_catches_up(cluster: Cluster, space: Space, tmp_path: Path) -> None:
     with Load(space, tmp_path / "load") as load:
         late = cluster.followers()[0]
-        for steps in STEPS_BY_OUTAGE:
+        for installs, steps in enumerate(STEPS_BY_OUTAGE, 1):
             late.program.kill()
             cluster.wait_for_compaction()
             for point in steps:
@@ -80,11 +80,17 @@ def test_follower_killed_during_install_catches_up(cluster: Cluster, space: Spac
                 die(late)
             cluster.configure(late)
             cluster.restart([late])
+            # An install counts only after the node has applied a later entry, so the next kill must wait for that.
+            eventually(
+                lambda installs=installs: count_snapshot_installs(cluster) >= installs,
+                within_seconds=30,
+                what=f"an entry on {late.id} after its install",
+            )
         load.wait_for_more(60)
         requests = load.finish()
     check_final_state(cluster, space, load.scope_id, requests)
     check_images(cluster)
-    assert count_snapshot_installs(cluster)  # two installs with no entry between them count as one
+    assert count_snapshot_installs(cluster) >= len(STEPS_BY_OUTAGE)
 
 
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
