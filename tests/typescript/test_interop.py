@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import time
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -141,7 +142,8 @@ def test_attempts_that_never_started_count_in_neither_language(rs, node):
 @pytest.mark.parametrize(("server", "spent"), [(1, "0.02"), (2, "0.0008")], indirect=["server"])  # level 1 rounds up
 @both_orders
 @pytest.mark.slow
-def test_both_languages_declare_and_serve_a_queue_with_requirements(rs, node, first, spent):
+def test_both_languages_declare_and_serve_a_queue_with_requirements(server, rs, node, first, spent):
+    server.advance(3600 - time.time() % 3600)  # so that both jobs fall in one window of the limit
     resources = {
         "limits": {"search": {"max": 60, "per": "hour"}},
         "slots": {"browser": {"max": 2}},
