@@ -1,22 +1,31 @@
-"""After tuning, the garbage collector runs only on the young generations."""
+"""After tuning, the garbage collector runs only on the youngest generation, by count and by time."""
 
 import subprocess
 import sys
 
+PROGRAM = """
+import asyncio, gc, weakref
+from runstate_cluster.runtime import gc_tuning
 
-def test_only_young_generations_are_collected() -> None:
-    program = """
-import gc
-from runstate_cluster.runtime.gc_tuning import tune_gc
-kept = [[number] for number in range(100_000)]
-tune_gc()
-assert gc.get_freeze_count() > 100_000
-before = [generation["collections"] for generation in gc.get_stats()]
-for _ in range(2_000_000):
-    cycle = []
-    cycle.append(cycle)
-young, middle, full = (after["collections"] - n for after, n in zip(gc.get_stats(), before))
-assert young > 50 and middle > 2 and full == 0, (young, middle, full)
-assert len(gc.get_objects()) < 100_000
+class Cycle:
+    def __init__(self):
+        self.itself = self
+
+async def main():
+    gc_tuning.INTERVAL_SECONDS = 0.001
+    gc_tuning.tune_gc()
+    before = [generation["collections"] for generation in gc.get_stats()]
+    kept = [[] for _ in range(500_000)]
+    young, middle, full = (after["collections"] - n for after, n in zip(gc.get_stats(), before))
+    assert young > 20 and middle == full == 0, (young, middle, full)
+    for _ in range(3):
+        freed = asyncio.Event()
+        weakref.finalize(Cycle(), freed.set)
+        await asyncio.wait_for(freed.wait(), 10)
+
+asyncio.run(main())
 """
-    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_only_young_objects_are_collected_even_if_the_heap_does_not_grow() -> None:
+    subprocess.run([sys.executable, "-c", PROGRAM], check=True)
