@@ -234,6 +234,7 @@ class Machine:
             self._sequence = context.sequence
         except ApiError as rejection:
             self.store.undo(mark, event_mark)
+            rejection.__traceback__ = None  # a frame that holds the error would form a reference cycle
             outcome = error_outcome(rejection, index, position)
         except DETERMINISTIC_ERRORS as error:
             self.store.undo(mark, event_mark)

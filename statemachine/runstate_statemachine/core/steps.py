@@ -37,7 +37,7 @@ def run_step(
     except ApiError as error:
         store.undo(mark, event_mark)
         context.sequence, context.unmetered_changes = sequence, unmetered
-        return error
+        return error.with_traceback(None)  # the caller's frame would form a reference cycle with it
     if len(store.changes) - mark + len(store.events) - event_mark > context.unmetered_changes - unmetered:
         context.metered_steps += 1
     return response

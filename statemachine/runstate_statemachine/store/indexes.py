@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -53,11 +54,12 @@ class SumIndex(TableObserver):
     def __init__(self, declared: Sum[Any]) -> None:
         self.group, self.amount = declared.group, declared.amount
         self.sums: dict[Hashable, int] = {}
-        self.columns = (self._group_and_amount,)
+        self.columns = (partial(self._group_and_amount, declared),)
 
-    def _group_and_amount(self, record: Any) -> tuple[Hashable, int] | None:
-        group = self.group(record)
-        return None if group is None else (group, 1 if self.amount is None else self.amount(record))
+    @staticmethod
+    def _group_and_amount(declared: Sum[Any], record: Any) -> tuple[Hashable, int] | None:
+        group = declared.group(record)
+        return None if group is None else (group, 1 if declared.amount is None else declared.amount(record))
 
     def load_columns(self, keys: Column, *columns: Column) -> None:
         for group, amount in filter(None, columns[0]):
@@ -212,15 +214,12 @@ class ManyUniqueIndex(UniqueIndex):
 
     def __init__(self, declared: Unique[Any]) -> None:
         super().__init__(declared)
-        self.columns = (self._prefix, self._last_item)
+        self.columns = (partial(self._part, declared, slice(-1)), partial(self._part, declared, -1))
 
-    def _prefix(self, record: Any) -> Any:
-        value: Any = self.by(record)
-        return None if value is None else value[:-1]
-
-    def _last_item(self, record: Any) -> Any:
-        value: Any = self.by(record)
-        return None if value is None else value[-1]
+    @staticmethod
+    def _part(declared: Unique[Any], part: slice | int, record: Any) -> Any:
+        value: Any = declared.by(record)
+        return None if value is None else value[part]
 
     def load_columns(self, keys: Column, *columns: Column) -> None:
         prefixes, last_items = columns
@@ -254,7 +253,7 @@ class OrderedIndex(TableObserver):
     def __init__(self, declared: Ordered[Any]) -> None:
         self.group, self.order = declared.group, declared.order
         self.groups: dict[Hashable, Any] = {}
-        self.columns = (declared.group, self._order_if_indexed)
+        self.columns = (declared.group, partial(self._order_if_indexed, declared))
 
     def count(self, group: Hashable, after: Any) -> int:
         """Return the number of records in the group after the order value. None counts all."""
@@ -313,8 +312,9 @@ class OrderedIndex(TableObserver):
             self.on_insert(key, None, new)
             self.on_delete(key, old, None)
 
-    def _order_if_indexed(self, record: Any) -> Any:
-        return None if self.group(record) is None else self.order(record)
+    @staticmethod
+    def _order_if_indexed(declared: Ordered[Any], record: Any) -> Any:
+        return None if declared.group(record) is None else declared.order(record)
 
     def load_columns(self, keys: Column, *columns: Column) -> None:
         groups, orders = columns

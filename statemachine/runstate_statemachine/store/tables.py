@@ -50,11 +50,12 @@ class Rows(Generic[R]):
         self._index_list: tuple[TableObserver, ...] = tuple(self._indexes.values())
         self._has_state = "state" in table.record.__struct_fields__
         observers = [(index, one.states, one.fixed) for one, index in self._indexes.items()]
+        records = self._records  # capturing `self` below would make a reference cycle
         for due in table.due:
             items = store.due[due.clock]
             observers.append((DeadlineObserver(due.kind, due.at, items), due.states, False))
             if due.lazy:
-                items.postpone_lazily(due.kind, lambda key, at=due.at: at(self._records[key]))  # type: ignore[misc]
+                items.postpone_lazily(due.kind, lambda key, at=due.at: at(records[key]))  # type: ignore[misc]
         self._usage = None if table.space is None else UsageIndex(table.space, table.weight, store.usage)
         if self._usage is not None:
             observers.append((self._usage, (), False))

@@ -233,7 +233,7 @@ def _refusal(context: Context, hold: Hold) -> ApiError:
     try:
         shortage = holds.first_shortage(context, hold)
     except ApiError as error:
-        return error
+        return error.with_traceback(None)  # the caller's frame would form a reference cycle with it
     return _wait_ended_error() if shortage is None else shortage.error
 
 
