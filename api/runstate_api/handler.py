@@ -17,7 +17,7 @@ from aiohttp import HttpVersion10, StreamReader, web
 from runstate_api.auth.authentication import Authenticator
 from runstate_api.auth.rate_limits import RateLimiter
 from runstate_api.core.counters import HttpCounters
-from runstate_api.core.error_mapping import to_api_error
+from runstate_api.core.error_mapping import detach, to_api_error
 from runstate_api.core.limits import LEADER_WAIT_SECONDS
 from runstate_api.core.replica import Replica
 from runstate_api.dispatch.body_guard import BodyGuard
@@ -129,6 +129,7 @@ class RequestHandler:
             response = self._responder.render(call.id, result, keep_alive=keep_alive, with_body=call.method != "HEAD")
         except Exception as error:
             if isinstance(error, NoResponse | ConnectionError) or connection.lost:
+                detach(error)
                 self._count_no_response(connection)
                 return None
             api_error = to_api_error(error, call.id)
@@ -139,6 +140,7 @@ class RequestHandler:
             )
         finally:
             self.in_flight -= 1
+            call.invalid = None  # its traceback refers to the call
             if call.held_bytes:
                 self.body_budget.release(call.held_bytes)
             if self._idle is not None and not self.in_flight and not self._idle.done():

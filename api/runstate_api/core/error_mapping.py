@@ -10,6 +10,16 @@ from runstate_statemachine.schema.errors import INTERNAL, RESOURCE_EXHAUSTED, UN
 _log = logging.getLogger("runstate.http")
 
 
+def detach(error: BaseException | None) -> None:
+    """Remove the tracebacks of an exception and of those that it replaced.
+
+    Their frames hold the request and often the exception itself. A node never collects such a cycle.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
+
+
 def to_api_error(error: Exception, request_id: str) -> ApiError:
     """Return the API error for an exception.
 
@@ -17,9 +27,7 @@ def to_api_error(error: Exception, request_id: str) -> ApiError:
     unexpected exception is logged with the request ID and reported as INTERNAL.
     """
     if isinstance(error, ApiError | Unavailable):
-        # The frames hold the request's body and often the error itself. Full collections are off, so such cycles
-        # would let rejected requests fill the memory.
-        error.__traceback__ = None
+        detach(error)
     match error:
         case ApiError():
             return error

@@ -198,6 +198,8 @@ class BatchEndpoint:
             raise
         except Exception as error:
             outcome = error_outcome(to_api_error(error, call.id), call.read_index, 0)
+        finally:
+            call.invalid = None  # its traceback refers to the call
         assert isinstance(outcome, Outcome)
         self._rate_limiter.charge_items(call, endpoint, outcome)
         self._counters.requests[endpoint.name, outcome.status, outcome.code] += 1

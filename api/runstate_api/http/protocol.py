@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from aiohttp import web
 
 from runstate_api.core import limits
+from runstate_api.core.error_mapping import detach
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 # The words with which a parser message starts. Quoted input follows a colon, or has other characters.
@@ -52,7 +53,8 @@ def make_server() -> web.Server:
             return default_factory(message, payload, protocol, *others)
         except ValueError:  # invalid IDNA in an absolute URL; uncaught, it leaves the connection open and unserved
             protocol.owner.reject(_malformed("the host in its URL is invalid"))
-            raise asyncio.CancelledError from None  # ends aiohttp's task for this connection
+        del others  # they include the task, which keeps this frame in its exception
+        raise asyncio.CancelledError  # ends aiohttp's task for this connection
 
     return web.Server(_dispatch, request_factory=make_request)
 
@@ -92,6 +94,7 @@ class HttpProtocol(web.RequestHandler):
             self.owner.reject(_malformed(_describe(message or "")))
         elif isinstance(exc, Exception) and not self.owner.lost:
             self.owner.reject(exc)
+        detach(exc)
         return self.owner.close_without_response()
 
 
