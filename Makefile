@@ -48,7 +48,7 @@ help:
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
 	@echo "make chaos-long  the same for an hour"
-	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, exact totals (MINUTES=2)"
+	@echo "make soak      20 minutes of SDK traffic on three nodes: no stall, no 429, no leak, exact totals (MINUTES=2)"
 	@echo "make format    format the code and apply ruff's automatic fixes"
 	@echo "make generate  regenerate the reference pages, benchmark tables, dashboards and TypeScript wire types"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"

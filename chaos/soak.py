@@ -1,8 +1,8 @@
 """Soak test: sustained SDK traffic in two spaces of a local three-node cluster, without injected faults.
 
 It fails on a stall, a 429 or 500 response, a node restart, a wrong result or an inexact total. It also fails if the
-traffic did not use bulk requests, merged requests, known results and segments. The default duration is longer than
-the 15 minutes for which idempotency records are kept.
+traffic did not use bulk requests, merged requests, known results and segments, or if a node has accumulated garbage.
+The default duration is longer than the 15 minutes for which idempotency records are kept.
 """
 
 from __future__ import annotations
@@ -13,18 +13,23 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor, wait
 from multiprocessing import get_context
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import psutil
 
 from chaos.checks.coverage import check_segments
+from chaos.harness.garbage import collect_garbage, probe_environ
 from chaos.harness.local_cluster import LocalCluster, local_cluster
+from chaos.soak_failures import send_failures
 from chaos.soak_traffic import repeat_calls, send_traffic
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 
 SPACES = ("first", "second")
 PROGRESS_SECONDS = 60
+GARBAGE_MAX = 200  # objects per node: msgspec leaves a few when it first meets a type
 REQUIRED_OPERATIONS = (
     "groups.submit-many",
     "tasks.admit-many",
@@ -67,17 +72,33 @@ def _check_known_results(cluster: LocalCluster, options: dict[str, Any], questio
         yield f"{len(questions)} calls with known results added {logged:.0f} operations to the log"
 
 
-def soak(cluster: LocalCluster, seconds: float) -> list[str]:
-    """Send the traffic, print progress and totals, and return the problems found."""
+def _check_garbage(pid: int, reports: Path) -> Iterator[str]:
+    """Check that a full collection, which a node never runs by itself, finds almost nothing."""
+    garbage = collect_garbage(pid, reports)
+    print(f"process {pid}: a full garbage collection freed {garbage.total():,} objects")
+    if garbage.total() > GARBAGE_MAX:
+        yield f"process {pid} leaked reference cycles: {dict(garbage.most_common(20))}"
+
+
+def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
+    """Send the traffic, print progress and totals, and return the problems found. `reports` is for garbage reports."""
     problems: list[str] = []
     pids = cluster.pids()
     options = {name: _create_space(cluster, name) for name in SPACES}
-    with ProcessPoolExecutor(len(SPACES), mp_context=get_context("spawn")) as pool:
+    failing = _create_space(cluster, "failing")
+    problems += send_failures(failing, 0)[1]
+    for pid in pids:
+        collect_garbage(pid, reports)  # what starting up and first uses leave does not grow
+    with ProcessPoolExecutor(len(SPACES) + 1, mp_context=get_context("spawn")) as pool:
+        failures = pool.submit(send_failures, failing, seconds)
         running = {name: pool.submit(send_traffic, options[name], seconds) for name in SPACES}
         while wait(running.values(), PROGRESS_SECONDS).not_done:
             responses = sum(number for _, number in _responses(cluster))
             memory = max(psutil.Process(pid).memory_info().rss for pid in cluster.pids())
             print(f"{responses:,} responses so far; the largest node uses {memory >> 20} MiB", flush=True)
+    connections, unexpected = failures.result()
+    print(f"space failing: {connections:,} connections that waited, failed or were abandoned")
+    problems += unexpected
     for name, future in running.items():
         totals = future.result()
         counts = ", ".join(f"{number:,} {workload}" for workload, number in sorted(totals.executed.items()))
@@ -97,6 +118,8 @@ def soak(cluster: LocalCluster, seconds: float) -> list[str]:
     problems += check_segments((node.url, node.metrics_page()) for node in cluster.nodes)
     if set(cluster.pids()) != set(pids):
         problems.append("a node restarted")
+    else:  # last, because a full collection stalls the node
+        problems += [problem for pid in pids for problem in _check_garbage(pid, reports)]
     return problems
 
 
@@ -106,9 +129,9 @@ def main() -> int:
     minutes = parser.parse_args().minutes
     if not minutes > 0:
         parser.error("--minutes must be greater than 0")
-    with local_cluster(3) as cluster:
-        problems = soak(cluster, minutes * 60)
-    print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed: no stall, no 429, exact totals")
+    with TemporaryDirectory() as reports, local_cluster(3, environ=probe_environ(Path(reports))) as cluster:
+        problems = soak(cluster, minutes * 60, Path(reports))
+    print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed: no stall, no 429, no leak, exact totals")
     return int(bool(problems))
 
 

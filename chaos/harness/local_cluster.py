@@ -121,12 +121,15 @@ def deployed_election_timeout_ms() -> tuple[int, int]:
 
 
 @contextmanager
-def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None) -> Iterator[LocalCluster]:
+def local_cluster(
+    nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None, environ: Mapping[str, str] | None = None
+) -> Iterator[LocalCluster]:
     """Start a cluster in a new directory, and remove both on exit.
 
     Args:
         tree: The source tree to run.
         options: Node options that override those of `runstate up`.
+        environ: Additional environment variables.
     """
     overrides = {f"RUNSTATE_NODE_{name.upper()}": value for name, value in (options or {}).items()}
     with PortBlock() as block, scratch_directory("cluster") as directory:
@@ -139,7 +142,7 @@ def local_cluster(nodes: int, tree: Path = ROOT, options: Mapping[str, str] | No
                 stdout=log,
                 stderr=log,
                 cwd=directory,
-                env=tree_environ(tree) | overrides,
+                env=tree_environ(tree) | overrides | dict(environ or {}),
             )
         try:
             yield LocalCluster(process, data, [Node(HOST, port + number) for number in range(nodes)])
