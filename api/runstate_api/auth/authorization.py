@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from runstate_api.core.replica import Replica
 from runstate_api.http.request import Call
-from runstate_statemachine.core.declarations import QUERIES, Operation, Query
+from runstate_statemachine.core.declarations import QUERIES, Access, Operation, Query
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.queues import stored_payloads
-from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.schema.errors import ApiError, ErrorCode
 from runstate_statemachine.tenancy.api_keys import ApiKey
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
+
+_SPACE = Access.SPACE
 
 
 class Authorizer:
@@ -25,11 +27,18 @@ class Authorizer:
 
         A revoked or expired key is not accepted. Its holder could fill the log with renewals, which have no rate limit.
         """
+        return self.local_error(call, declared) is None
+
+    def local_error(self, call: Call, declared: Operation | Query) -> ErrorCode | None:
+        """Return why local state, which may be stale, rejects the caller's key, or None if it accepts the key."""
+        machine = self._replica.machine
+        if declared.access is _SPACE and machine.store.auth_cache.is_valid_at_any_time(call.actor, call.space):
+            return None  # saves building a view, which reads the clock
         try:
-            authenticate(self._replica.machine.view(call.space, call.actor), declared)
-        except ApiError:
-            return False
-        return True
+            authenticate(machine.view(call.space, call.actor), declared)
+        except ApiError as error:
+            return error.error
+        return None
 
     def key_of(self, actor: bytes) -> ApiKey | None:
         """Return the actor's API key from local state, or None if it is unknown or no longer valid."""

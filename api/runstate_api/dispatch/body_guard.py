@@ -15,13 +15,11 @@ from runstate_api.core.replica import Replica
 from runstate_api.dispatch.not_found import placeholder_query
 from runstate_api.http.request import Call
 from runstate_statemachine.core.declarations import Access
-from runstate_statemachine.schema.errors import SPACE_SUSPENDED, ApiError
-from runstate_statemachine.tenancy.authorization import authenticate
+from runstate_statemachine.schema.errors import SPACE_SUSPENDED
 
 
 class BodyGuard:
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
         self._authorizer = Authorizer(replica)
         self._declared = {access: placeholder_query(access) for access in Access}
         self._lock = asyncio.Lock()
@@ -31,11 +29,9 @@ class BodyGuard:
     async def admit(self, call: Call, access: Access) -> None:
         """Return when the call's body may be parsed. Raises UNAUTHENTICATED, FORBIDDEN or Unavailable."""
         declared = self._declared[access]
-        try:
-            authenticate(self._replica.machine.view(call.space, call.actor), declared)
-        except ApiError as error:
-            if error.error is not SPACE_SUSPENDED:  # the key is valid; a batch reports this for each item
-                await self._authorizer.require(call, declared)  # this node may not have applied a new key yet
+        error = self._authorizer.local_error(call, declared)
+        if error is not None and error is not SPACE_SUSPENDED:  # its key is valid; a batch reports that for each item
+            await self._authorizer.require(call, declared)  # this node may not have applied a new key yet
         if len(call.body) > PARSE_BYTES_FREE:
             await self.pace(call.space, len(call.body))
 

@@ -19,6 +19,11 @@ class AuthCache(TableObserver):
     def __init__(self) -> None:
         self.known: dict[tuple[bytes, str], Caller] = {}
 
+    def is_valid_at_any_time(self, actor: bytes, space: str) -> bool:
+        """Return whether the caller is cached and its key has no expiry."""
+        caller = self.known.get((actor, space))
+        return caller is not None and caller[0].expires_at_ms is None
+
     def on_insert(self, key: Any, old: Any, new: Any) -> None:
         self.known.clear()
 
