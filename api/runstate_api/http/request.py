@@ -46,6 +46,7 @@ class Call:
     """
 
     __slots__ = (
+        "_idempotency",
         "actor",
         "arrival_index",
         "attempt",
@@ -87,6 +88,7 @@ class Call:
         self.body = b""
         self.held_bytes = 0
         self.idempotency_key = idempotency_key
+        self._idempotency: tuple[str, bytes] | None = None
         self.connection = connection
         self.attempt = UNNUMBERED
         self.arrival_index = 0
@@ -113,11 +115,11 @@ class Call:
     def idempotency(self) -> tuple[str, bytes] | None:
         """Return the idempotency key and a fingerprint of the method, path and body, or None without a key.
 
-        Raises VALIDATION_FAILED for an invalid key.
+        The result is cached, so the body must be complete. Raises VALIDATION_FAILED for an invalid key.
         """
         key = self.idempotency_key
-        if key is None:
-            return None
+        if key is None or self._idempotency is not None:
+            return self._idempotency
         if not 0 < len(key) <= IDEMPOTENCY_KEY_CHARACTERS:
             raise ApiError(
                 VALIDATION_FAILED, f"Idempotency-Key: must have 1 to {IDEMPOTENCY_KEY_CHARACTERS} characters"
@@ -127,4 +129,5 @@ class Call:
             request_line = f"{self.method} {self.path}\n".encode()
         except UnicodeEncodeError:  # invalid UTF-8 arrives as lone surrogates
             raise ApiError(VALIDATION_FAILED, "Idempotency-Key: must be UTF-8") from None
-        return key, blake2b(request_line + self.body, digest_size=FINGERPRINT_BYTES).digest()
+        self._idempotency = key, blake2b(request_line + self.body, digest_size=FINGERPRINT_BYTES).digest()
+        return self._idempotency
