@@ -7,8 +7,7 @@ original. If the original is rejected, so is a retry that was already waiting fo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from types import TracebackType
 from typing import TypeAlias
 
@@ -55,17 +54,16 @@ class InFlightOperation:
 InFlight: TypeAlias = dict[tuple[str, str], InFlightOperation]
 
 
-@contextmanager
-def track_presence(connection: Connection | None, running: InFlightOperation | None) -> Iterator[ClientPresence]:
+def track_presence(connection: Connection | None, running: InFlightOperation | None) -> closing[ClientPresence]:
     """Track the clients that want a waiting operation's response: the original caller and its retries.
 
     `running` is set if the operation has an idempotency key. Its client then has GRACE_SECONDS to reconnect.
     """
-    with closing(ClientPresence(0.0 if running is None else GRACE_SECONDS)) as presence:
-        joined = [] if running is None else running.joined
-        if running is not None:
-            running.presence = presence
-        for one in (connection, *joined):
-            if one is not None:
-                presence.join(one)
-        yield presence
+    presence = ClientPresence(0.0 if running is None else GRACE_SECONDS)
+    joined = [] if running is None else running.joined
+    if running is not None:
+        running.presence = presence
+    for one in (connection, *joined):
+        if one is not None:
+            presence.join(one)
+    return closing(presence)
