@@ -148,8 +148,8 @@ class OperationEndpoint:
         if not writes.authorizer.is_known(call, declared):
             await writes.authorizer.require(call, declared)
         if declared.lookup is not None:
-            level = writes.replica.machine.feature_level
-            decoded = decoded._replace(arguments=accept_earlier(declared, call, decoded.arguments, level))
+            arguments = accept_earlier(declared, call, decoded.arguments, writes.replica.machine.feature_level)
+            decoded = msgspec.structs.replace(decoded, arguments=arguments)
             found = await writes.look_up(declared, call, self._decode(decoded.arguments))
             if found is not None:
                 return found

@@ -11,7 +11,8 @@ import math
 from dataclasses import dataclass
 from email.utils import formatdate
 from http import HTTPStatus
-from typing import NamedTuple
+
+import msgspec
 
 from runstate_api.core.limits import RETRY_AFTER_SECONDS
 from runstate_api.core.replica import Replica
@@ -35,7 +36,7 @@ class Page:
     headers: str = ""
 
 
-class RenderedResponse(NamedTuple):
+class RenderedResponse(msgspec.Struct, frozen=True):
     """A complete response as bytes. `keep_alive` says whether the connection stays open afterwards."""
 
     status: int

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, Raw
@@ -28,7 +28,7 @@ _BOOLEANS = {"true": True, "false": False}
 _encode = msgspec.json.Encoder().encode
 
 
-class DecodedOperation(NamedTuple):
+class DecodedOperation(msgspec.Struct, frozen=True):
     """A validated call of an operation.
 
     Attributes:
