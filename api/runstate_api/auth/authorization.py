@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from runstate_api.core.replica import Replica
 from runstate_api.http.request import Call
+from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES, Access, Operation, Query
 from runstate_statemachine.machine import Outcome
 from runstate_statemachine.primitives.queues import stored_payloads
@@ -52,10 +53,7 @@ class Authorizer:
 
         Raises UNAUTHENTICATED, FORBIDDEN, SPACE_SUSPENDED or Unavailable.
         """
-        await self._replica.read(call.deadline)
-        machine = self._replica.machine
-        call.read_index = machine.index
-        return authenticate(machine.view(call.space, call.actor), declared)
+        return authenticate(await self._current_view(call), declared)
 
     async def admit(self, call: Call, declared: Operation | Query) -> Outcome | None:
         """Run the checks that precede validation: key and space, idempotency record, permission.
@@ -63,14 +61,20 @@ class Authorizer:
         Returns the stored response if this is a retry of a completed request. Raises IDEMPOTENCY_CONFLICT, FORBIDDEN or
         any error of `require`.
         """
-        key = await self.require(call, declared)
+        view = await self._current_view(call)
+        key = authenticate(view, declared)
         if isinstance(declared, Operation) and not declared.idempotent and (keyed := _idempotency(call)) is not None:
-            view = self._replica.machine.view(call.space, call.actor)
             stored = stored_payloads.recall(view, *keyed)
             if stored is not None:
                 return Outcome(stored.status, "", stored.body, stored.index, stored.position, replayed=True)
         require_permission(key, declared)
         return None
+
+    async def _current_view(self, call: Call) -> View:
+        await self._replica.read(call.deadline)
+        machine = self._replica.machine
+        call.read_index = machine.index
+        return machine.view(call.space, call.actor)
 
 
 def _idempotency(call: Call) -> tuple[str, bytes] | None:
