@@ -47,7 +47,7 @@ class RenderedResponse(msgspec.Struct, frozen=True):
 class Responder:
     """Renders results.
 
-    The `X-Raft-Leader` header and the dates are cached for 0.1 s, except while there is no leader.
+    The leader, the members and the dates are cached for 0.1 s, except while there is no leader.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -105,13 +105,15 @@ class Responder:
         return self._replica.status().leader_url
 
     def refresh(self) -> None:
-        """Update the cached `X-Raft-Leader`, `Date` and `X-Cluster-Date` headers."""
+        """Update the cached `X-Raft-Leader`, `X-Raft-Members`, `Date` and `X-Cluster-Date` headers."""
         status = self._replica.status()
         leader = f"X-Raft-Leader: {status.leader_url}\r\n" if status.leader_url else ""
+        entries = ", ".join(f"{each.id}={each.http_url}" if each.http_url else each.id for each in status.members)
+        members = f"X-Raft-Members: {entries}\r\n" if entries else ""
         wall_ms = self._replica.machine.read_wall_ms()  # 0 until this node has learned the cluster's time
         date = formatdate(wall_ms / 1000 or None, usegmt=True)
         cluster_date = f"X-Cluster-Date: {date}\r\n" if wall_ms else ""  # a proxy replaces `Date` with its own time
-        self._tail = f"{leader}Date: {date}\r\n{cluster_date}"
+        self._tail = f"{leader}{members}Date: {date}\r\n{cluster_date}"
         self._fresh_until = self._time() + _REFRESH_SECONDS if leader else 0.0
 
 

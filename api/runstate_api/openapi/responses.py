@@ -55,6 +55,7 @@ HEADERS = {
     "X-Request-Id": "The ID of this request, as it appears in the node's log.",
     "X-Raft-Index": "For a write, `index/position` of its log entry. For a read, `index/0` of the state that was read.",
     "X-Raft-Leader": "The URL of the leader.",
+    "X-Raft-Members": "The members, as comma-separated `ID=URL`, or `ID` if the URL is unknown. Absent from a stream.",
     "X-Feature-Level": "The cluster's feature level. If absent, the level is 1.",
     "Date": "The cluster's time, or the node's own on a streamed response. A proxy may replace it with its own.",
     "X-Cluster-Date": "The cluster's time, in the format of Date. Absent from a streamed response.",
@@ -65,7 +66,7 @@ HEADERS = {
     "ETag": "The version of the file, for If-None-Match.",
     "Location": "The relative URL to request instead.",
 }
-_COMMON_HEADERS = ("X-Request-Id", "X-Raft-Leader", "Date", "X-Cluster-Date")
+_COMMON_HEADERS = ("X-Request-Id", "X-Raft-Leader", "X-Raft-Members", "Date", "X-Cluster-Date")
 _STATE_HEADERS = ("X-Raft-Index", "X-Feature-Level")
 # Other node endpoints send only the common headers.
 _NODE_HEADERS = {"batch": _STATE_HEADERS, "events.stream": ("X-Raft-Index",)}

@@ -49,6 +49,7 @@ def test_renders_an_outcome_with_the_standard_headers() -> None:
         "X-Raft-Index": "12/3",
         "X-Feature-Level": str(FEATURE_LEVEL),
         "X-Raft-Leader": "http://leader",
+        "X-Raft-Members": "n1=http://leader, n2",  # the URL of n2 is unknown
     }
 
 
