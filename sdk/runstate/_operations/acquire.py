@@ -153,7 +153,9 @@ async def _wait_and_acquire(
         stays = {} if seconds == open_seconds else {"ttlSeconds": math.ceil(seconds)}
         try:
             fields = {**body, **stays, "waitMs": int(open_seconds * 1000)}
-            attempt = _acquire_once(space, request, fields, cleanups, open_seconds)
+            attempt = _acquire_once(
+                space, request, fields, cleanups, long_poll_seconds=open_seconds, busy_until=deadline
+            )
             return await asyncio.wait_for(attempt, deadline - time() + OVERTIME_SECONDS)
         except asyncio.TimeoutError:
             raise _timeout(request, timeout_ms, shortage) from None
@@ -188,12 +190,12 @@ async def _acquire_once(
     request: AcquireRequest,
     body: Mapping[str, Any],
     cleanups: list[asyncio.Task[None]],
-    long_poll_seconds: float = 0.0,
+    **options: float,
 ) -> Acquisition:
     """Send one acquire request. If its response is missed, add the task that cleans up after it to `cleanups`."""
     idempotency_key = space.new_key()
     try:
-        acquisition = await _send_acquire(space, request, body, idempotency_key, long_poll_seconds=long_poll_seconds)
+        acquisition = await _send_acquire(space, request, body, idempotency_key, **options)
     except (asyncio.CancelledError, RunstateError) as error:
         if _needs_cleanup(request, error):
             cleanups.append(asyncio.create_task(_clean_up(space, request, body, idempotency_key)))
@@ -227,16 +229,17 @@ async def _send_acquire(
     space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
     reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
-    waiter_expires_at = reply.sent_at + body.get("ttlSeconds", 0)
+    sent_at, waiter_expires_at = reply.sent_at, reply.sent_at + body.get("ttlSeconds", 0)
     while reply.status == STILL_WAITING:
         if clock.now() >= waiter_expires_at:  # another request would create a new waiter
             expired = f"{request.label}: the position in the wait queue expired"
             raise ConflictError(expired, code=request.busy_code, details=reply.body.get("shortage"))
-        if clock.now() - reply.sent_at < options["long_poll_seconds"] - EARLY_SECONDS:
+        if clock.now() - reply.sent_at < options.get("long_poll_seconds", 0.0) - EARLY_SECONDS:
             await asyncio.sleep(random.uniform(0.05, 0.2))
+        sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
     seconds = body.get("leaseSeconds", LEASE_SECONDS)
-    acquisition = record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, reply.sent_at)
+    acquisition = record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)
     await space.leases.begin_after_wait(acquisition.lease)
     return acquisition
 

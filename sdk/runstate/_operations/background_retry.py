@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from itertools import chain, repeat
 from typing import Any
@@ -34,12 +35,14 @@ async def create_or_undo(
     undo: Callable[[Reply], Coroutine[Any, Any, None]],
     *,
     reversible: bool = True,
+    busy_until: float = math.inf,
 ) -> Reply:
     """POST a request that creates something.
 
     If the caller is cancelled or the outcome is unknown, a background task resends the request with the same
     idempotency key and passes the response to `undo`. If `undo` cannot reverse all of it, set `reversible` to False.
-    The key is then withdrawn first, so that resending a request that never arrived has no effect.
+    The key is then withdrawn first, so that resending a request that never arrived has no effect. For `busy_until`,
+    see `Transport.request`.
     """
     key = space.new_key()
 
@@ -56,7 +59,7 @@ async def create_or_undo(
             await undo(created)
 
     try:
-        reply = await space.request("POST", path, body, idempotency_key=key)
+        reply = await space.request("POST", path, body, idempotency_key=key, busy_until=busy_until)
     except (asyncio.CancelledError, UnavailableError) as error:
         if not isinstance(error, UnavailableError) or error.outcome_unknown:
             private_loop().spawn(send_with_retries(replay_and_undo, f"failed to undo an abandoned POST {path}"))

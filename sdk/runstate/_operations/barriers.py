@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -13,21 +14,28 @@ from runstate.errors import BarrierCancelledError, TimeoutError
 Barrier = Mapping[str, Any]  # the server's JSON
 
 
-async def create_barrier(space: Space, scope_id: str, name: str | None, target: int) -> Barrier:
+async def create_barrier(
+    space: Space, scope_id: str, name: str | None, target: int, busy_until: float = math.inf
+) -> Barrier:
     """Create a barrier, or return the one with this name, which must have the same target.
 
     An unused barrier blocks no client, so it needs no cleanup if the caller is cancelled.
     """
     body = {"scopeId": scope_id, "target": target}
     if name is None:
-        return (await space.request("POST", "/barriers", body)).body
-    return (await space.request("PUT", f"/barriers/by-name/{quote_segment(name)}", body)).body
+        return (await space.request("POST", "/barriers", body, busy_until=busy_until)).body
+    path = f"/barriers/by-name/{quote_segment(name)}"
+    return (await space.request("PUT", path, body, busy_until=busy_until)).body
 
 
-async def arrive(space: Space, barrier_id: str, key: str, epoch: int | None = None) -> Barrier:
+async def arrive(
+    space: Space, barrier_id: str, key: str, epoch: int | None = None, busy_until: float = math.inf
+) -> Barrier:
     """Record an arrival. Raises ConflictError (BARRIER_RELEASED) if the barrier was released without it."""
     body = drop_none(arrivalKey=key, epoch=epoch)
-    return (await space.request("POST", f"/barriers/{quote_segment(barrier_id)}/arrive", body)).body
+    return (
+        await space.request("POST", f"/barriers/{quote_segment(barrier_id)}/arrive", body, busy_until=busy_until)
+    ).body
 
 
 async def wait_released(space: Space, barrier_id: str, epoch: int | None, until: float) -> Barrier:
@@ -36,7 +44,7 @@ async def wait_released(space: Space, barrier_id: str, epoch: int | None, until:
     Raises TimeoutError at the loop time `until`, and BarrierCancelledError if the barrier's run ends.
     """
     if epoch is None:
-        epoch = (await space.request("GET", f"/barriers/{quote_segment(barrier_id)}")).body["epoch"]
+        epoch = (await space.request("GET", f"/barriers/{quote_segment(barrier_id)}", busy_until=until)).body["epoch"]
 
     def waits(found: Barrier) -> bool:
         return bool(found["state"] == "OPEN" and found["epoch"] == epoch)

@@ -92,8 +92,9 @@ async def _send_merged(steps: Sequence[_Step]) -> None:
     """Send the steps in one request, and resolve those that need not be sent alone."""
     if len({(step.space.id, step.space.leases) for step in steps}) != 1 or len(steps) < 2:
         return  # `configure` can move a client between two decorators of a call
+    body = {"steps": [{step.kind: step.fields} for step in steps]}
     try:
-        reply = await steps[0].space.request("POST", "/calls/end", {"steps": [{s.kind: s.fields} for s in steps]})
+        reply = await steps[0].space.request("POST", "/calls/end", body, busy_until=0.0)  # the single steps wait
     except UnavailableError as error:
         for step in steps:
             step.response.set_exception(error)

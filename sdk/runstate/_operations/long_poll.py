@@ -56,7 +56,7 @@ async def poll_while(
         held_until = time() + seconds
         parameters = {**query, "waitMs": math.ceil(seconds * 1000)}
         reply = await retry_transient(
-            partial(space.request, "GET", path, query=parameters, long_poll_seconds=seconds), until
+            partial(space.request, "GET", path, query=parameters, long_poll_seconds=seconds, busy_until=until), until
         )
         if not waits(reply.body) or time() >= until:
             return reply.body

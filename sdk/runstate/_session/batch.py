@@ -35,7 +35,8 @@ async def send_batch(space: Space, calls: Sequence[tuple[str, Mapping[str, Any]]
             part = pending[sent : sent + BATCH_OPERATIONS]
             operations = [requests[position] for position in part]
             count = prefix_length(operations)
-            reply = await space.request("POST", "/batch", array_body("operations", operations[:count]))
+            body = array_body("operations", operations[:count])
+            reply = await space.request("POST", "/batch", body, busy_until=backoff.until)
             results.update(zip(part[:count], reply.body["results"], strict=True))
             sent += count
         pending = [position for position in pending if _is_busy(results[position])]
@@ -59,8 +60,9 @@ async def submit_many(space: Space, path: str, tasks: Sequence[Mapping[str, Any]
     responses: list[dict[str, Any]] = []
     while len(responses) < len(encoded):
         part = encoded[len(responses) : len(responses) + count]
+        body = array_body("tasks", part[: prefix_length(part)])
         try:
-            reply = await space.request("POST", path, array_body("tasks", part[: prefix_length(part)]))
+            reply = await space.request("POST", path, body, busy_until=backoff.until)
         except RunstateError as error:
             if error.code not in BUSY_CODES or not await backoff.pause():
                 raise
@@ -92,11 +94,11 @@ class _Backoff:
 
     def reset(self) -> None:
         """Record that the cluster has accepted something."""
-        self._until, self._seconds = self._time() + self._timeout, BACKOFF_SECONDS[0]
+        self.until, self._seconds = self._time() + self._timeout, BACKOFF_SECONDS[0]
 
     async def pause(self) -> bool:
         """Wait before the next retry. Return False instead if nothing was accepted for the client's `timeout`."""
-        if self._time() > self._until:
+        if self._time() > self.until:
             return False
         await asyncio.sleep(self._seconds * random.uniform(1.0, 1.25))
         self._seconds = min(2 * self._seconds, BACKOFF_SECONDS[1])

@@ -7,6 +7,8 @@ Only one attempt is shared. If the batch request fails, each write gets the erro
 retries with its own idempotency key and deadline. Cancelling one write does not affect the others. If the server has no
 batch endpoint, coalescing is turned off after the first try.
 
+Writes that an overloaded node has shed wake up on a common time grid, so that their retries share batches too.
+
 A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths`.
 """
 
@@ -15,16 +17,18 @@ from __future__ import annotations
 import asyncio
 import copy
 import json
+import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from multidict import CIMultiDict
 
-from runstate._transport.http import HttpClient, NoResponse, NotSent, Response
+from runstate._transport.http import SHED_CODE, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.paths import may_be_rewritten
 
 GROUP_SIZE_MAX = 32  # every write in a group waits for the slowest one
 LARGE_BYTES = 8_192  # a larger body gains little and delays the others
+WAKE_GRID_SECONDS = 0.1
 
 _SPACES = "/v1/spaces/"
 _NO_BATCHES = (404, 405)
@@ -52,11 +56,25 @@ class Coalescer:
     """Groups the concurrent writes of one client. Use it only on the private loop."""
 
     def __init__(self, http: HttpClient, headers: Mapping[str, str]) -> None:
-        """`headers` are sent with each batch request, together with the attempt number of its writes."""
+        """`headers` are sent with each batch request, together with its writes' attempt number and queue time."""
         self._http = http
         self._headers = headers
-        self._open: dict[tuple[str, str, float], _Group] = {}  # by node, space and timeout
+        self._open: dict[tuple[str, str, float, str], _Group] = {}  # by node, space, timeout and queue time
+        self._wakeups: dict[int, asyncio.Event] = {}  # by step of the time grid
         self._supported = True  # False once the server turns out to have no batch endpoint
+
+    async def sleep_until(self, at: float) -> None:
+        """Sleep until the first step of the grid after the loop time `at`, or until `wake_all`."""
+        step = math.ceil(at / WAKE_GRID_SECONDS)
+        if step not in self._wakeups:
+            self._wakeups[step] = asyncio.Event()
+            asyncio.get_running_loop().call_at(step * WAKE_GRID_SECONDS, lambda: self._wakeups.pop(step).set())
+        await self._wakeups[step].wait()
+
+    def wake_all(self) -> None:
+        """End every `sleep_until` now."""
+        for wakeup in self._wakeups.values():
+            wakeup.set()
 
     async def send(
         self,
@@ -67,7 +85,7 @@ class Coalescer:
         data: bytes | None,
         within_seconds: float,
     ) -> Response:
-        """Like `HttpClient.send`. `headers` must contain an idempotency key and an attempt number."""
+        """Like `HttpClient.send`. `headers` must contain an idempotency key, attempt number and queue time."""
         time = asyncio.get_running_loop().time
         until = time() + within_seconds
         space, _, rest = target.removeprefix(_SPACES).partition("/")
@@ -78,7 +96,8 @@ class Coalescer:
             and rest not in {"", "batch"}
             and len(data or b"") < LARGE_BYTES
         ):
-            response = await self._send_grouped((url, space, within_seconds), _operation(method, target, headers, data))
+            group_key = url, space, within_seconds, headers["X-Max-Queue-Ms"]
+            response = await self._send_grouped(group_key, _operation(method, target, headers, data))
             if response is not None:
                 return response
             within_seconds = max(until - time(), 0.05)
@@ -97,7 +116,8 @@ class Coalescer:
         space, _, rest = target.removeprefix(_SPACES).partition("/")
         if target.startswith(_SPACES) and may_be_rewritten(f"/{rest}"):
             operations = [_operation(method, target, headers, data)]
-            batch = await self._post(url, space, operations, within_seconds, headers["Idempotency-Attempt"])
+            queue_ms, attempt = headers["X-Max-Queue-Ms"], headers["Idempotency-Attempt"]
+            batch = await self._post(url, space, operations, within_seconds, queue_ms, attempt)
             if batch.status == 200:
                 return _members(batch, 1)[0]
             if batch.status not in _NO_BATCHES:
@@ -105,13 +125,19 @@ class Coalescer:
         return await self._http.send(method, url, target, headers, data, within_seconds)
 
     async def _post(
-        self, url: str, space: str, operations: Sequence[bytes], within_seconds: float, attempt: str = "1"
+        self,
+        url: str,
+        space: str,
+        operations: Sequence[bytes],
+        within_seconds: float,
+        queue_ms: str,
+        attempt: str = "1",
     ) -> Response:
-        headers = {**self._headers, "Idempotency-Attempt": attempt}
+        headers = {**self._headers, "X-Max-Queue-Ms": queue_ms, "Idempotency-Attempt": attempt}
         body = b'{"operations":[' + b",".join(operations) + b"]}"
         return await self._http.send("POST", url, f"{_SPACES}{space}/batch", headers, body, within_seconds)
 
-    async def _send_grouped(self, group_key: tuple[str, str, float], operation: bytes) -> Response | None:
+    async def _send_grouped(self, group_key: tuple[str, str, float, str], operation: bytes) -> Response | None:
         """Join or start a group. Return the response, or None if the write must be sent individually."""
         group = self._open.get(group_key)
         if group is not None:
@@ -139,12 +165,12 @@ class Coalescer:
             group.cancel_if_abandoned()
             raise
 
-    async def _send(self, url: str, space: str, within_seconds: float, group: _Group) -> None:
+    async def _send(self, url: str, space: str, within_seconds: float, queue_ms: str, group: _Group) -> None:
         """Send the batch, and resolve each member's future with its response or the transport error."""
         pending = [member for member in group.members if not member[1].done()]  # the others were cancelled
         failure: NotSent | NoResponse = NoResponse("the client was closed")
         try:
-            batch = await self._post(url, space, [operation for operation, _ in pending], within_seconds)
+            batch = await self._post(url, space, [operation for operation, _ in pending], within_seconds, queue_ms)
             for (_, future), response in zip(pending, self._split(batch, len(pending)), strict=True):
                 if not future.done():
                     future.set_result(response)
@@ -158,6 +184,8 @@ class Coalescer:
     def _split(self, batch: Response, count: int) -> Sequence[Response | None]:
         if batch.status >= 500:
             return [batch] * count  # the outcome of every member is unknown
+        if batch.status == 429 and isinstance(batch.body, bytes) and SHED_CODE.encode() in batch.body:
+            return [batch] * count  # individual requests would only add to the load
         if batch.status in _NO_BATCHES:
             self._supported = False
         if batch.status != 200:

@@ -32,6 +32,7 @@ from yarl import URL
 from runstate._proxy import Proxy
 from runstate._runtime import clock
 
+SHED_CODE = "SERVICE_RATE_LIMITED"  # an overloaded node rejected the request without applying it
 CONNECT_SECONDS = 1.5
 # Opening a tunnel must time out before the attempt does, which would leave the outcome unknown.
 TUNNEL_SHARE = 0.9

@@ -5,6 +5,9 @@ the next node after a connection error, a 502, 503 or 504, or an attempt timeout
 node still accepts connections; it doubles after each slow attempt. If the deadline passes and an attempt may have been
 applied, the error has `outcome_unknown` set. A request fails at once when every node has failed in a way that retries
 cannot fix, such as an untrusted certificate.
+
+An overloaded node sheds a request that it has queued for longer than `X-Max-Queue-Ms`, without applying it. The
+transport waits for `Retry-After` and sends it again. The node stays out of backoff, because it still serves renewals.
 """
 
 from __future__ import annotations
@@ -23,9 +26,9 @@ from typing import Any
 from urllib.parse import quote, urlencode
 
 from runstate._runtime import clock
-from runstate._transport.coalescing import Coalescer
+from runstate._transport.coalescing import WAKE_GRID_SECONDS, Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import AttemptError, HttpClient, NoResponse, NotSent, Response
+from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.paths import require_ids
 from runstate.codes import map_error
@@ -36,11 +39,16 @@ from runstate.version import __version__
 logger = logging.getLogger("runstate")
 
 FIRST_ATTEMPT_SECONDS = 2.5
-BUSY_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
+FIRST_QUEUE_MS = 1_000  # how long an overloaded node may queue a request
+RETRY_QUEUE_MS = 2_000  # the same after it was shed, so that it outlasts new requests
+QUEUE_SHARE = 0.8  # of an attempt's timeout at most, so that the 429 arrives before it
+SHED_PAUSE_SECONDS = 1.0  # if the response has no Retry-After
+LAST_ATTEMPT_SECONDS = 0.25  # with less time left, a retry would probably turn a 429 into an unknown outcome
+BUSY_CODES = frozenset({"RATE_LIMITED", SHED_CODE, "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 # A node can send these without consulting the log, so they say nothing about an earlier attempt.
-_LOCAL_CODES = frozenset({"RATE_LIMITED", "SERVICE_RATE_LIMITED", "RESOURCE_EXHAUSTED"})
+_LOCAL_CODES = frozenset({"RATE_LIMITED", "RESOURCE_EXHAUSTED"})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
@@ -57,7 +65,7 @@ class Reply:
     Attributes:
         status: The HTTP status, 200 to 204.
         body: The JSON object, or `{}` for a 204.
-        sent_at: When the first attempt was sent, by `clock.now`.
+        sent_at: When the first attempt that may have been applied was sent, by `clock.now`.
         in_doubt: An earlier attempt got no response and may still reach the cluster. This matters only for requests
             that the server applies again on every arrival, such as renewals.
     """
@@ -90,6 +98,7 @@ class Transport:
         long_poll_seconds: float = 0.0,
         within_seconds: float | None = None,
         attempt_seconds: float = FIRST_ATTEMPT_SECONDS,
+        busy_until: float = math.inf,
     ) -> Reply:
         """Send a request, retrying on other nodes as needed.
 
@@ -102,6 +111,7 @@ class Transport:
             long_poll_seconds: How long the server may hold a long poll. Added to both timeouts.
             within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
             attempt_seconds: The timeout of the first attempt. Slow attempts double it, up to `Config.attempt_seconds`.
+            busy_until: The loop time after which a shed request is not retried, for a caller with its own deadline.
 
         Raises:
             UnavailableError: No node responded in time, or the client is closed.
@@ -116,8 +126,7 @@ class Transport:
         if method != "GET":
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
-        coalescer = None if method == "GET" or long_poll_seconds else self._coalescer
-        if coalescer is None:
+        if method == "GET" or long_poll_seconds:
             require_ids(path)
         return await _RetryLoop(
             self._endpoints,
@@ -129,8 +138,8 @@ class Transport:
             headers,
             data,
             long_poll_seconds,
-            coalescer,
-        ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds)
+            self._coalescer,
+        ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds, busy_until)
 
     async def request_with_backoff(
         self,
@@ -151,7 +160,7 @@ class Transport:
         until, pause = time() + retry_seconds, 0.25
         while True:
             try:
-                return await self.request(method, path, body, idempotency_key=key, **options)
+                return await self.request(method, path, body, idempotency_key=key, busy_until=until, **options)
             except RunstateError as error:
                 wait = error.retry_after if error.retry_after is not None else pause
                 if error.code not in BUSY_CODES:
@@ -187,6 +196,7 @@ class Transport:
 
     async def close(self) -> None:
         """Close all connections. Later requests raise UnavailableError."""
+        self._coalescer.wake_all()
         await self._http.close()
 
     def drop_in_child(self) -> Any:
@@ -208,9 +218,9 @@ class _RetryLoop:
         headers: Mapping[str, str],
         data: bytes | None,
         long_poll_seconds: float,
-        coalescer: Coalescer | None,
+        coalescer: Coalescer,
     ) -> None:
-        """Only the first attempt is coalesced. Retries are sent individually, so calls fail independently."""
+        """A retry after a failure is not coalesced, so calls fail independently. A retry after a 429 is."""
         self._endpoints = endpoints
         self._http = http
         self._config = config
@@ -221,13 +231,17 @@ class _RetryLoop:
         self._headers = headers
         self._data = data
         self._long_poll_seconds = long_poll_seconds
-        self._send = http.send if coalescer is None else coalescer.send
-        self._resend = http.send if coalescer is None else coalescer.send_alone
+        self._coalescer = coalescer
+        alone = method == "GET" or long_poll_seconds
+        self._send = self._send_first = http.send if alone else coalescer.send
+        self._resend = http.send if alone else coalescer.send_alone
+        self._queue_ms = FIRST_QUEUE_MS
         self._in_doubt = False  # an attempt may have been applied
         self._time = asyncio.get_running_loop().time
 
-    async def run(self, within_seconds: float, attempt_seconds: float) -> Reply:
+    async def run(self, within_seconds: float, attempt_seconds: float, busy_until: float) -> Reply:
         deadline = self._time() + within_seconds + self._long_poll_seconds
+        busy_until = min(busy_until, deadline - self._long_poll_seconds - LAST_ATTEMPT_SECONDS)
         sent_at = clock.now()
         attempts, tried = 0, set[Endpoint]()
         permanent: dict[Endpoint, AttemptError] = {}
@@ -242,28 +256,56 @@ class _RetryLoop:
             tried.add(endpoint)
             attempt_seconds = min(attempt_seconds, self._config.attempt_seconds)
             timeout, began = attempt_seconds + self._long_poll_seconds, self._time()
-            response = await self._attempt(endpoint, max(min(timeout, deadline - began), 0.05))
+            left = deadline - began
+            if self._queue_ms == RETRY_QUEUE_MS:  # only writes with the same timeout share a batch
+                left = left // WAKE_GRID_SECONDS * WAKE_GRID_SECONDS
+            response = await self._attempt(endpoint, max(min(timeout, left), 0.05))
             if isinstance(response, Response):
                 return _reply(response, sent_at, self._in_doubt)
             attempts += 1
-            # Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
-            if self._time() - began >= attempt_seconds / 2:
-                attempt_seconds *= 2
             logger.debug("%s %s failed at %s: %s", self._method, self._target, endpoint.url, response)
             permanent.pop(endpoint, None)
             if isinstance(response, AttemptError) and response.permanent:
                 permanent[endpoint] = response
             retries = self._config.retries
-            hopeless = self._http.closed or len(permanent) == len(self._endpoints.all)
-            if hopeless or self._time() >= deadline or (retries is not None and attempts > retries):
+            last = self._time() >= deadline or (retries is not None and attempts > retries)
+            if isinstance(response, RunstateError) and response.code == SHED_CODE:
+                if last or not await self._wait_out(response, endpoint, tried, busy_until):
+                    unknown = self._in_doubt and self._method != "GET"
+                    raise self._unavailable(endpoint, response) if unknown or self._http.closed else response
+                if self._queue_ms != RETRY_QUEUE_MS:
+                    self._queue_ms, attempt_seconds = RETRY_QUEUE_MS, 2 * attempt_seconds
+                if not self._in_doubt:
+                    sent_at = clock.now()  # nothing was applied so far, so a lease cannot have started yet
+                self._send = self._send_first
+                continue
+            # Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
+            if self._time() - began >= attempt_seconds / 2:
+                attempt_seconds *= 2
+            if last or self._http.closed or all(node in permanent for node in self._endpoints.all):
                 # A wrong setting is more useful to report than a node that happens to be down.
                 raise self._unavailable(*(permanent.popitem() if permanent else (endpoint, response)))
+
+    async def _wait_out(self, shed: RunstateError, endpoint: Endpoint, tried: set[Endpoint], until: float) -> bool:
+        """Wait until a request that was shed may be sent again. Return False if that would be after `until`."""
+        if endpoint.failures and self._endpoints.pick(tried) is not None:
+            return True  # this node takes no more connections, but another one may
+        seconds = SHED_PAUSE_SECONDS if shed.retry_after is None else shed.retry_after
+        wake_at = self._time() + seconds * random.uniform(1.0, 1.25)
+        if wake_at > until or self._http.closed:
+            return False
+        await self._coalescer.sleep_until(wake_at)
+        tried.clear()
+        return not self._http.closed
 
     async def _attempt(self, endpoint: Endpoint, within_seconds: float) -> Response | Exception:
         """Return the node's response, or the exception that makes a retry necessary."""
         send, self._send = self._send, self._resend
         number = 1 if self._key is None else self._keys.attempt(self._key)
-        headers = self._headers if self._key is None else {**self._headers, "Idempotency-Attempt": str(number)}
+        queue_ms = min(self._queue_ms, int((within_seconds - self._long_poll_seconds) * QUEUE_SHARE * 1000))
+        headers = {**self._headers, "X-Max-Queue-Ms": str(max(queue_ms, 1))}
+        if self._key is not None:
+            headers["Idempotency-Attempt"] = str(number)
         try:
             response = await send(self._method, endpoint.url, self._target, headers, self._data, within_seconds)
         except asyncio.CancelledError:
@@ -278,6 +320,13 @@ class _RetryLoop:
             self._note_unanswered()
             return error
         self._endpoints.quiet = True
+        if response.status == 429 and (rejection := _error(response)).code == SHED_CODE:
+            self._in_doubt |= number > 1  # from an earlier request with this key
+            if response.headers.get("Connection", "").lower() == "close":  # the node is at its connection limit
+                self._endpoints.record_failure(endpoint)
+            else:
+                self._endpoints.record_success(endpoint, response.headers.get("X-Raft-Leader"))
+            return rejection
         if response.status in _TRANSIENT_STATUSES or _is_inconclusive(response, self._in_doubt, number):
             self._note_unanswered()  # even after a 503, the write may still commit
             rejection = _error(response)

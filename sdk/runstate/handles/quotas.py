@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal, TypedDict, TypeVar, cast
 
@@ -114,7 +115,7 @@ class _Quota:
     async def _take(self, units: int, key: Key, wait: bool, timeout_ms: float) -> Consumption:
         time = asyncio.get_running_loop().time
         until = time() + timeout_ms / 1000
-        tried = await self._try_take(units, key)
+        tried = await self._try_take(units, key, until if wait else math.inf)
         if tried["kind"] == "consumed":
             return tried["consumption"]
         label = f"quota {self._quota.with_key(key)}"
@@ -136,9 +137,11 @@ class _Quota:
             "remaining": found["remaining"],
         }
 
-    async def _try_take(self, units: int, key: Key) -> Consumed | Exhausted:
+    async def _try_take(self, units: int, key: Key, busy_until: float = math.inf) -> Consumed | Exhausted:
         try:
-            consumption = await self._use(key, lambda quota: take_now(self._space, self.scope_id, quota, units))
+            consumption = await self._use(
+                key, lambda quota: take_now(self._space, self.scope_id, quota, units, busy_until)
+            )
             return {"kind": "consumed", "consumption": consumption}
         except RateLimitError as error:
             if error.code not in ("ALLOWANCE_EXHAUSTED", "ALLOWANCE_COOLDOWN"):

@@ -172,6 +172,8 @@ class _BudgetHooks(BillingHooks):
         self._run = run
         self._budget = budget
         self._amount = amount
+        if budget._timeout_ms is not None:
+            self.timeout_ms = budget._timeout_ms
 
     async def begin(self) -> None:
         self.context = await self._run.context()

@@ -48,12 +48,12 @@ async def _together(run: Run, name: str, count: int, timeout: Duration | None) -
     check_name(name, "together")
     check_count(count, "count")
     until = math.inf if timeout is None else asyncio.get_running_loop().time() + parse_duration(timeout, "timeout")
-    barrier = await create_barrier(run.space, (await run.join()).id, name, count)
+    barrier = await create_barrier(run.space, (await run.join()).id, name, count, busy_until=until)
     # IDs repeat across clusters, so the creation time of the run tells their barriers apart.
-    created_at = (await run.space.request("GET", f"/scopes/{barrier['scopeId']}")).body["createdAt"]
+    created_at = (await run.space.request("GET", f"/scopes/{barrier['scopeId']}", busy_until=until)).body["createdAt"]
     with _arrival_key(f"{barrier['id']} {created_at}", run.space.session.holder) as key:
         try:
-            barrier = await arrive(run.space, barrier["id"], key)
+            barrier = await arrive(run.space, barrier["id"], key, busy_until=until)
         except ConflictError as error:
             if error.code != "BARRIER_RELEASED":
                 raise

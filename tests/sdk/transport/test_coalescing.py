@@ -182,7 +182,7 @@ def test_fallback_to_single_requests_uses_the_remaining_timeout() -> None:
         wire = Noting()
         company = Coalescer(wire, {})
         async with serving(slow) as url:
-            headers = {"Idempotency-Key": "k", "Idempotency-Attempt": "1"}
+            headers = {"Idempotency-Key": "k", "Idempotency-Attempt": "1", "X-Max-Queue-Ms": "1000"}
             calls = [company.send("POST", url, f"/v1/spaces/s/{n}", headers, b"{}", 20.0) for n in range(2)]
             assert [answer.status for answer in await asyncio.gather(*calls)] == [200, 200]
             await wire.close()

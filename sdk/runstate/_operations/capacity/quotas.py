@@ -45,10 +45,13 @@ class Consumption(TypedDict):
     remaining: int
 
 
-async def take_now(space: Space, run_id: str, quota: ResourceRef, units: int) -> Consumption:
+async def take_now(
+    space: Space, run_id: str, quota: ResourceRef, units: int, busy_until: float = math.inf
+) -> Consumption:
     """Take units without waiting. Raises RateLimitError if too few are left or other clients are waiting."""
     body = drop_none(scopeId=run_id, holder=space.session.holder, units=units, key=quota.key)
-    return cast(Consumption, (await space.request("POST", f"{await quota.path(space)}/consume", body)).body)
+    reply = await space.request("POST", f"{await quota.path(space)}/consume", body, busy_until=busy_until)
+    return cast(Consumption, reply.body)
 
 
 async def wait_and_take(space: Space, run_id: str, quota: ResourceRef, units: int, timeout_ms: float, noun: str) -> str:
@@ -81,7 +84,9 @@ async def _wait(space: Space, path: str, body: Mapping[str, Any], label: str, un
 
     shortest, longest = WAITER_TTL_SECONDS
     ttl = math.ceil(min(max(until - asyncio.get_running_loop().time() + TTL_MARGIN_SECONDS, shortest), longest))
-    joined = await create_or_undo(space, path, {**body, "ttlSeconds": ttl}, lambda reply: abandon(reply.body))
+    joined = await create_or_undo(
+        space, path, {**body, "ttlSeconds": ttl}, lambda reply: abandon(reply.body), busy_until=until
+    )
     waiter: Waiter = joined.body
     if not _is_waiting(waiter):
         return waiter

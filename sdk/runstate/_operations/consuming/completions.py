@@ -99,8 +99,9 @@ class Completions:
         """Send one request. Return the number of completions that it handled, and those of them that were rejected."""
         encoded = [completion.encoded for completion in pending]
         count = prefix_length(encoded, REQUEST_BYTES)
+        body = array_body("messages", encoded[:count])
         try:
-            reply = await self.space.request("POST", "/messages/complete-many", array_body("messages", encoded[:count]))
+            reply = await self.space.request("POST", "/messages/complete-many", body, busy_until=0.0)  # singles wait
         except UnavailableError as error:
             for completion in pending:
                 completion.resolve(copy.copy(error))

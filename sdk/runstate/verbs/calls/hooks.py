@@ -7,6 +7,7 @@ code runs in its caller's task or thread.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -104,6 +105,8 @@ class CallHooks:
 
 class StackableHooks(CallHooks):
     """Hooks that can also begin as a step of `POST /calls/begin`. `step`, `adopt` and `start` then replace `begin`."""
+
+    timeout_ms: float = math.inf  # the decorator's `timeout`
 
     async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
         """Return the step, or None if `begin` must run. It must change nothing, because the call may not get here."""

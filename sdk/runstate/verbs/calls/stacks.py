@@ -20,6 +20,7 @@ from runstate._operations.endings import Ending, end_together
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
 from runstate._session.session import Space
+from runstate._transport.http import SHED_CODE
 from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError
 from runstate.verbs.calls.hooks import CallHooks, Scheduler, StackableHooks, StoredResult
@@ -118,13 +119,14 @@ class Stack(Scheduler):
             return await first.begin()
         body = {"scopeId": run.id, "holder": space.session.holder, "holderSession": space.session.id, "steps": steps}
         reversible = not any("quota" in step for step in steps)  # consumed units cannot be returned
+        until = asyncio.get_running_loop().time() + min(hooks.timeout_ms for hooks in group) / 1000
         try:
             reply = await create_or_undo(
-                space, "/calls/begin", body, partial(_undo, space, group), reversible=reversible
+                space, "/calls/begin", body, partial(_undo, space, group), reversible=reversible, busy_until=until
             )
-        except UnavailableError:
-            raise
         except RunstateError as error:
+            if isinstance(error, UnavailableError) or error.code == SHED_CODE:
+                raise  # the separate steps would only wait again
             logger.debug("failed to begin a call with one request, sending its steps separately: %s", error)
             layer.note_merged(granted=False)
             return await first.begin()

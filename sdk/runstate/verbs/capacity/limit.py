@@ -160,6 +160,7 @@ class _TakeHooks(StackableHooks):
     def __init__(self, run: Run, limit: Limit, units: int, key: str | None, *, block: bool = False) -> None:
         self._run = run
         self._limit = limit
+        self.timeout_ms = limit._timeout_ms
         self._units = units
         self._key = key
         self._block = block

@@ -106,6 +106,7 @@ class _SlotHooks(StackableHooks):
     def __init__(self, run: Run, slots: Slots, units: int, key: str | None) -> None:
         self._run = run
         self._slots = slots
+        self.timeout_ms = slots._timeout_ms
         self._units = units
         self._key = key
 
