@@ -14,7 +14,14 @@ from runstate.errors import ConfigError
 
 PATH = Path(".runstate", "env")
 
-_VARIABLES = ("RUNSTATE_API_KEY", "RUNSTATE_SPACE_ID", "RUNSTATE_ENDPOINTS", "RUNSTATE_BASE_URL", "RUNSTATE_CA_FILE")
+_VARIABLES = (
+    "RUNSTATE_API_KEY",
+    "RUNSTATE_SPACE_ID",
+    "RUNSTATE_ENDPOINTS",
+    "RUNSTATE_BASE_URL",
+    "RUNSTATE_CA_FILE",
+    "RUNSTATE_DISCOVER_NODES",
+)
 _ASSIGNMENT = re.compile(r"\s*(?:export\s+)?(\w+)\s*=\s*(.*)")
 
 

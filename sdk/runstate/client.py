@@ -70,6 +70,7 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
         ca_file: str | None = None,
         payload_store: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
+        discover_nodes: bool | None = None,
     ) -> None:
         super().__init__(
             Options.given(
@@ -86,6 +87,7 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
                 ca_file=ca_file,
                 payload_store=payload_store,
                 proxy=proxy,
+                discover_nodes=discover_nodes,
             )
         )
 

@@ -4,6 +4,7 @@
     RUNSTATE_SPACE_ID       the ID of the space
     RUNSTATE_ENDPOINTS      comma-separated URLs of all nodes; takes precedence over RUNSTATE_BASE_URL
     RUNSTATE_BASE_URL       the URL of one node or a load balancer
+    RUNSTATE_DISCOVER_NODES 1 to also use the URLs of the members that the cluster reports
     RUNSTATE_CA_FILE        a private CA certificate to trust in addition to the system's
     RUNSTATE_PROXY          the URL of a forward proxy, or `env` for the standard proxy variables
     RUNSTATE_RUN            the name of the run to join
@@ -36,6 +37,7 @@ DEFAULT_RUN = "default"
 DEFAULT_TIMEOUT_SECONDS = 30.0
 DEFAULT_ATTEMPT_SECONDS = 10.0
 NAME_CHARACTERS = 256
+DISCOVER_VARIABLE = "RUNSTATE_DISCOVER_NODES"
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,9 @@ class Options:
         proxy: The forward proxy for requests to the cluster: a URL such as `"http://user:password@proxy:3128"`, `"env"`
             to follow `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`, or `"none"` to connect directly. Defaults
             to `RUNSTATE_PROXY`, then to `"none"`.
+        discover_nodes: Whether to also use the URLs that the cluster's members advertise, so that the client keeps
+            working when its `endpoints` are replaced. Leave it off if clients reach the nodes only through a reverse
+            proxy. Defaults to `RUNSTATE_DISCOVER_NODES` (`1` or `0`), then to False.
     """
 
     api_key: str | None = field(default=None, repr=False)
@@ -80,6 +85,7 @@ class Options:
     retries: int | None = None
     payload_store: str | os.PathLike[str] | None = None
     proxy: str | None = field(default=None, repr=False)
+    discover_nodes: bool | None = None
 
     @classmethod
     def given(cls, *, endpoints: str | Iterable[str] | None = None, **values: Any) -> Options:
@@ -116,6 +122,8 @@ class Config:
         ca_file: The path of an additional CA certificate, or None.
         payload_store: The fsspec URL or absolute path of the store for large inputs and results, or None.
         proxies: The forward proxy of each endpoint that has one.
+        proxy: The `proxy` setting, which also applies to discovered nodes.
+        discover_nodes: Whether the client also uses the URLs that the members advertise.
     """
 
     api_key: str = field(repr=False)
@@ -130,6 +138,8 @@ class Config:
     ca_file: str | None = None
     payload_store: str | None = None
     proxies: Mapping[str, _proxy.Proxy] = field(default_factory=dict, hash=False)
+    proxy: str = field(default=_proxy.DIRECT, repr=False)
+    discover_nodes: bool = False
 
     @property
     def base_url(self) -> str:
@@ -159,10 +169,12 @@ def resolve(options: Options) -> Config:
     api_key = _read_credential(options.api_key, "api_key")
     space_id = _read_credential(options.space_id, "space_id")
     endpoints, ca_file = _endpoints(options), options.ca_file or _environ("RUNSTATE_CA_FILE")
+    discover = _environ(DISCOVER_VARIABLE)
     if not api_key or not space_id:
         local = _local_cluster(api_key, space_id, endpoints)
         api_key, space_id = local.api_key, local.space_id
         endpoints, ca_file = endpoints or local.endpoints, ca_file or local.ca_file
+        discover = discover or local.discover
     endpoints = endpoints or (DEFAULT_ENDPOINT,)
     run = options.run if options.run is not None else _environ("RUNSTATE_RUN") or DEFAULT_RUN
     holder = options.worker if options.worker is not None else options.holder
@@ -187,7 +199,21 @@ def resolve(options: Options) -> Config:
         ca_file=_check_ca_file(ca_file),
         payload_store=_payload_store(options.payload_store),
         proxies=_proxy.choose(options.proxy, endpoints),
+        proxy=(options.proxy or "").strip() or _environ(_proxy.VARIABLE) or _proxy.DIRECT,
+        discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
     )
+
+
+def parse_discover_nodes(given: object, variable: str | None) -> bool:
+    """Return the option, or else the value of its variable. Raises ConfigError."""
+    if given is not None:
+        if not isinstance(given, bool):
+            raise ConfigError(f"discover_nodes: must be True or False, not {given!r:.80}")
+        return given
+    word = (variable or "0").lower()
+    if word not in ("1", "true", "0", "false"):
+        raise ConfigError(f"{DISCOVER_VARIABLE}: must be 1, true, 0 or false, not {variable!r:.80}")
+    return word in ("1", "true")
 
 
 def process_holder() -> str:
@@ -205,6 +231,7 @@ class _LocalCluster(NamedTuple):
     space_id: str
     endpoints: tuple[str, ...]
     ca_file: str | None
+    discover: str | None
 
 
 def _local_cluster(api_key: str | None, space_id: str | None, endpoints: tuple[str, ...]) -> _LocalCluster:
@@ -227,6 +254,7 @@ def _local_cluster(api_key: str | None, space_id: str | None, endpoints: tuple[s
         file["RUNSTATE_SPACE_ID"],
         _endpoint_variables(file, f" in {path}") or (DEFAULT_ENDPOINT,),
         file.get("RUNSTATE_CA_FILE"),
+        file.get(DISCOVER_VARIABLE),
     )
     if foreign := [url for url in endpoints if url not in local.endpoints]:
         differs = f"endpoint {foreign[0]}"

@@ -4,6 +4,9 @@ The leader is preferred when it is known, so that most requests need no forwardi
 backoff period that doubles with each consecutive failure. If all nodes are in backoff, a new request goes to the one
 whose backoff ends first.
 
+With discovery, the members' URLs are added to the configured ones for as long as they are members. A configured node
+that was removed from the cluster stays, but is tried last.
+
 A local cluster that refuses every connection may be stopped or still starting. The client keeps retrying, and tells the
 user on stderr, who would otherwise see nothing until the timeout.
 """
@@ -13,10 +16,10 @@ from __future__ import annotations
 import asyncio
 import random
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from urllib.parse import urlsplit
+
+from runstate._transport.members import Members, origin
 
 BACKOFF_MIN_SECONDS = 0.1
 BACKOFF_MAX_SECONDS = 2.0
@@ -28,21 +31,26 @@ _LOCAL_HOSTS = ("127.0.0.1", "localhost", "::1")
 class Endpoint:
     """A node's URL and backoff state."""
 
-    __slots__ = ("backoff_until", "failures", "origin", "refused", "url")
+    __slots__ = ("backoff_until", "failures", "leaving", "origin", "refused", "unreachable", "url")
 
     def __init__(self, url: str) -> None:
         self.url = url
-        self.origin = _origin(url)
+        self.origin = origin(url)
         self.failures = 0
         self.refused = False  # by the last failed attempt to connect
+        self.unreachable = False  # the last attempt got no response
+        self.leaving = False  # the last response said that the node was removed
         self.backoff_until = 0.0
 
 
 class Endpoints:
     """The nodes of one cluster. Use it only on the private loop."""
 
-    def __init__(self, urls: Sequence[str]) -> None:
-        self.all = [Endpoint(url) for url in urls]
+    def __init__(self, urls: Sequence[str], discover: Callable[[str], bool] | None = None) -> None:
+        """`discover` turns discovery on. It prepares the use of a member's URL, and returns False if it cannot."""
+        self.all = self._configured = [Endpoint(url) for url in urls]
+        self._discover = discover
+        self._members = Members()
         self._by_origin = {endpoint.origin: endpoint for endpoint in self.all}
         self._preferred = self.all[0]
         # True once `report_if_not_started` has nothing to say: it has reported, or a node has responded.
@@ -51,10 +59,13 @@ class Endpoints:
     def pick(self, tried: Collection[Endpoint]) -> Endpoint | None:
         """Return the best node that is not in `tried`, or None if a retry should wait for a backoff to end."""
         now = asyncio.get_running_loop().time()
+        preferred = self._preferred
+        if preferred not in tried and preferred.backoff_until <= now and not self._is_removed(preferred):
+            return preferred
         left = [endpoint for endpoint in self._ordered() if endpoint not in tried]
         ready = [endpoint for endpoint in left if endpoint.backoff_until <= now]
         if ready:
-            return ready[0]
+            return min(ready, key=self._is_removed)
         if tried:
             return None
         return min(left, key=lambda endpoint: endpoint.backoff_until)
@@ -64,15 +75,52 @@ class Endpoints:
         random.shuffle(others)  # spreads the clients of a dead node over the others
         return [self._preferred, *others]
 
+    def _is_removed(self, endpoint: Endpoint) -> bool:
+        return endpoint.leaving or endpoint.origin in self._members.removed
+
+    def record_members(self, source: Endpoint, header: str, *, current: bool) -> None:
+        """Record the `X-Raft-Members` header of a response from `source`. See `Members.update`."""
+        if not self._members.update(header, current=current) or self._discover is None:
+            return
+        nodes = {endpoint.origin: endpoint for endpoint in self._configured}
+        learned = []
+        for url in self._members.urls.values():
+            if (key := origin(url)) in nodes:
+                continue
+            downgrade = (source.origin[0], key[0]) == ("https", "http")  # would expose the API key
+            if key in self._by_origin or (not downgrade and self._discover(url)):
+                nodes[key] = self._by_origin.get(key) or Endpoint(url)
+                learned.append(nodes[key])
+        self.all, self._by_origin = [*self._configured, *learned], nodes
+        if self._preferred not in self.all:
+            self._preferred = self.all[-1]
+
+    def explain_removal(self) -> str:
+        """Return sentences for an error if the failing nodes were removed, or may have been. Otherwise return ""."""
+        urls = self._members.urls.values()
+        others = ", ".join(url for url in urls if origin(url) not in self._by_origin)
+        remedy = "update endpoints= or RUNSTATE_ENDPOINTS"
+        if others:
+            remedy += f" (the members last included {others})"
+        if self._discover is None:
+            remedy += ", or set discover_nodes=True or RUNSTATE_DISCOVER_NODES=1"
+        if removed := [node.url for node in self.all if node.failures and self._is_removed(node)]:
+            nodes = f"node at {removed[0]} was" if len(removed) == 1 else f"nodes at {', '.join(removed)} were"
+            return f"The {nodes} removed from the cluster: {remedy}."
+        if others and len(urls) > 1 and all(node.unreachable for node in self.all):
+            nodes = f"node at {self.all[0].url}" if len(self.all) == 1 else "nodes"
+            return f"The {nodes} may have been removed from the cluster. If so, {remedy}."
+        return ""
+
     def record_success(self, endpoint: Endpoint, leader_url: str | None) -> None:
         """Clear the node's backoff, and prefer `leader_url`, the leader that the node reported."""
         endpoint.failures = 0
         endpoint.backoff_until = 0.0
         now = asyncio.get_running_loop().time()
-        leader = None if leader_url is None else self._by_origin.get(_origin(leader_url))
+        leader = None if leader_url is None else self._by_origin.get(origin(leader_url))
         if leader is not None and leader.backoff_until <= now:
             self._preferred = leader
-        elif self._preferred.backoff_until > now:
+        elif self._preferred.backoff_until > now and endpoint in self.all:
             self._preferred = endpoint
 
     def record_failure(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
@@ -98,10 +146,3 @@ class Endpoints:
         """Return the time until the first node leaves backoff."""
         soonest = min(endpoint.backoff_until for endpoint in self.all)
         return max(soonest - asyncio.get_running_loop().time(), 0.0)
-
-
-@lru_cache(maxsize=64)
-def _origin(url: str) -> tuple[str, str | None, int | None]:
-    parts = urlsplit(url)
-    port = parts.port or {"http": 80, "https": 443}.get(parts.scheme)
-    return parts.scheme, parts.hostname, port

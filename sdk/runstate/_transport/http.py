@@ -101,7 +101,7 @@ class HttpClient:
 
     def __init__(self, ca_file: str | None = None, proxies: Mapping[str, Proxy] | None = None) -> None:
         """`ca_file` is a CA certificate to trust in addition to the system's. `proxies` are by node URL."""
-        self._proxies = proxies or {}
+        self._proxies = {} if proxies is None else proxies  # not copied, because discovery adds to it
         self._ca_file = ca_file
         self._tls: ssl.SSLContext | None = None
         self._current: dict[str, _Pool] = {}  # by URL

@@ -22,9 +22,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from runstate import _proxy
 from runstate._runtime import clock
 from runstate._transport.coalescing import WAKE_GRID_SECONDS, Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
@@ -33,7 +35,14 @@ from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.paths import require_ids
 from runstate.codes import map_error
 from runstate.config import Config
-from runstate.errors import RunstateError, TimeoutError, UnavailableError, UnsupportedError, ValidationError
+from runstate.errors import (
+    ConfigError,
+    RunstateError,
+    TimeoutError,
+    UnavailableError,
+    UnsupportedError,
+    ValidationError,
+)
 from runstate.version import __version__
 
 logger = logging.getLogger("runstate")
@@ -52,6 +61,7 @@ _LOCAL_CODES = frozenset({"RATE_LIMITED", "RESOURCE_EXHAUSTED"})
 _CODES_OF_STATUS = {401: "UNAUTHENTICATED", 403: "FORBIDDEN", 404: "NOT_FOUND", 405: "METHOD_NOT_ALLOWED"}
 _CODES_OF_STATUS |= {409: "CONFLICT", 429: "RATE_LIMITED", 500: "INTERNAL"}
 _CODES_OF_STATUS |= dict.fromkeys((400, 413, 414, 431), "VALIDATION_FAILED")
+_REMOVED = "was removed from the cluster"  # in the 503 of a node that is about to exit
 _USER_AGENT = f"runstate-cluster-sdk/{__version__}"
 _ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), allow_nan=False)
 
@@ -81,9 +91,11 @@ class Transport:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._endpoints = Endpoints(config.endpoints)
+        proxies = dict(config.proxies)
+        discover = partial(_choose_proxy, config.proxy, proxies) if config.discover_nodes else None
+        self._endpoints = Endpoints(config.endpoints, discover)
         self.keys = IdempotencyKeys()
-        self._http = HttpClient(config.ca_file, config.proxies)
+        self._http = HttpClient(config.ca_file, proxies)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
 
@@ -189,6 +201,10 @@ class Transport:
             await self.request("GET", "/v1/whoami")
         assert self._http.feature_level is not None
         return self._http.feature_level
+
+    def explain_removal(self) -> str:
+        """See `Endpoints.explain_removal`."""
+        return self._endpoints.explain_removal()
 
     def reset_time(self) -> None:
         """Make the next call of `now` fetch the cluster's time again."""
@@ -313,13 +329,18 @@ class _RetryLoop:
             raise
         except NotSent as error:
             self._endpoints.record_failure(endpoint)
-            endpoint.refused = error.refused
+            endpoint.refused, endpoint.unreachable = error.refused, True
             return error
         except NoResponse as error:
             self._endpoints.record_failure(endpoint)
+            endpoint.unreachable = True
             self._note_unanswered()
             return error
         self._endpoints.quiet = True
+        endpoint.unreachable = False
+        endpoint.leaving = response.status == 503 and _REMOVED in _error(response).message
+        if members := response.headers.get("X-Raft-Members"):
+            self._endpoints.record_members(endpoint, members, current=response.status < 300)
         if response.status == 429 and (rejection := _error(response)).code == SHED_CODE:
             self._in_doubt |= number > 1  # from an earlier request with this key
             if response.headers.get("Connection", "").lower() == "close":  # the node is at its connection limit
@@ -354,11 +375,21 @@ class _RetryLoop:
                 remedy = last.remedy or remedy
                 if last.permanent:
                     problem = f"failed to send the request to {endpoint.url} ({outcome})"
-            message = f"{problem}: {last}. {remedy}"
+            message = f"{problem}: {last}. {remedy} {self._endpoints.explain_removal()}".rstrip()
         error = UnavailableError(message, status=status, request_id=request_id)
         error.outcome_unknown = unknown
         error.__cause__ = last
         return error
+
+
+def _choose_proxy(setting: str, proxies: dict[str, _proxy.Proxy], url: str) -> bool:
+    """Add the proxy of a discovered node to `proxies`. Return False if the variable that names it is invalid."""
+    try:
+        proxies.update(_proxy.choose(setting, [url]))
+    except ConfigError as error:
+        logger.warning("not using the discovered node at %s: %s", url, error)
+        return False
+    return True
 
 
 def quote_segment(text: str) -> str:

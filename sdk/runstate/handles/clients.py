@@ -69,6 +69,7 @@ class AsyncRunstate:
         timeout: Duration | None = None,
         payload_store: str | os.PathLike[str] | None = None,
         proxy: str | None = None,
+        discover_nodes: bool | None = None,
     ) -> None:
         options = Options.given(
             api_key=api_key,
@@ -82,6 +83,7 @@ class AsyncRunstate:
             timeout=timeout,
             payload_store=payload_store,
             proxy=proxy,
+            discover_nodes=discover_nodes,
         )
         self._bind(Space(Session(options, random_holder)), owner=True)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from runstate import _env_file
-from runstate.config import DEFAULT_ENDPOINT, Options, resolve
+from runstate.config import DEFAULT_ENDPOINT, DISCOVER_VARIABLE, Options, parse_discover_nodes, resolve
 from runstate.errors import ConfigError, ValidationError
 
 DEFAULT_RUN = "mcp"  # not the SDK's `default`, which any script that calls `runstate.finish()` would end
@@ -49,6 +49,8 @@ class Settings:
                 proxy=file.get("RUNSTATE_PROXY"),
             )
         try:
+            if DISCOVER_VARIABLE in file:
+                options = options.changed(discover_nodes=parse_discover_nodes(None, file[DISCOVER_VARIABLE]))
             config = resolve(options)
         except ConfigError as error:
             if file:
@@ -58,7 +60,11 @@ class Settings:
                 "the absolute path of .runstate/env to the server's arguments."
             ) from None
         return options.changed(
-            api_key=config.api_key, space_id=config.space_id, endpoints=config.endpoints, ca_file=config.ca_file
+            api_key=config.api_key,
+            space_id=config.space_id,
+            endpoints=config.endpoints,
+            ca_file=config.ca_file,
+            discover_nodes=config.discover_nodes,
         )
 
 

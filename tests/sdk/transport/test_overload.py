@@ -10,6 +10,7 @@ import pytest
 from aiohttp import web
 
 from runstate import AsyncRunstate, RateLimitError, RunstateError, TimeoutError, UnavailableError
+from runstate._operations import acquire
 from runstate._runtime import clock
 from runstate._runtime.loop import run_async
 from runstate._session.batch import submit_many
@@ -97,6 +98,14 @@ def test_a_lease_starts_at_an_unanswered_attempt_despite_a_later_429() -> None:
     reply = run([node])
     assert (reply.sent_at <= node.arrivals[0], reply.in_doubt) == (True, True)
     assert node.header("Idempotency-Attempt") == ["1", "2", "2"]
+
+
+def test_a_waiter_that_may_be_served_while_its_poll_is_shed_counts_its_lease_from_before() -> None:
+    granted = web.json_response({"token": "t", "leaseExpiresAt": ""})
+    node = Node(web.json_response({}, status=acquire.STILL_WAITING), shed(), granted)
+    request = acquire.AcquireRequest("claim", "/claims", {"ttlSeconds": 60}, "CLAIM_HELD", lambda body: ("", ("k", 1)))
+    got = run([node], lambda space: acquire.acquire(space, request, lease_seconds=30, wait=True, timeout_ms=500))
+    assert got.lease.sent_at <= node.arrivals[1]
 
 
 @pytest.mark.parametrize(("wait_ms", "options"), [(10_000, {"timeout": 9}), (1, {"retries": 0})])
