@@ -15,7 +15,7 @@ from runstate._runtime import clock
 from runstate._runtime.loop import run_async
 from runstate._session.batch import submit_many
 from runstate._session.session import Space
-from runstate._transport import coalescing, retrying
+from runstate._transport import retrying
 from runstate._transport.coalescing import Coalescer
 from runstate._transport.http import HttpClient, Response
 from runstate.testing import Server
@@ -162,8 +162,8 @@ def test_callers_with_their_own_backoff_share_one_timeout(
 ) -> None:
     """The second request starts late, and must not wait out a 429 that ends after the first one's timeout."""
     monkeypatch.setattr(retrying, "LAST_ATTEMPT_SECONDS", 0)
-    monkeypatch.setattr(coalescing, "WAKE_GRID_SECONDS", 0.001)
-    monkeypatch.setattr(retrying.random, "uniform", lambda low, high: low)
+    monkeypatch.setattr(Coalescer, "sleep_until", None)
+    monkeypatch.setattr("runstate._session.batch.BACKOFF_SECONDS", (0.25, 0.2))
     backlog = web.json_response({"error": {"code": "BACKLOG_FULL", "message": "full"}}, status=409)
     error = run([Node(backlog, shed(200), shed(200))], work, timeout=0.4)
     assert type(error) is kind
