@@ -6,7 +6,7 @@
 
 import { type Abortable, checkOptions } from '../arguments.js';
 import { BarrierCancelledError, TimeoutError } from '../errors.js';
-import { pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile } from '../operations/long-poll.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { startWait, type WaitOptions } from './tasks.js';
@@ -80,9 +80,10 @@ export class BarrierHandle {
     const { epoch: given, ...rest } = checkOptions(options, ['timeoutMs', 'epoch', 'signal'], 'wait');
     const wait = startWait(rest, 'wait', 60_000);
     const request = { params: { barrierId: this.id }, signal: wait.signal };
-    const epoch = given ?? (await this.#space.call('GET /barriers/{barrierId}', request)).epoch;
-    const poll = (waitMs: number): Promise<BarrierStatus> =>
-      this.#space.call('GET /barriers/{barrierId}', { ...request, query: { waitMs, epoch }, holdMs: waitMs });
+    const epoch =
+      given ?? (await this.#space.call('GET /barriers/{barrierId}', { ...request, busyUntil: wait.until })).epoch;
+    const poll: Poll<BarrierStatus> = (waitMs, options) =>
+      this.#space.call('GET /barriers/{barrierId}', { ...request, query: { waitMs, epoch }, ...options });
     const isOpen = (barrier: BarrierStatus): boolean => barrier.state === 'OPEN' && barrier.epoch === epoch;
     const barrier = await pollWhile(this.#space, poll, isOpen, wait);
     const label = `barrier ${barrier.name === undefined ? this.id : `'${barrier.name}'`}`;

@@ -8,7 +8,7 @@
 import { checkOptions, type Moment, timestamp } from '../arguments.js';
 import { TimeoutError } from '../errors.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
-import { pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { mailboxIdOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -121,8 +121,8 @@ export class GroupHandle {
     const wait = startWait(options, 'wait');
     return waiting(this.#space, { ...wait, target: () => ({ groupId: this.id }) }, async (signal) => {
       const request = { params: { groupId: this.id }, signal };
-      const poll = (waitMs: number): Promise<GroupStatus> =>
-        this.#space.call('GET /task-groups/{groupId}', { ...request, query: { waitMs }, holdMs: waitMs });
+      const poll: Poll<GroupStatus> = (waitMs, options) =>
+        this.#space.call('GET /task-groups/{groupId}', { ...request, query: { waitMs }, ...options });
       const isOpen = (group: GroupStatus): boolean => group.state !== 'FINALIZED';
       const group = await pollWhile(this.#space, poll, isOpen, { ...wait, signal });
       if (isOpen(group)) {

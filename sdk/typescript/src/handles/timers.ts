@@ -14,7 +14,7 @@ import {
   TimeoutError,
 } from '../errors.js';
 import { createOrUndo } from '../operations/background-retry.js';
-import { pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile } from '../operations/long-poll.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { startWait, type WaitOptions } from './tasks.js';
@@ -58,7 +58,9 @@ export class TimersAPI {
     const { name, at, signal, ...schedule } = checkOptions(options, known, 'timers.create');
     const body = { ...schedule, scopeId: this.#scopeId, at: timestamp(at, 'at') };
     const { id, fireAt } = await (name === undefined
-      ? createOrUndo(this.#space, 'POST /timers', { body }, (timer) => this.get(timer.id).cancel(), signal)
+      ? createOrUndo(this.#space, 'POST /timers', { body }, (timer) => this.get(timer.id).cancel(), signal).then(
+          (reply) => reply.body,
+        )
       : this.#space.call('PUT /timers/by-name/{name}', { params: { name }, body, signal }));
     return new TimerHandle(this.#space, id, new Date(fireAt));
   }
@@ -93,8 +95,8 @@ export class TimerHandle {
   async wait(options: WaitOptions = {}): Promise<{ firedAt: Date }> {
     const wait = startWait(options, 'wait');
     const request = { params: { timerId: this.id }, signal: wait.signal };
-    const poll = (waitMs: number): Promise<TimerStatus> =>
-      this.#space.call('GET /timers/{timerId}', { ...request, query: { waitMs }, holdMs: waitMs });
+    const poll: Poll<TimerStatus> = (waitMs, options) =>
+      this.#space.call('GET /timers/{timerId}', { ...request, query: { waitMs }, ...options });
     for (;;) {
       const timer = await pollWhile(this.#space, poll, ({ state }) => state === 'ARMED', wait);
       if (timer.state === 'ARMED') {

@@ -8,7 +8,7 @@
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
-import { clamp, elapsedSince, type Instant, instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { type LinkedController, withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
@@ -17,12 +17,11 @@ import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/holder.js';
 import { waiting } from './deadlocks/tracking.js';
-import { HOLD_MS_MAX, pauseIfEarly } from './long-poll.js';
+import { HOLD_MS_MAX, OVERTIME_MS, pauseIfEarly } from './long-poll.js';
 
 export const LEASE_SECONDS = 30;
 const WAITER_TTL_MS_MAX = 86_400_000; // how long a waiter can keep its position across long polls
 const STILL_WAITING = 202; // the long poll timed out, and the waiter keeps its position
-const OVERTIME_MS = 2000; // grace period after the timeout, for a retry in flight through another node
 const ORPHAN_CHECK_MS = [100, 1500]; // a waiter outlives its client by a second
 const ARRIVAL_MS = 100;
 const REJOIN_MS = 500;
@@ -262,10 +261,11 @@ async function requestGrant<G extends Granted>(
   fields: Fields,
   options: SendOptions,
 ): Promise<Reply<G>> {
-  const [began, holdMs] = [instant(), fields.waitMs ?? 0];
-  for (;;) {
+  const holdMs = fields.waitMs ?? 0;
+  for (let began: Instant | undefined; ;) {
     const reply = await space.send<G>(resource.acquire(fields), { ...options, holdMs });
     // A grant made between two polls is older than the second, so it counts from the first.
+    began ??= reply.sentAt;
     if (reply.status !== STILL_WAITING) return { ...reply, sentAt: began };
     if (elapsedSince(began) >= (fields.ttlSeconds ?? 0) * 1000) {
       const expired = { code: resource.busyCode, details: (reply.body as { shortage?: Shortage }).shortage };

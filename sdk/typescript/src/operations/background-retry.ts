@@ -6,6 +6,7 @@ import { sleep } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route } from '../transport/routes.js';
+import type { Reply, SendOptions } from '../transport/transport.js';
 
 const RETRY_SECONDS = [1, 5, 30, 120, 600];
 const CHARGE_RETRY_MS = { first: 1000, second: 5000, later: 30_000 };
@@ -80,11 +81,11 @@ export async function sendCharge(
 export async function createOrUndo<R extends Route>(
   space: Space,
   route: R,
-  parts: RequestParts<R>,
+  parts: RequestParts<R> & Pick<SendOptions, 'busyUntil'>,
   undo: (created: ResponseOf<R>) => Promise<unknown>,
   signal: AbortSignal | undefined,
   reversible = true,
-): Promise<ResponseOf<R>> {
+): Promise<Reply<ResponseOf<R>>> {
   signal?.throwIfAborted();
   const [request, idempotencyKey] = [operation(route, parts), space.newKey()];
   const replay = async (): Promise<{ body: ResponseOf<R> }> => {
@@ -99,11 +100,13 @@ export async function createOrUndo<R extends Route>(
     if (created) await undo(created.body);
   };
   try {
-    const { body } = await space.send<ResponseOf<R>>(request, { idempotencyKey, signal });
+    const { busyUntil } = parts;
+    const reply = await space.send<ResponseOf<R>>(request, { idempotencyKey, busyUntil, signal });
     space.acknowledge(idempotencyKey);
-    return body;
+    return reply;
   } catch (error) {
-    if (mayHaveApplied(error, signal)) {
+    // A request that was only shed needs no undoing.
+    if (mayHaveApplied(error, signal) && space.isInDoubt(idempotencyKey)) {
       space.session.background.spawn(() =>
         sendWithRetries(space, `failed to undo an abandoned ${route}`, replayAndUndo),
       );

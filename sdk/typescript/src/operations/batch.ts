@@ -6,7 +6,7 @@ import { now, sleep, uniform } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import { memberResponse, responseError } from '../transport/responses.js';
 import type { Operation } from '../transport/routes.js';
-import { encodeBody } from '../transport/transport.js';
+import { encodeBody, type SendOptions } from '../transport/transport.js';
 
 const BATCH_ITEMS = 256;
 const BATCH_BYTES = 1_000_000; // the server accepts 1 MiB; the remainder is for the enclosing JSON
@@ -16,13 +16,21 @@ function isBusy(error: unknown): boolean {
   return hasCode(error, 'RATE_LIMITED', 'SERVICE_RATE_LIMITED', 'CONCURRENCY_LIMITED', 'BACKLOG_FULL');
 }
 
-/** Repeats an idempotent call while the cluster is busy. Throws `TimeoutError` after the client's `timeout`. */
-export async function retryWhileBusy<T>(space: Space, call: () => Promise<T>, signal?: AbortSignal): Promise<T> {
+/**
+ * Repeats an idempotent call while the cluster is busy. Throws `TimeoutError` after the client's `timeout`.
+ *
+ * `call` must pass its options on, so that the transport's own retries end at the same time.
+ */
+export async function retryWhileBusy<T>(
+  space: Space,
+  call: (options: SendOptions) => Promise<T>,
+  signal?: AbortSignal,
+): Promise<T> {
   const { timeoutMs } = space.connection.config.transport;
   const until = now() + timeoutMs;
   for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
     try {
-      return await call();
+      return await call({ busyUntil: until, signal });
     } catch (cause) {
       if (!isBusy(cause)) throw cause;
       const { retryAfterMs = backoff, message } = cause as RunstateError;
@@ -49,9 +57,9 @@ export async function sendBatch<Body>(
 ): Promise<Body[]> {
   const outcomes = new Map<Operation, { body: Body; error?: RunstateError }>();
   let pending = writes;
-  const sendPending = async (): Promise<void> => {
+  const sendPending = async (options: SendOptions): Promise<void> => {
     await sendInBulk(pending, async (operations) => {
-      const { results } = await space.call('POST /batch', { body: { operations }, signal });
+      const { results } = await space.call('POST /batch', { body: { operations }, ...options });
       results.forEach((result, index) => {
         const error = result.status < 400 ? undefined : responseError(memberResponse(result));
         outcomes.set(operations[index]!, { body: result.body as Body, error });

@@ -95,7 +95,7 @@ export async function reserve(
     { params: { budgetId: budget.id }, body },
     undo,
     signal,
-  );
+  ).then((reply) => reply.body);
 }
 
 /** Reserves money for one call, and returns the charge that settles it. */

@@ -103,7 +103,8 @@ export class MergedEnding implements Ending {
     try {
       if (members.length > 1 && members.length <= STEPS_MAX && sameSpace) {
         await this.finished(position);
-        ended = (await space.call('POST /calls/end', { body: { steps: members.map(({ step }) => step) } })).steps;
+        const body = { steps: members.map(({ step }) => step) };
+        ended = (await space.call('POST /calls/end', { body, busyUntil: 0 })).steps; // the single steps wait
       }
     } catch (error) {
       if (error instanceof UnavailableError) return members.forEach((member) => member.reject(error));

@@ -4,17 +4,24 @@ import { isOutage, isTransient } from '../codes.js';
 import type { RunstateError } from '../errors.js';
 import { clamp, now, sleep, uniform } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
+import type { SendOptions } from '../transport/transport.js';
 
 export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;
+export const OVERTIME_MS = 2000; // grace period after the timeout of a wait, for retries
 const EARLY_MS = 500;
 const BACKOFF_MS = { first: 250, max: 10_000 };
 
 /** When a wait ends: at the time `until` by `now()`, or when the signal aborts. */
 export interface Wait {
   until?: number;
+  /** Replaces the time at which a poll that is shed gives up. */
+  busyUntil?: number;
   signal?: AbortSignal | undefined;
 }
+
+/** Sends one long poll, with these options. */
+export type Poll<T> = (waitMs: number, options: SendOptions) => Promise<T>;
 
 /** Returns the result of an idempotent request, retrying transient errors with exponential backoff. */
 export async function retryTransient<T>(space: Space, send: () => Promise<T>, wait: Wait): Promise<T> {
@@ -42,17 +49,17 @@ export async function pauseIfEarly(heldUntil: number, signal: AbortSignal | unde
 }
 
 /** Repeats `poll` while `waits` is true of its result and time remains. Returns the last result. */
-export async function pollWhile<T>(
-  space: Space,
-  poll: (waitMs: number) => Promise<T>,
-  waits: (found: T) => boolean,
-  wait: Wait,
-): Promise<T> {
+export async function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => boolean, wait: Wait): Promise<T> {
   const { until = Infinity, signal } = wait;
   for (;;) {
     const holdMs = (): number => Math.ceil(clamp(until - now(), 0, HOLD_MS_MAX));
     const heldUntil = now() + holdMs();
-    const found = await retryTransient(space, () => poll(holdMs()), wait);
+    const send = (waitMs: number): Promise<T> => {
+      // The transport would resend the same `waitMs`, so a longer overload is left to `retryTransient`.
+      const { busyUntil = until === Infinity ? Infinity : now() + OVERTIME_MS } = wait;
+      return poll(waitMs, { holdMs: waitMs, busyUntil, signal });
+    };
+    const found = await retryTransient(space, () => send(holdMs()), wait);
     if (!waits(found) || now() >= until) return found;
     await pauseIfEarly(heldUntil, signal);
   }

@@ -3,7 +3,7 @@
 import { ConflictError, NotFoundError } from '../errors.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
-import { pollWhile } from './long-poll.js';
+import { type Poll, pollWhile } from './long-poll.js';
 
 type Purge = Wire<'PurgeView'>;
 
@@ -35,7 +35,7 @@ export function isMissingRun(error: unknown, scopeId: string): boolean {
 }
 
 function wait(space: Space, { id: purgeId }: Purge): Promise<Purge> {
-  const poll = (waitMs: number): Promise<Purge> =>
-    space.call('GET /purges/{purgeId}', { params: { purgeId }, query: { waitMs }, holdMs: waitMs });
+  const poll: Poll<Purge> = (waitMs, options) =>
+    space.call('GET /purges/{purgeId}', { params: { purgeId }, query: { waitMs }, ...options });
   return pollWhile(space, poll, (purge) => purge.state !== 'DONE', {});
 }

@@ -10,7 +10,7 @@ import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendWithRetries } from './background-retry.js';
 import { withKey } from './limit-keys.js';
-import { pollWhile } from './long-poll.js';
+import { type Poll, pollWhile } from './long-poll.js';
 
 const TTL_SECONDS = { min: 5, max: 3600 };
 const TTL_MARGIN_SECONDS = 2; // the waiter outlives the caller's timeout, so that the client cancels it first
@@ -59,12 +59,12 @@ async function waitOnce(
 
   const ttlSeconds = Math.ceil(clamp((until - now()) / 1000 + TTL_MARGIN_SECONDS, TTL_SECONDS.min, TTL_SECONDS.max));
   const body = { scopeId, holder: space.identity.holder, units, key, ttlSeconds };
-  const request = { params: { allowanceId }, body };
-  const joined = await createOrUndo(space, 'POST /allowances/{allowanceId}/wait', request, abandon, signal);
+  const request = { params: { allowanceId }, body, busyUntil: until };
+  const { body: joined } = await createOrUndo(space, 'POST /allowances/{allowanceId}/wait', request, abandon, signal);
   if (!isWaiting(joined)) return joined;
   const params = { waiterId: joined.waiterId };
-  const poll = (waitMs: number): Promise<Waiter> =>
-    space.call('GET /allowance-waiters/{waiterId}', { params, query: { waitMs }, holdMs: waitMs, signal });
+  const poll: Poll<Waiter> = (waitMs, options) =>
+    space.call('GET /allowance-waiters/{waiterId}', { params, query: { waitMs }, ...options });
   try {
     const waiter = await pollWhile(space, poll, isWaiting, { until, signal });
     return isWaiting(waiter) ? await leave(waiter) : waiter;

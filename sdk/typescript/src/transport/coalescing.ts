@@ -14,7 +14,7 @@ import { abortable, onAbort } from '../runtime/signals.js';
 import { drained } from '../runtime/turns.js';
 import { type Attempt, type HttpClient, NoResponse, type Response } from './http.js';
 import { mayBeRewritten } from './paths.js';
-import { batchResults, memberResponse } from './responses.js';
+import { batchResults, isShed, memberResponse } from './responses.js';
 
 const GROUP_SIZE_MAX = 32; // every write in a group waits for the slowest one
 const LARGE_CHARACTERS = 8192; // a larger body gains little and delays the others
@@ -40,9 +40,9 @@ export class Coalescer {
   async send(attempt: Attempt): Promise<Response> {
     const space = SPACE_PATH.exec(attempt.path)?.[0];
     if (space === undefined || (attempt.data?.length ?? 0) >= LARGE_CHARACTERS) return this.sendAlone(attempt);
-    // A batch has the attempt number of its first member, and is detached if that is, so the others must match.
-    const number = attempt.headers['idempotency-attempt'];
-    const name = `${attempt.url}${space} ${attempt.timeoutMs} ${number} ${isDetached()}`;
+    // A batch has the headers of its first member, and is detached if that is, so the others must match.
+    const { 'idempotency-attempt': number, 'x-max-queue-ms': queueMs } = attempt.headers;
+    const name = `${attempt.url}${space} ${attempt.timeoutMs} ${number} ${queueMs} ${isDetached()}`;
     const group = this.#open.get(name) ?? this.#startGroup(name, space);
     const index = group.members.push(attempt) - 1;
     if (group.members.length === GROUP_SIZE_MAX) this.#open.delete(name);
@@ -83,6 +83,7 @@ export class Coalescer {
     const batch = await this.#post(space, live, abandoned.signal).finally(() => removals.forEach((remove) => remove()));
 
     if (batch.status >= 500) return members.map(() => batch); // the outcome of every member is unknown
+    if (isShed(batch)) return members.map(() => batch); // individual requests would add to the overload
     if (batch.status !== 200) return []; // the whole batch was rejected, so nothing was applied
     const responses = responsesOf(batch, live.length);
     return members.map((member) => {

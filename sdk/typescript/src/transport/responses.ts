@@ -22,10 +22,17 @@ const CODE_OF_STATUS: Readonly<Record<number, string>> = {
 };
 
 // A node can send these without consulting the log, so they say nothing about an earlier attempt.
-const LOCAL_CODES = new Set<unknown>(['RATE_LIMITED', 'SERVICE_RATE_LIMITED', 'RESOURCE_EXHAUSTED']);
+const LOCAL_CODES = new Set<unknown>(['RATE_LIMITED', 'RESOURCE_EXHAUSTED']);
 
 export function header(response: Response, name: string): string | undefined {
   return response.headers[name]?.toString();
+}
+
+/** Whether an overloaded node rejected this attempt without applying it. That says nothing about an earlier attempt. */
+export function isShed({ status, body }: Response): boolean {
+  return (
+    status === 429 && isPlainObject(body) && isPlainObject(body.error) && body.error.code === 'SERVICE_RATE_LIMITED'
+  );
 }
 
 /** Returns the results in the body of a batch response, or `undefined` unless there is one for each operation. */

@@ -4,13 +4,17 @@
  * Every write carries an idempotency key that all its retries reuse, so it is applied at most once. The transport moves
  * to the next node after a connection error, a 502, 503 or 504, or an attempt timeout. The timeout is needed because a
  * paused node still accepts connections.
+ *
+ * An overloaded node sheds a request with 429 `SERVICE_RATE_LIMITED`. The request then waits for `Retry-After`. The node
+ * stays preferred, because it still serves renewals.
  */
 
 import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
-import { clamp, elapsedSince, type Instant, instant, now, sleep } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, instant, now, sleep, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
+import { withController } from '../runtime/signals.js';
 import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
@@ -18,11 +22,18 @@ import { type Endpoint, Endpoints } from './endpoints.js';
 import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
 import { requireIds } from './paths.js';
-import { header, isInconclusive, responseError } from './responses.js';
+import { header, isInconclusive, isShed, responseError } from './responses.js';
 import type { Operation } from './routes.js';
 
 const FIRST_ATTEMPT_MS = 2500;
 const BURST = { requests: 64, retries: 2 };
+// How long an overloaded node may queue a request before it sheds it. Retries outlast fresh requests.
+const MAX_QUEUE_MS = 1000;
+const MAX_QUEUE_RETRY_MS = 2000;
+const QUEUE_SHARE = 0.8; // of an attempt's timeout, at most
+const RETRY_AFTER_DEFAULT_MS = 1000;
+const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share batches again
+const LAST_ATTEMPT_MS = 250; // with less time left, a retry would probably turn a 429 into an unknown outcome
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
@@ -37,6 +48,8 @@ export interface SendOptions {
   withinMs?: number;
   /** The timeout of the first attempt. It doubles after each slow attempt. */
   attemptMs?: number;
+  /** The time by `now()` after which a shed request is not sent again, even if its timeout would allow that. */
+  busyUntil?: number | undefined;
 }
 
 /** A successful response. */
@@ -44,7 +57,7 @@ export interface Reply<Body = unknown> {
   status: number;
   /** The JSON object, or `{}` for a 204. */
   body: Body;
-  /** When the first attempt was sent. */
+  /** When the first attempt that may have been applied was sent, or earlier. */
   sentAt: Instant;
   /** Whether an earlier attempt got no response and may still reach the cluster. */
   inDoubt: boolean;
@@ -56,6 +69,7 @@ export class Transport {
   readonly #endpoints: Endpoints;
   readonly #http: HttpClient;
   readonly #coalescer: Coalescer;
+  readonly #closing = new AbortController();
   readonly #warn: ((message: string) => void) | undefined;
   #lastDate: { time: number; heardAt: Instant } | undefined;
   #featureLevel: number | undefined;
@@ -76,7 +90,7 @@ export class Transport {
   }
 
   async #request({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
-    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs } = options;
+    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
     signal?.throwIfAborted();
     if (this.#http.closed)
       throw new UnavailableError('failed to send the request: the client is closed; create another');
@@ -90,14 +104,16 @@ export class Transport {
       ...(data !== undefined && { 'content-type': 'application/json' }),
     };
 
-    const sentAt = instant();
+    let sentAt = instant();
     const [tried, permanent] = [new Set<Endpoint>(), new Map<Endpoint, Error>()];
     let leftMs = withinMs + holdMs;
     let inDoubt = false;
     let slowAttempts = 0;
+    let shed = false; // whether the last attempt was
+    let maxQueueMs = MAX_QUEUE_MS;
     for (let retries = 0; ; retries++) {
       let endpoint = this.#endpoints.pick(tried);
-      if (endpoint === undefined && retries > 0) {
+      if (endpoint === undefined && retries > 0 && !shed) {
         const pauseMs = clamp(this.#endpoints.soonest().backoffUntil - now() + 10, 10, leftMs);
         await sleep(pauseMs, signal);
         leftMs -= pauseMs;
@@ -108,10 +124,12 @@ export class Transport {
       tried.add(endpoint);
 
       const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** slowAttempts, this.#config.attemptMs);
-      const timeoutMs = Math.max(Math.min(attemptMs + holdMs, leftMs), 50);
+      // Only requests with equal timeouts share a batch.
+      const timeoutMs = Math.max(Math.min(attemptMs + holdMs, shed ? leftMs - (leftMs % RETRY_GRID_MS) : leftMs), 50);
+      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - holdMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
       // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
-      // thousands of new connections would make a slow node slower.
-      const burst = retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests;
+      // thousands of new connections would make a slow node slower. Nor are those of shed requests.
+      const burst = shed || (retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests);
       const coalesce = (retries === 0 || burst) && batchable;
       if (coalesce && burst) await nextTurn();
       const began = now();
@@ -124,14 +142,37 @@ export class Transport {
       if (this.#endpoints.seemsStopped(isRefusal(outcome))) {
         this.#warn?.(`no cluster is running at ${endpoint.url}. Start it with \`runstate up\`. Retrying...`);
       }
-      if (!(outcome instanceof Error)) return reply(outcome, sentAt, inDoubt);
+      if (!(outcome instanceof Error || isShed(outcome))) return reply(outcome, sentAt, inDoubt);
+
+      leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
+      permanent.delete(endpoint);
+      shed = !(outcome instanceof Error);
+      if (!(outcome instanceof Error)) {
+        const error = responseError(outcome);
+        debug('%s %s was shed at %s: %s', method, path, endpoint.url, error.message);
+        const outcomeUnknown = key !== undefined && this.keys.attempt(key) > 1;
+        inDoubt ||= outcomeUnknown;
+        const elsewhere = isFull(outcome) && this.#endpoints.pick(tried) !== undefined;
+        const pauseMs = elsewhere ? 0 : overloadPauseMs(error);
+        leftMs -= pauseMs;
+        if (leftMs - holdMs < LAST_ATTEMPT_MS || now() + pauseMs > busyUntil || retries >= this.#config.retries) {
+          throw outcomeUnknown ? this.#unavailable(endpoint, error, true) : error;
+        }
+        if (!elsewhere) {
+          await this.#pause(pauseMs, signal);
+          tried.clear();
+        }
+        if (this.#http.closed) throw this.#unavailable(endpoint, error, outcomeUnknown);
+        if (!inDoubt) sentAt = instant(); // nothing was applied, so a lease cannot have begun
+        if (maxQueueMs !== MAX_QUEUE_RETRY_MS) slowAttempts++; // leaves time to serve it after the longer queueing
+        maxQueueMs = MAX_QUEUE_RETRY_MS;
+        continue;
+      }
 
       debug('%s %s failed at %s: %s', method, path, endpoint.url, outcome.message);
-      leftMs -= Math.min(now() - began, timeoutMs); // any excess is time in which the event loop was blocked
       // Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
       if (now() - began >= attemptMs / 2) slowAttempts++;
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
-      permanent.delete(endpoint);
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
       const hopeless = this.#http.closed || permanent.size === this.#endpoints.all.length;
       if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
@@ -161,9 +202,16 @@ export class Transport {
 
   close(): void {
     this.#http.close();
+    this.#closing.abort();
   }
 
-  /** Returns the node's response, or the error that makes a retry necessary. */
+  /** Like `sleep`, but resolves early when the transport is closed. */
+  async #pause(ms: number, signal: AbortSignal | undefined): Promise<void> {
+    await withController([signal, this.#closing.signal], (both) => sleep(ms, both.signal)).catch(() => {});
+    signal?.throwIfAborted();
+  }
+
+  /** Returns the node's response, or the error that makes a retry at another node necessary. */
   async #attempt(
     endpoint: Endpoint,
     inDoubt: boolean,
@@ -187,7 +235,8 @@ export class Transport {
       this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
       return error;
     }
-    this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
+    if (isFull(response)) this.#endpoints.recordFailure(endpoint);
+    else this.#endpoints.recordSuccess(endpoint, header(response, 'x-raft-leader'));
     if (response.status < 300) {
       // A proxy replaces `Date` with its own time, but older nodes send nothing else.
       const date = header(response, 'x-cluster-date') ?? header(response, 'date');
@@ -228,6 +277,17 @@ export function encodeBody(body: unknown): string {
     if (!(error instanceof NotJson)) throw error;
     throw new ValidationError(`failed to encode the request as JSON: ${error.message}; pass only JSON values`);
   }
+}
+
+/** Whether a node has rejected the connection, as it does at its connection limit. Another node may have room. */
+function isFull(response: Response): boolean {
+  return isShed(response) && header(response, 'connection')?.toLowerCase() === 'close';
+}
+
+/** Returns the wait before a shed request is sent again: `Retry-After` with jitter, up to the next point of the grid. */
+function overloadPauseMs({ retryAfterMs = RETRY_AFTER_DEFAULT_MS }: RunstateError): number {
+  const time = now();
+  return Math.ceil((time + retryAfterMs * uniform(1, 1.25)) / RETRY_GRID_MS) * RETRY_GRID_MS - time;
 }
 
 function isRefusal(outcome: Response | Error): boolean {

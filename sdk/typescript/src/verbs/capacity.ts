@@ -165,7 +165,7 @@ export function limit(
           const found = alreadyDeclared(space, 'allowances', name, settings);
           if (found === undefined || units > found.unitsLimit) return undefined;
           if (cost === undefined)
-            return { request: { quota: { allowanceId: found.id, units, key } }, adopt: () => ({}) };
+            return { request: { quota: { allowanceId: found.id, units, key } }, timeoutMs: waitMs, adopt: () => ({}) };
           const requirements = { quotas: [{ name, units: Math.max(units, 1), key }] };
           const request = { label: withKey(`limit '${name}'`, key), scopeId, requirements, timeoutMs: waitMs, signal };
           return holdStep(space, request, (hold) => bill(space, hold));
@@ -206,6 +206,7 @@ export function slots(run: Run, name: string, fn: AnyFunction, options: SlotsOpt
           const [resource, seconds] = [slotsOf(found.id, scopeId), wait.leaseSeconds];
           return {
             request: { pool: { permitId: found.id, units, key, leaseSeconds: seconds } },
+            timeoutMs: wait.timeoutMs,
             overtime: overtime(resource, wait.timeoutMs),
             adopt: async ({ pool }, sentAt) =>
               heldSlots(await adopt(space, resource, { granted: pool!, sentAt, seconds }, signal)),

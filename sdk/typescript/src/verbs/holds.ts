@@ -28,6 +28,7 @@ export function holdStep(space: Space, request: HoldRequest, use: (hold: Resourc
   const [resource, { requirements, chargeOnExpiry, timeoutMs, signal }] = [holdResource(request), request];
   return {
     request: { hold: { requirements, leaseSeconds: LEASE_SECONDS, onExpiry: chargeOnExpiry ? 'CHARGE' : undefined } },
+    timeoutMs,
     overtime: timeoutMs === undefined ? undefined : overtime(resource, timeoutMs),
     async adopt({ hold }, sentAt) {
       const acquisition = await adopt(space, resource, { granted: hold!, sentAt, seconds: LEASE_SECONDS }, signal);

@@ -16,7 +16,7 @@ import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
 import { handling, type LeasedMessage } from '../operations/queues/deliveries.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
-import { pollWhile } from '../operations/long-poll.js';
+import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
 import { type Instant, sleep } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
@@ -148,8 +148,8 @@ function waitWhileHeld(
   abortable: boolean,
 ): Promise<Wire<'OnceView'>> {
   return waiting(space, { target: () => ({ scopeId, onceKey: key }), signal, abortable }, (signal) => {
-    const poll = (waitMs: number): Promise<Wire<'OnceView'>> =>
-      space.call('GET /once', { query: { scopeId, key, waitMs }, holdMs: waitMs, signal });
+    const poll: Poll<Wire<'OnceView'>> = (waitMs, options) =>
+      space.call('GET /once', { query: { scopeId, key, waitMs }, ...options });
     return pollWhile(space, poll, ({ state }) => state === 'HELD', { signal });
   });
 }
@@ -238,7 +238,7 @@ class OnceCall {
     const { body, sentAt } = await space
       .request('POST /once/acquire', { ...request, signal })
       .catch((error: unknown) => {
-        if (mayHaveApplied(error, signal)) {
+        if (mayHaveApplied(error, signal) && space.isInDoubt(request.idempotencyKey)) {
           space.session.background.spawn(async () =>
             this.#abandon(await space.call('POST /once/acquire', request), error),
           );

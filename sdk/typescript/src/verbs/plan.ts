@@ -48,6 +48,8 @@ export interface Step {
   request: Wire<'BeginStep'>;
   /** Ends the request if this is its first step, as it would end the wrapper's own. */
   overtime?: Overtime | undefined;
+  /** How long the wrapper may wait, if that is limited. */
+  timeoutMs?: number | undefined;
   /** Takes over what was granted. If this throws, it also gives that back. */
   adopt(granted: Wire<'BegunStep'>, sentAt: Instant): Hold | Promise<Hold>;
   /** Gives back a grant that was not adopted. */

@@ -6,15 +6,16 @@
  * wrapper then sends its own request, in the same state as in an unmerged call.
  */
 
-import { mayHaveApplied } from '../codes.js';
+import { hasCode, mayHaveApplied } from '../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
 import { createOrUndo } from '../operations/background-retry.js';
 import type { Call } from '../operations/call.js';
 import { MergedEnding, STEPS_MAX } from '../operations/endings.js';
-import { instant, startIoTimer } from '../runtime/clock.js';
+import { now, startIoTimer } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Wire } from '../transport/routes.js';
+import type { Reply } from '../transport/transport.js';
 import type { Begun, Hold, Plan, Site, Step, Verb } from './plan.js';
 import type { Run } from './run.js';
 
@@ -94,8 +95,12 @@ export class Stack {
     if (steps.some(({ request }) => request.once ?? request.pool ?? request.hold)) {
       await space.connection.leases.ready(signal);
     }
-    const sentAt = instant();
-    const { steps: grants, once } = await send(steps, site);
+    const reply = await send(steps, site);
+    if (reply === undefined) {
+      if (steps[0]!.resume === undefined) layer.recordFirstStep(false);
+      return undefined;
+    }
+    const [{ steps: grants, once }, sentAt] = [reply.body, reply.sentAt];
     if (once !== undefined) return steps[0]!.resume?.(once);
     if (steps[0]!.resume === undefined) layer.recordFirstStep(grants.length > 0);
 
@@ -135,20 +140,22 @@ export class Stack {
   }
 }
 
-/** Sends the steps. If the request is rejected, none is granted. If its outcome is unknown, it is undone. */
-function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise<Wire<'CallBegun'>> {
+/** Sends the steps. Returns `undefined` if the request is rejected. If its outcome is unknown, it is undone. */
+function send(steps: readonly Step[], { space, scopeId, signal }: Site): Promise<Reply<Wire<'CallBegun'>> | undefined> {
   const body = { scopeId, ...space.identity, steps: steps.map(({ request }) => request) };
   const reversible = !body.steps.some(({ quota }) => quota); // consumed units cannot be returned
   const undoAll = (begun: Wire<'CallBegun'>): Promise<void> => undo(steps, begun.steps, 0);
-  const request = async (signal: AbortSignal | undefined): Promise<Wire<'CallBegun'>> => {
+  const parts = { body, busyUntil: now() + Math.min(...steps.map(({ timeoutMs = Infinity }) => timeoutMs)) };
+  const request = async (signal: AbortSignal | undefined): Promise<Reply<Wire<'CallBegun'>> | undefined> => {
     try {
-      return await createOrUndo(space, 'POST /calls/begin', { body }, undoAll, signal, reversible);
+      return await createOrUndo(space, 'POST /calls/begin', parts, undoAll, signal, reversible);
     } catch (error) {
       signal?.throwIfAborted();
       const rejected = error instanceof RunstateError && !(error instanceof UnavailableError);
       if (!rejected || mayHaveApplied(error, signal)) throw error;
+      if (hasCode(error, 'SERVICE_RATE_LIMITED')) throw error; // the separate steps would only wait again
       debug('failed to begin a call in one request, so each wrapper sends its own: %s', error.message);
-      return { steps: [] };
+      return undefined;
     }
   };
   const { overtime } = steps[0]!;

@@ -54,10 +54,11 @@ export async function together(run: Run, name: string, count: number, options: T
     const [{ id: scopeId }, space] = [await run.join(signal), run.space.pin()];
     const barrier = await new BarriersAPI(space, scopeId).create({ name, target: count, signal });
     // IDs repeat across clusters, so the creation time of the run tells their barriers apart.
-    const { createdAt } = await space.call('GET /scopes/{scopeId}', { params: { scopeId }, signal });
+    const { createdAt } = await space.call('GET /scopes/{scopeId}', { params: { scopeId }, busyUntil: until, signal });
     const { key, release } = reserveArrivalKey(`${barrier.id} ${createdAt}`, space.identity.holder);
     try {
-      const { state, epoch } = await barrier.arrive({ key, signal });
+      const arrival = { params: { barrierId: barrier.id }, body: { arrivalKey: key }, busyUntil: until, signal };
+      const { state, epoch } = await space.call('POST /barriers/{barrierId}/arrive', arrival);
       if (state === 'OPEN') await barrier.wait({ epoch, timeoutMs: Math.max(until - now(), 0), signal });
     } catch (error) {
       if (!hasCode(error, 'BARRIER_RELEASED')) throw error;

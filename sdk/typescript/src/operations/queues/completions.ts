@@ -65,7 +65,8 @@ async function sendGroup(space: Space, members: readonly Member[]): Promise<void
       await sendInBulk(
         completions,
         async (messages) => {
-          const { messages: outcomes } = await space.call('POST /messages/complete-many', { body: { messages } });
+          const request = { body: { messages }, busyUntil: 0 }; // the single completions wait
+          const { messages: outcomes } = await space.call('POST /messages/complete-many', request);
           for (const outcome of outcomes) members[settled++]!.resolve(outcome.errorCode ? undefined : outcome);
           return outcomes;
         },

@@ -9,7 +9,7 @@ import { AsyncLocalStorage } from 'node:async_hooks';
 import { hasCode, isOutage } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
-import { type Instant, sleep, uniform } from '../../runtime/clock.js';
+import { type Instant, now, sleep, uniform } from '../../runtime/clock.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
 import { TimeSlice } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
@@ -17,7 +17,7 @@ import { inSpace, operation, type Wire } from '../../transport/routes.js';
 import type { SendOptions } from '../../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from '../background-retry.js';
 import { complete, type Completed } from './completions.js';
-import { HOLD_MS_MAX } from '../long-poll.js';
+import { HOLD_MS_MAX, OVERTIME_MS } from '../long-poll.js';
 
 const RETRY_MS = 1000;
 const ADMIT_MAX = 64; // the server's limit on the tasks of one request
@@ -217,7 +217,7 @@ export async function receive(unpinned: Space, request: Receive): Promise<Leased
     const { offers, sentAt } = await poll(
       space,
       { ...request, max, waitMs },
-      { idempotencyKey, holdMs: waitMs, signal },
+      { idempotencyKey, holdMs: waitMs, busyUntil: waitMs > 0 ? now() + OVERTIME_MS : undefined, signal },
     );
     if (offers.length === 0) {
       if (space.isInDoubt(idempotencyKey)) withdraw();

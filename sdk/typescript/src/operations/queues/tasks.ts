@@ -2,7 +2,7 @@
 
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
-import { pollWhile, type Wait } from '../long-poll.js';
+import { type Poll, pollWhile, type Wait } from '../long-poll.js';
 
 export type Task = Wire<'TaskView'>;
 
@@ -12,8 +12,7 @@ export function isUnfinished({ state }: Task): boolean {
 
 /** Waits until a task has ended, or with `started` until it has left `PENDING`. Returns its last state. */
 export function waitForTask(space: Space, taskId: string, wait: Wait, started?: true): Promise<Task> {
-  const { signal } = wait;
-  const poll = (waitMs: number): Promise<Task> =>
-    space.call('GET /tasks/{taskId}', { params: { taskId }, query: { waitMs, started }, holdMs: waitMs, signal });
+  const poll: Poll<Task> = (waitMs, options) =>
+    space.call('GET /tasks/{taskId}', { params: { taskId }, query: { waitMs, started }, ...options });
   return pollWhile(space, poll, started ? ({ state }) => state === 'PENDING' : isUnfinished, wait);
 }

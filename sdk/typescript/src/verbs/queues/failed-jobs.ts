@@ -34,8 +34,12 @@ export async function retryFailed(
   let retried = 0;
   let cursor: string | undefined;
   do {
-    const request = { body: { scopeId, mailboxId, cursor }, signal };
-    const page = await retryWhileBusy(space, () => space.call('POST /failed-tasks/retry', request), signal);
+    const body = { scopeId, mailboxId, cursor };
+    const page = await retryWhileBusy(
+      space,
+      (options) => space.call('POST /failed-tasks/retry', { body, ...options }),
+      signal,
+    );
     retried += page.changed;
     cursor = page.nextCursor ?? undefined;
   } while (cursor !== undefined);

@@ -22,7 +22,7 @@ import {
   type Route,
   type Wire,
 } from '../../transport/routes.js';
-import type { Reply } from '../../transport/transport.js';
+import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields, type JobRequest } from './jobs.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
@@ -78,7 +78,7 @@ export class GatherGroup {
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
-    const { groupId, scopeId } = await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal);
+    const { groupId, scopeId } = (await createOrUndo(space, 'POST /task-groups', { body }, undo, this.#signal)).body;
     [this.#groupId, this.#scopeId] = [groupId, scopeId];
     if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
     const submitted = await this.#submitTasks(jobs.map((job) => jobFields(job, address, level)));
@@ -130,8 +130,8 @@ export class GatherGroup {
       return sendBatch(space, writes, signal);
     }
     return sendInBulk(jobs, async (tasks) => {
-      const request = { params, body: { tasks }, signal };
-      const send = () => space.call('POST /task-groups/{groupId}/tasks/submit-many', request);
+      const send = (options: SendOptions) =>
+        space.call('POST /task-groups/{groupId}/tasks/submit-many', { params, body: { tasks }, ...options });
       return (await retryWhileBusy(space, send, signal)).tasks;
     });
   }

@@ -103,10 +103,15 @@ export class Job<R = unknown> {
   async retry(options: Abortable = {}): Promise<this> {
     const [space, { signal }] = [this.#space, checkOptions(options, ['signal'], 'retry')];
     await space.requireLevel2('retrying a job', signal);
-    const task = await this.#latest({ until: now(), signal });
+    const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
     if (isUnfinished(task)) return this;
-    const request = { params: { taskId: task.id }, signal };
-    this.id = (await retryWhileBusy(space, () => space.call('POST /tasks/{taskId}/retry', request), signal)).taskId;
+    const params = { taskId: task.id };
+    const retried = await retryWhileBusy(
+      space,
+      (options) => space.call('POST /tasks/{taskId}/retry', { params, ...options }),
+      signal,
+    );
+    this.id = retried.taskId;
     return this;
   }
 

@@ -167,7 +167,11 @@ export class QueueDefinition {
       const { scopeId, mailboxId } = address;
       const fields = jobFields(request, address, await space.featureLevel(signal));
       const body = { ...fields, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
-      const { taskId } = await retryWhileBusy(space, () => space.call('POST /tasks', { body, signal }), signal);
+      const { taskId } = await retryWhileBusy(
+        space,
+        (options) => space.call('POST /tasks', { body, ...options }),
+        signal,
+      );
       return new Job(space, taskId, mailboxId);
     });
   }
