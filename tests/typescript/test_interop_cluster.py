@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness import members
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.waiting import eventually
 from runstate import Runstate
@@ -128,6 +129,27 @@ def test_a_blocked_node_process_keeps_its_claim_when_the_leader_dies(crashable_c
     holder.wait_for("blocking")
     leader.program.kill()
     assert_keeps_its_claim(space, holder, 8, unblock)
+
+
+def test_only_a_client_with_discovery_keeps_its_claim_when_its_only_node_is_replaced(peers, tmp_path):
+    with Cluster(tmp_path / "cluster") as cluster:
+        cluster.start()
+        old, unblock = cluster.followers()[0], tmp_path / "unblock"
+        spaces = {setting: cluster.space(f"discover-{setting}") for setting in "01"}
+        holders = {}
+        for setting, space in spaces.items():
+            environ = {**space.environ(), "RUNSTATE_ENDPOINTS": old.url, "RUNSTATE_DISCOVER_NODES": setting}
+            holders[setting] = peers.node(environ, "block", leaseSeconds=8, untilFile=str(unblock))
+            holders[setting].wait_for("blocking")
+
+        members.add(cluster, cluster.spare("n4"))
+        members.remove(cluster, old)
+        members.wait_for_exit(old)
+        assert_keeps_its_claim(spaces["1"], holders["1"], 8, unblock)
+        lost = holders["0"].outcome()
+        assert lost["error"] == "LeaseLostError"
+        assert "removed from the cluster" in lost["message"]
+        assert cluster.nodes[0].url in lost["message"]
 
 
 def test_a_node_process_fails_over_from_a_paused_leader_and_no_write_counts_twice(crashable_cluster, peers, tmp_path):

@@ -8,7 +8,7 @@ import { checkCount, checkName, checkOptions, show } from './arguments.js';
 import { type Duration, durationMs, timeoutMs } from './durations.js';
 import { ENV_FILE, readEnvFile } from './env-file.js';
 import { ConfigError } from './errors.js';
-import { chooseProxies, type Proxy } from './proxy.js';
+import { chooseProxies, type Proxy, proxySetting } from './proxy.js';
 
 /** Receives the SDK's warnings, such as a failed job or a lost lease. */
 export interface Logger {
@@ -30,6 +30,11 @@ export interface RunstateOptions {
   endpoints?: string | readonly string[] | undefined;
   /** The URL of one node or a load balancer. Ignored if `endpoints` is set. */
   baseUrl?: string | undefined;
+  /**
+   * Whether to also use the other nodes of the cluster, at the URLs that they advertise, so that the client outlives the
+   * replacement of its `endpoints`. Defaults to `RUNSTATE_DISCOVER_NODES`, then `false`.
+   */
+  discoverNodes?: boolean | undefined;
   /** The path of a PEM CA certificate to trust in addition to Node's. Defaults to `RUNSTATE_CA_FILE`. */
   caFile?: string | undefined;
   /**
@@ -63,6 +68,8 @@ export interface TransportConfig {
   ca: string | undefined;
   /** The forward proxy of each endpoint that has one. */
   proxies: Record<string, Proxy>;
+  /** Present with `discoverNodes`. `proxy` is the setting from which the proxies of new URLs follow. */
+  discovery?: { proxy: string };
   timeoutMs: number;
   attemptMs: number;
   retries: number;
@@ -83,6 +90,8 @@ interface Access {
   spaceId: string;
   endpoints: string[] | undefined;
   caFile: string | undefined;
+  /** The value of `RUNSTATE_DISCOVER_NODES`. */
+  discover: string | undefined;
 }
 
 const DEFAULT_ENDPOINT = 'http://127.0.0.1:7070';
@@ -92,6 +101,7 @@ const OPTION_NAMES = [
   'spaceId',
   'endpoints',
   'baseUrl',
+  'discoverNodes',
   'caFile',
   'proxy',
   'run',
@@ -127,13 +137,14 @@ export function resolveConfig(options: RunstateOptions): Config {
   const attemptMs = checkCount(options.requestTimeoutMs ?? 10_000, 'requestTimeoutMs');
   const totalMs = options.timeout === undefined ? Math.max(30_000, attemptMs) : durationMs(options.timeout, 'timeout');
   if (totalMs === 0) throw new ConfigError('timeout: must be more than 0 seconds');
-  const { apiKey, spaceId, endpoints = [DEFAULT_ENDPOINT], caFile } = readAccess(options);
+  const { apiKey, spaceId, endpoints = [DEFAULT_ENDPOINT], caFile, discover } = readAccess(options);
   return {
     transport: {
       apiKey,
       endpoints,
       ca: readCa(caFile),
       proxies: chooseProxies(options.proxy, endpoints),
+      ...(readDiscovery(options.discoverNodes, discover) && { discovery: { proxy: proxySetting(options.proxy) } }),
       timeoutMs: totalMs,
       attemptMs: Math.min(attemptMs, totalMs),
       retries: options.retries === undefined ? Infinity : checkCount(options.retries, 'retries', 0),
@@ -154,6 +165,13 @@ function environment(name: string): string | undefined {
   return process.env[name]?.trim() || undefined;
 }
 
+function readDiscovery(given: unknown, text = '0'): boolean {
+  if (typeof given === 'boolean') return given;
+  if (given !== undefined) throw new ConfigError(`discoverNodes: must be true or false, not ${show(given)}`);
+  if (/^(1|true|0|false)$/i.test(text)) return /^(1|true)$/i.test(text);
+  throw new ConfigError(`RUNSTATE_DISCOVER_NODES: must be 1, true, 0 or false, not ${show(text)}`);
+}
+
 /** Without an API key or space, this uses the local cluster, provided that all other settings agree with it. */
 function readAccess(options: RunstateOptions): Access {
   const apiKey = readCredential(options.apiKey, 'apiKey', 'RUNSTATE_API_KEY');
@@ -165,7 +183,8 @@ function readAccess(options: RunstateOptions): Access {
     RUNSTATE_BASE_URL: environment('RUNSTATE_BASE_URL'),
   });
   const caFile = options.caFile || environment('RUNSTATE_CA_FILE');
-  if (apiKey !== undefined && spaceId !== undefined) return { apiKey, spaceId, endpoints, caFile };
+  const discover = environment('RUNSTATE_DISCOVER_NODES');
+  if (apiKey !== undefined && spaceId !== undefined) return { apiKey, spaceId, endpoints, caFile, discover };
 
   const [option, variable] = apiKey === undefined ? ['apiKey', 'RUNSTATE_API_KEY'] : ['spaceId', 'RUNSTATE_SPACE_ID'];
   const missing = `${option} is not configured: pass it or set ${variable}.`;
@@ -182,7 +201,12 @@ function readAccess(options: RunstateOptions): Access {
         'To use the local cluster, remove that setting.',
     );
   }
-  return { ...local, endpoints: endpoints ?? local.endpoints, caFile: caFile ?? local.caFile };
+  return {
+    ...local,
+    endpoints: endpoints ?? local.endpoints,
+    caFile: caFile ?? local.caFile,
+    discover: discover ?? local.discover,
+  };
 }
 
 /** `missing` is the start of the error message. */
@@ -206,6 +230,7 @@ function readLocalCluster(missing: string): Access {
       [`RUNSTATE_BASE_URL in ${ENV_FILE}`]: file.RUNSTATE_BASE_URL,
     }),
     caFile: file.RUNSTATE_CA_FILE,
+    discover: file.RUNSTATE_DISCOVER_NODES,
   };
 }
 

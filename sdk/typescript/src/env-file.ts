@@ -9,7 +9,8 @@ import { ConfigError } from './errors.js';
 
 export const ENV_FILE = '.runstate/env';
 
-const ASSIGNMENT = /^\s*(?:export\s+)?(RUNSTATE_(?:API_KEY|SPACE_ID|ENDPOINTS|BASE_URL|CA_FILE))\s*=\s*(.*)/;
+const ASSIGNMENT =
+  /^\s*(?:export\s+)?(RUNSTATE_(?:API_KEY|SPACE_ID|ENDPOINTS|BASE_URL|CA_FILE|DISCOVER_NODES))\s*=\s*(.*)/;
 const WORD_PART = /'([^']*)'|"((?:[^"\\]|\\.)*)"|([^\s'"#]+)/gy;
 
 /** Returns the client's variables, or `undefined` if there is no file. Throws `ConfigError` if it is unreadable. */

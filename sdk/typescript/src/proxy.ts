@@ -25,7 +25,7 @@ export function chooseProxies(given: unknown, endpoints: readonly string[]): Rec
     throw new ConfigError(`proxy: must be a string, such as '${EXAMPLE}', 'env' or 'none'`);
   }
   const source = given?.trim() ? 'proxy' : 'RUNSTATE_PROXY';
-  const setting = given?.trim() || process.env.RUNSTATE_PROXY?.trim() || 'none';
+  const setting = proxySetting(given);
   if (setting.toLowerCase() === 'none') return {};
   const standard = setting.toLowerCase() === 'env';
   if (!standard && !setting.includes('://')) {
@@ -37,6 +37,11 @@ export function chooseProxies(given: unknown, endpoints: readonly string[]): Rec
       return proxy === undefined ? [] : [[endpoint, proxy]];
     }),
   );
+}
+
+/** Returns the `proxy` option, or its default. */
+export function proxySetting(given: string | null | undefined): string {
+  return given?.trim() || process.env.RUNSTATE_PROXY?.trim() || 'none';
 }
 
 function parseProxy(text: string, source: string): Proxy {

@@ -52,6 +52,15 @@ describe('settings', () => {
     assert.deepEqual(endpoints({ baseUrl: 'http://b', endpoints: ['http://a'] }), ['http://a']);
   });
 
+  it('turn discovery on by option or variable', () => {
+    const discovers = (options) => 'discovery' in resolveConfig({ ...REQUIRED, ...options }).transport;
+    process.env = { RUNSTATE_DISCOVER_NODES: 'True' };
+    assert.deepEqual([discovers({}), discovers({ discoverNodes: false })], [true, false]);
+    assert.throws(() => discovers({ discoverNodes: 'no' }), /discoverNodes: must be true or false/);
+    process.env = { RUNSTATE_DISCOVER_NODES: 'maybe' };
+    assert.throws(() => discovers({}), /RUNSTATE_DISCOVER_NODES: must be/);
+  });
+
   it('never give an attempt more time than its request', () => {
     const timeouts = (options) => {
       const { attemptMs, timeoutMs } = resolveConfig({ ...REQUIRED, ...options }).transport;
@@ -121,6 +130,11 @@ describe('the env file', () => {
     process.chdir(directory);
     rmSync(temporary, { recursive: true });
   });
+  it('can turn discovery on', () => {
+    writeFileSync('.runstate/env', [...LINES, 'RUNSTATE_DISCOVER_NODES=1'].join('\n'));
+    assert.ok(resolveConfig({}).transport.discovery);
+  });
+
   const access = (options) => {
     const { transport, spaceId, run } = resolveConfig(options);
     return [transport.apiKey, spaceId, transport.endpoints.join(), run];

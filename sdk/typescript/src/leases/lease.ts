@@ -90,7 +90,9 @@ export class Lease {
       const { thread, config } = this.#owner;
       thread.poll();
       const blocked = thread.blockedMs > config.maxBlockedMs;
-      this.#onLost(this.#reason ?? expiryError(this.#automatic, blocked, this.#shared.uncheckedMs));
+      this.#onLost(
+        this.#reason ?? expiryError(this.#automatic, blocked, this.#shared.uncheckedMs, thread.client(config).removal),
+      );
     }
     return this.signal.aborted;
   }

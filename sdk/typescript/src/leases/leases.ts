@@ -4,24 +4,30 @@ import type { Config } from '../config.js';
 import { LeaseLostError, UnavailableError } from '../errors.js';
 import { elapsedSince } from '../runtime/clock.js';
 import { abortable } from '../runtime/signals.js';
+import type { Transport } from '../transport/transport.js';
 import { type Grant, Lease } from './lease.js';
-import { renewalThread } from './renewal-thread.js';
+import { type RenewalThread, renewalThread } from './renewal-thread.js';
 import type { WatchdogTerms } from './watchdog.js';
 
 export class Leases {
   readonly #config: Config;
+  readonly #transport: Transport;
   readonly #warn: (message: string) => void;
   readonly #held = new Map<string, Lease>();
+  #lastThread: RenewalThread | undefined;
   #closed = false;
 
-  constructor(config: Config, warn: (message: string) => void) {
+  constructor(config: Config, transport: Transport, warn: (message: string) => void) {
     this.#config = config;
+    this.#transport = transport;
     this.#warn = warn;
   }
 
   /** Waits until leases can be renewed. Call it before acquiring, so that starting the thread uses no lease time. */
   async ready(signal?: AbortSignal): Promise<void> {
-    await abortable(renewalThread(this.#warn), signal);
+    const thread = await abortable(renewalThread(this.#warn), signal);
+    if (thread !== this.#lastThread) this.#transport.shareMembers(thread.client(this.#config).members);
+    this.#lastThread = thread;
     signal?.throwIfAborted();
   }
 

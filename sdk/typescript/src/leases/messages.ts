@@ -5,6 +5,7 @@ import { mapError } from '../codes.js';
 import type { TransportConfig } from '../config.js';
 import { type ErrorFields, LeaseLostError, type RunstateError } from '../errors.js';
 import type { Instant } from '../runtime/clock.js';
+import type { MemberList } from '../transport/members.js';
 import type { Operation } from '../transport/routes.js';
 import type { WatchdogTerms } from './watchdog.js';
 
@@ -22,7 +23,10 @@ export interface LeaseTerms {
   automatic: boolean;
 }
 
+type MembersChanged = { type: 'members'; clientId: number; list: MemberList };
+
 export type Command =
+  | MembersChanged
   | { type: 'connect'; clientId: number; config: TransportConfig; maxBlockedMs: number }
   | { type: 'track'; id: number; clientId: number; terms: LeaseTerms; cells: BigInt64Array }
   | { type: 'watchdog'; id: number; clientId: number; terms: WatchdogTerms; cells: BigInt64Array }
@@ -31,6 +35,8 @@ export type Command =
   | { type: 'end'; id: number };
 
 export type Report =
+  | MembersChanged
+  | { type: 'removal'; clientId: number; explanation: string | undefined }
   | { type: 'lost'; id: number; error: PackedError }
   | { type: 'renewed'; callId: number; error: PackedError | undefined };
 
@@ -58,10 +64,16 @@ export function isFinal({ status = 0 }: ErrorFields): boolean {
 }
 
 /** Explains why a lease reached its deadline. Either thread may notice that first. */
-export function expiryError(automatic: boolean, blocked: boolean, uncheckedMs: number): LeaseLostError {
+export function expiryError(
+  automatic: boolean,
+  blocked: boolean,
+  uncheckedMs: number,
+  removal: string | undefined,
+): LeaseLostError {
   if (!automatic) return new LeaseLostError('the lease was not renewed in time');
   let cause = blocked ? ', because the event loop was blocked for longer than maxBlocked' : '';
   if (uncheckedMs > STALL_MS)
     cause = `, because the process was stalled or suspended for ${Math.round(uncheckedMs / 1000)} s`;
+  if (removal !== undefined) cause += `. ${removal}`;
   return new LeaseLostError(`the lease could not be renewed in time${cause}`);
 }

@@ -7,6 +7,7 @@ import { LeaseLostError, type RunstateError } from '../errors.js';
 import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { describeError } from '../runtime/log.js';
+import { MemberExchange } from '../transport/members.js';
 import { type Command, type LeaseTerms, type RenewerData, type Report, unpackError } from './messages.js';
 import { Renewer } from './renewer.js';
 import { Heartbeat, type SharedLease, SharedTrigger } from './shared-state.js';
@@ -14,6 +15,14 @@ import { THREAD_SOURCE } from './thread-source.js';
 import type { WatchdogTerms } from './watchdog.js';
 
 type OnError = (error: RunstateError | undefined) => void;
+
+/** What this thread knows about a client in the renewer. */
+interface Client {
+  id: number;
+  members: MemberExchange;
+  /** Explains why its renewals fail, if a node was removed or may have been. */
+  removal?: string | undefined;
+}
 
 const CLOCK_READINGS = 3; // a reading that is delayed on its way would leave the thread's clock behind
 
@@ -56,7 +65,7 @@ export class RenewalThread {
   readonly data: RenewerData;
   readonly #port: MessagePort;
   readonly #heartbeat = new Heartbeat();
-  readonly #clientIds = new Map<string, number>();
+  readonly #clients = new Map<string, Client>();
   readonly #leases = new Map<number, (error: RunstateError) => void>();
   readonly #calls = new Map<number, OnError>();
   #lastId = 0;
@@ -78,14 +87,14 @@ export class RenewalThread {
   /** Hands a lease to the renewer, and returns its ID. */
   track(config: Config, terms: LeaseTerms, shared: SharedLease, onLost: (error: RunstateError) => void): number {
     const id = this.#add(onLost);
-    this.#send({ type: 'track', id, clientId: this.#clientId(config), terms, cells: shared.cells });
+    this.#send({ type: 'track', id, clientId: this.client(config).id, terms, cells: shared.cells });
     return id;
   }
 
   /** Starts a watchdog. Returns a function that disarms it, which returns false if the watchdog has fired. */
   watchdog(config: Config, terms: WatchdogTerms): () => boolean {
     const [id, trigger] = [this.#add(() => {}), new SharedTrigger()];
-    this.#send({ type: 'watchdog', id, clientId: this.#clientId(config), terms, cells: trigger.cells });
+    this.#send({ type: 'watchdog', id, clientId: this.client(config).id, terms, cells: trigger.cells });
     return () => {
       this.end(id);
       return trigger.disarm();
@@ -123,14 +132,16 @@ export class RenewalThread {
   }
 
   /** Clients with equal settings share connections, so short-lived clients leave nothing behind in the renewer. */
-  #clientId({ transport: config, maxBlockedMs }: Config): number {
+  client({ transport: config, maxBlockedMs }: Config): Client {
     const name = JSON.stringify([config, maxBlockedMs]);
-    let clientId = this.#clientIds.get(name);
-    if (clientId === undefined) {
-      this.#clientIds.set(name, (clientId = ++this.#lastId));
+    let client = this.#clients.get(name);
+    if (client === undefined) {
+      const clientId = ++this.#lastId;
+      const members = new MemberExchange((list) => this.#send({ type: 'members', clientId, list }));
+      this.#clients.set(name, (client = { id: clientId, members }));
       this.#send({ type: 'connect', clientId, config, maxBlockedMs });
     }
-    return clientId;
+    return client;
   }
 
   /** Returns a new ID, and keeps the heartbeat going until it has ended. */
@@ -155,6 +166,12 @@ export class RenewalThread {
 
   #receive(report: Report): void {
     if (report.type === 'renewed') return this.#calls.get(report.callId)?.(report.error && unpackError(report.error));
+    if (report.type !== 'lost') {
+      const client = [...this.#clients.values()].find(({ id }) => id === report.clientId)!;
+      if (report.type === 'members') client.members.accept(report.list);
+      else client.removal = report.explanation;
+      return;
+    }
     const onLost = this.#leases.get(report.id);
     this.#leases.delete(report.id);
     onLost?.(unpackError(report.error));

@@ -10,6 +10,7 @@ import { InternalError, LeaseLostError, RunstateError } from '../errors.js';
 import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug, describeError } from '../runtime/log.js';
+import { MemberExchange } from '../transport/members.js';
 import { batchResults, memberResponse, responseError } from '../transport/responses.js';
 import { inSpace, operation, type Operation, type Wire } from '../transport/routes.js';
 import { type Reply, Transport } from '../transport/transport.js';
@@ -31,8 +32,12 @@ const BATCH_OPERATIONS = 256;
 const TICK_MS = { min: 10, max: 1000 }; // no timer counts time spent suspended, so the clocks are read regularly
 
 interface Client {
+  id: number;
   transport: Transport;
+  members: MemberExchange;
   maxBlockedMs: number;
+  /** Explains why its renewals fail, if a node was removed or may have been. */
+  removal?: string | undefined;
 }
 
 type Outcome = Reply<{ leaseExpiresAt: string }> | RunstateError;
@@ -111,12 +116,15 @@ export class Renewer {
 
   #execute(command: Command): void {
     switch (command.type) {
-      case 'connect':
-        this.#clients.set(command.clientId, {
-          transport: new Transport(command.config),
-          maxBlockedMs: command.maxBlockedMs,
-        });
-        return;
+      case 'connect': {
+        const { clientId, config, maxBlockedMs } = command;
+        const members = new MemberExchange((list) => this.#report({ type: 'members', clientId, list }));
+        const transport = new Transport(config);
+        transport.shareMembers(members);
+        return void this.#clients.set(clientId, { id: clientId, transport, members, maxBlockedMs });
+      }
+      case 'members':
+        return void this.#clients.get(command.clientId)!.members.accept(command.list);
       case 'track': {
         const client = this.#clients.get(command.clientId)!;
         const entry = new Entry(command.id, client, command.terms, new SharedLease(command.cells));
@@ -165,7 +173,7 @@ export class Renewer {
     for (const entry of this.#entries.values()) {
       const blocked = blockedMs > entry.client.maxBlockedMs;
       if (entry.shared.isLost) {
-        this.#lose(entry, expiryError(entry.automatic, blocked, entry.shared.uncheckedMs));
+        this.#lose(entry, expiryError(entry.automatic, blocked, entry.shared.uncheckedMs, entry.client.removal));
         continue;
       }
       entry.shared.markChecked();
@@ -190,7 +198,7 @@ export class Renewer {
     if (entry === undefined) return new LeaseLostError('the lease is no longer held', { status: 409 });
     const request = entry.request(seconds ?? entry.seconds);
     this.#watch(entry);
-    const outcome = await send<{ leaseExpiresAt: string }>(entry, request);
+    const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, request);
     if (!(outcome instanceof RunstateError)) entry.seconds = seconds ?? entry.seconds;
     this.#apply(entry, outcome);
     return outcome instanceof RunstateError ? outcome : undefined;
@@ -199,7 +207,10 @@ export class Renewer {
   /** Renews leases of one client and space, within the timeouts of the first, which is the most urgent. */
   async #renewBatch(entries: Entry[]): Promise<void> {
     const operations = entries.map((entry) => entry.request(entry.seconds));
-    const reply = await send<Wire<'BatchResults'>>(entries[0]!, operation('POST /batch', { body: { operations } }));
+    const reply = await this.#send<Wire<'BatchResults'>>(
+      entries[0]!,
+      operation('POST /batch', { body: { operations } }),
+    );
     if (reply instanceof RunstateError) return entries.forEach((entry) => this.#apply(entry, reply));
     const results = batchResults(reply.body, entries.length);
     entries.forEach((entry, index) => {
@@ -208,6 +219,30 @@ export class Renewer {
       const body = result.body as { leaseExpiresAt: string };
       this.#apply(entry, result.status < 400 ? { ...reply, body } : responseError(memberResponse(result)));
     });
+  }
+
+  async #send<Body>(
+    { client, shared, seconds, terms }: Entry,
+    request: Operation,
+  ): Promise<Reply<Body> | RunstateError> {
+    const options = {
+      withinMs: Math.max(shared.remainingMs, 250),
+      attemptMs: clamp(seconds * 100, 250, 2500),
+      onRemoval: (explanation: string) => this.#explain(client, explanation),
+    };
+    try {
+      const reply = await client.transport.request(inSpace(terms.spaceId, request), options);
+      this.#explain(client, undefined);
+      return reply as Reply<Body>;
+    } catch (error) {
+      return error instanceof RunstateError ? error : new InternalError(describeError(error));
+    }
+  }
+
+  /** The other thread needs the explanation in advance, because it may notice an expiry first. */
+  #explain(client: Client, explanation: string | undefined): void {
+    if (explanation !== client.removal) this.#report({ type: 'removal', clientId: client.id, explanation });
+    client.removal = explanation;
   }
 
   #apply(entry: Entry, outcome: Outcome): void {
@@ -227,18 +262,6 @@ export class Renewer {
     this.#entries.delete(entry.id);
     this.#report({ type: 'lost', id: entry.id, error: packError(error) }); // first, so that the reason is available
     entry.shared.lose();
-  }
-}
-
-async function send<Body>(entry: Entry, request: Operation): Promise<Reply<Body> | RunstateError> {
-  const timeouts = {
-    withinMs: Math.max(entry.shared.remainingMs, 250),
-    attemptMs: clamp(entry.seconds * 100, 250, 2500),
-  };
-  try {
-    return (await entry.client.transport.request(inSpace(entry.terms.spaceId, request), timeouts)) as Reply<Body>;
-  } catch (error) {
-    return error instanceof RunstateError ? error : new InternalError(describeError(error));
   }
 }
 

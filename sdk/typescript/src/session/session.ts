@@ -39,8 +39,13 @@ export class Session {
       if (this.#closed) throw new UnavailableError('failed to send the request: the client is closed; create another');
       const config = resolveConfig(this.#options);
       const warn = (message: string): void => this.warn(message);
-      const [leases, transport] = [new Leases(config, warn), new Transport(config.transport, warn)];
-      this.#current = { config, transport, leases, cache: new SingleFlightCache() };
+      const transport = new Transport(config.transport, warn);
+      this.#current = {
+        config,
+        transport,
+        leases: new Leases(config, transport, warn),
+        cache: new SingleFlightCache(),
+      };
       this.#connections.push(this.#current);
     }
     return this.#current;

@@ -3,9 +3,14 @@
  *
  * The leader is preferred when it is known, so that most requests need no forwarding. A node that fails is skipped for
  * a backoff period that doubles with each consecutive failure.
+ *
+ * Responses list the cluster's members. With discovery, their URLs are nodes too. A configured node stays even after it was
+ * removed from the cluster, as a last resort.
  */
 
+import { isDeepStrictEqual } from 'node:util';
 import { now, uniform } from '../runtime/clock.js';
+import { canonical, MemberExchange, type MemberList, parseMembers } from './members.js';
 
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 2000;
@@ -17,16 +22,30 @@ export interface Endpoint {
   readonly origin: string;
   failures: number;
   backoffUntil: number;
+  /** Whether the last attempt got no response. */
+  unreachable: boolean;
+  /** How the client knows that the node was removed: from its own last response, or from a list of members. */
+  removed: 'reported' | 'unlisted' | undefined;
+}
+
+function newEndpoint(url: string): Endpoint {
+  return { url, origin: new URL(url).origin, failures: 0, backoffUntil: 0, unreachable: false, removed: undefined };
 }
 
 export class Endpoints {
-  readonly all: readonly Endpoint[];
+  all: readonly Endpoint[];
+  readonly #configured: readonly Endpoint[];
+  readonly #discover: ((url: string) => boolean) | undefined;
+  #exchange = new MemberExchange(() => {});
+  #members: MemberList | undefined;
+  #header: { text: string; complete: boolean } | undefined;
   #preferred: Endpoint;
   #mayBeStopped: boolean;
 
-  /** `urls` has at least one entry. */
-  constructor(urls: readonly string[]) {
-    this.all = urls.map((url) => ({ url, origin: new URL(url).origin, failures: 0, backoffUntil: 0 }));
+  /** `urls` has at least one entry. `discover` turns discovery on, and returns whether a new URL can be used. */
+  constructor(urls: readonly string[], discover?: (url: string) => boolean) {
+    this.all = this.#configured = urls.map(newEndpoint);
+    this.#discover = discover;
     this.#preferred = this.all[0]!;
     this.#mayBeStopped = urls.every((url) => LOCAL_HOSTS.includes(new URL(url).hostname));
   }
@@ -41,8 +60,10 @@ export class Endpoints {
 
   /** Returns the best node that is neither in `tried` nor in backoff. */
   pick(tried: ReadonlySet<Endpoint>): Endpoint | undefined {
+    this.#followMembers();
     const time = now();
-    const ready = this.all.filter((endpoint) => !tried.has(endpoint) && endpoint.backoffUntil <= time);
+    let ready = this.all.filter((endpoint) => !tried.has(endpoint) && endpoint.backoffUntil <= time);
+    if (ready.some(({ removed }) => !removed)) ready = ready.filter(({ removed }) => !removed);
     // A random choice spreads the clients of a dead node over the others.
     return ready.includes(this.#preferred) ? this.#preferred : ready[Math.floor(Math.random() * ready.length)];
   }
@@ -52,9 +73,10 @@ export class Endpoints {
     return this.all.reduce((best, endpoint) => (endpoint.backoffUntil < best.backoffUntil ? endpoint : best));
   }
 
-  /** Clears the node's backoff, and prefers the leader that it reported, if that is a configured endpoint. */
+  /** Clears the node's backoff, and prefers the leader that it reported, if that is one of the nodes. */
   recordSuccess(endpoint: Endpoint, leaderUrl: string | undefined): void {
     endpoint.failures = endpoint.backoffUntil = 0;
+    if (endpoint.removed === 'reported') endpoint.removed = undefined; // it may be a load balancer
     const origin = leaderUrl && URL.canParse(leaderUrl) ? new URL(leaderUrl).origin : undefined;
     const leader = this.all.find((each) => each.origin === origin);
     if (leader !== undefined && leader.backoffUntil <= now()) this.#preferred = leader;
@@ -69,5 +91,65 @@ export class Endpoints {
       backoff = Math.min(BACKOFF_MIN_MS * 2 ** endpoint.failures++, BACKOFF_MAX_MS) * uniform(0.75, 1.25);
     }
     endpoint.backoffUntil = Math.max(endpoint.backoffUntil, now() + Math.max(backoff, retryAfterMs));
+  }
+
+  /** Shares the members with the other users of `exchange` from now on. */
+  share(exchange: MemberExchange): void {
+    if (this.#exchange.latest !== undefined) exchange.publish(this.#exchange.latest);
+    this.#exchange = exchange;
+  }
+
+  /**
+   * Reads the members in a node's response.
+   *
+   * @param complete False for an error response. The node may be cut off and its list old, so that only adds members.
+   */
+  recordMembers(endpoint: Endpoint, text: string | undefined, complete: boolean): void {
+    if (text === undefined || (text === this.#header?.text && (this.#header.complete || !complete))) return;
+    const known = this.#exchange.latest;
+    const list = parseMembers(text, endpoint.url, known);
+    if (!complete && known)
+      list.urls = new Map([...known.urls, ...[...list.urls].filter(([id]) => !known.urls.get(id))]);
+    if (list.urls.size > 0 && !isDeepStrictEqual(list.urls, known?.urls)) this.#exchange.publish(list);
+    this.#followMembers();
+    this.#header = { text, complete };
+  }
+
+  /** Returns sentences for an error if the failing nodes were removed, or may have been. */
+  explainRemoval(): string | undefined {
+    const used = this.all.map(({ url }) => canonical(url));
+    const others = [...(this.#members?.urls.values() ?? [])].filter((url) => url && !used.includes(url)).join(', ');
+    const remedy =
+      'update endpoints or RUNSTATE_ENDPOINTS' +
+      (others && ` (the members last included ${others})`) +
+      (this.#discover ? '' : ', or set discoverNodes: true or RUNSTATE_DISCOVER_NODES=1');
+    const removed = this.all.filter((each) => each.removed && each.failures > 0).map(({ url }) => url);
+    if (removed.length > 0) {
+      const nodes = removed.length === 1 ? `node at ${removed[0]} was` : `nodes at ${removed.join(', ')} were`;
+      return `The ${nodes} removed from the cluster: ${remedy}.`;
+    }
+    if (!others || this.#members?.urls.size === 1 || !this.all.every(({ unreachable }) => unreachable))
+      return undefined;
+    const nodes = this.all.length === 1 ? `node at ${this.all[0]!.url}` : 'nodes';
+    return `The ${nodes} may have been removed from the cluster. If so, ${remedy}.`;
+  }
+
+  /** Updates the nodes if the members have changed. */
+  #followMembers(): void {
+    const [before, members] = [this.#members, this.#exchange.latest];
+    if (members === before || members === undefined) return;
+    [this.#members, this.#header] = [members, undefined];
+    const current = new Set([...members.urls.values()].filter((url) => url !== undefined));
+    const gone = [...(before?.urls ?? [])].filter(([id]) => !members.urls.has(id)).map(([, url]) => url);
+    for (const endpoint of this.#configured) {
+      if (current.delete(canonical(endpoint.url))) {
+        if (endpoint.removed === 'unlisted') endpoint.removed = undefined;
+      } else if (gone.includes(canonical(endpoint.url))) endpoint.removed = 'unlisted';
+    }
+    const learned = [...current].filter((url) => this.#discover?.(url));
+    this.all = [
+      ...this.#configured,
+      ...learned.map((url) => this.all.find((each) => each.url === url) ?? newEndpoint(url)),
+    ];
   }
 }

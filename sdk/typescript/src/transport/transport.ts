@@ -12,6 +12,7 @@
 import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
+import { chooseProxies } from '../proxy.js';
 import { clamp, elapsedSince, type Instant, instant, now, sleep, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
@@ -21,6 +22,7 @@ import { Coalescer } from './coalescing.js';
 import { type Endpoint, Endpoints } from './endpoints.js';
 import { AttemptError, HttpClient, NotSent, type Response } from './http.js';
 import { IdempotencyKeys } from './idempotency.js';
+import type { MemberExchange } from './members.js';
 import { requireIds } from './paths.js';
 import { header, isInconclusive, isShed, responseError } from './responses.js';
 import type { Operation } from './routes.js';
@@ -36,6 +38,7 @@ const RETRY_GRID_MS = 100; // shed requests wake up together, so that they share
 const LAST_ATTEMPT_MS = 250; // with less time left, a retry would probably turn a 429 into an unknown outcome
 const DATE_PRECISION_MS = 1000;
 const TRANSIENT_STATUSES = new Set([502, 503, 504]);
+const REMOVED = 'was removed from the cluster'; // in the 503 of a node that is leaving
 const WHOAMI: Operation = { method: 'GET', path: '/v1/whoami' };
 
 export interface SendOptions {
@@ -50,6 +53,8 @@ export interface SendOptions {
   attemptMs?: number;
   /** The time by `now()` after which a shed request is not sent again, even if its timeout would allow that. */
   busyUntil?: number | undefined;
+  /** Receives the explanation whenever an attempt fails and the failing nodes were removed, or may have been. */
+  onRemoval?: (explanation: string) => void;
 }
 
 /** A successful response. */
@@ -78,8 +83,18 @@ export class Transport {
   constructor(config: TransportConfig, warn?: (message: string) => void) {
     this.#warn = warn;
     this.#config = config;
-    this.#endpoints = new Endpoints(config.endpoints);
-    this.#http = new HttpClient(config.ca, config.proxies);
+    const proxies = { ...config.proxies };
+    const discover = (url: string): boolean => {
+      try {
+        Object.assign(proxies, chooseProxies(config.discovery?.proxy, [url]));
+        return true;
+      } catch (error) {
+        debug('ignoring the member at %s: %s', url, error);
+        return false;
+      }
+    };
+    this.#endpoints = new Endpoints(config.endpoints, config.discovery && discover);
+    this.#http = new HttpClient(config.ca, proxies);
     this.#coalescer = new Coalescer(this.#http);
   }
 
@@ -174,7 +189,9 @@ export class Transport {
       if (now() - began >= attemptMs / 2) slowAttempts++;
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
-      const hopeless = this.#http.closed || permanent.size === this.#endpoints.all.length;
+      const removal = options.onRemoval && this.#endpoints.explainRemoval();
+      if (removal) options.onRemoval?.(removal);
+      const hopeless = this.#http.closed || this.#endpoints.all.every((each) => permanent.has(each));
       if (hopeless || leftMs < 1 || retries >= this.#config.retries) {
         // A wrong setting is more useful to report than a node that happens to be down.
         const [failed, cause] = [...permanent].pop() ?? [endpoint, outcome];
@@ -198,6 +215,11 @@ export class Transport {
   async featureLevel({ refresh = false, signal }: { refresh?: boolean; signal?: AbortSignal } = {}): Promise<number> {
     if (refresh || this.#featureLevel === undefined) await this.request(WHOAMI, { signal });
     return this.#featureLevel!;
+  }
+
+  /** Shares the cluster's members with the other users of `exchange` from now on. */
+  shareMembers(exchange: MemberExchange): void {
+    this.#endpoints.share(exchange);
   }
 
   close(): void {
@@ -225,13 +247,17 @@ export class Transport {
     } catch (error) {
       if (key !== undefined && !(error instanceof NotSent)) this.keys.noteUnanswered(key); // also after an abort
       if (!(error instanceof AttemptError)) throw error;
+      endpoint.unreachable = true;
       this.#endpoints.recordFailure(endpoint);
       return error;
     }
+    endpoint.unreachable = false;
+    this.#endpoints.recordMembers(endpoint, header(response, 'x-raft-members'), response.status < 300);
     const number = key === undefined ? 1 : this.keys.attempt(key);
     if (TRANSIENT_STATUSES.has(response.status) || isInconclusive(response, inDoubt, number)) {
       if (key !== undefined) this.keys.noteUnanswered(key);
       const error = responseError(response);
+      if (error.message.includes(REMOVED)) endpoint.removed ??= 'reported';
       this.#endpoints.recordFailure(endpoint, error.retryAfterMs);
       return error;
     }
@@ -258,9 +284,10 @@ export class Transport {
     if (this.#http.closed) {
       return new UnavailableError(`the client was closed during the request (${outcome})`, { outcomeUnknown });
     }
-    const remedy =
+    const check =
       (cause instanceof AttemptError && cause.remedy) ||
       'Check that the cluster is running and reachable at that URL (`runstate up` starts a local one).';
+    const remedy = [check, this.#endpoints.explainRemoval()].filter(Boolean).join(' ');
     const { status = 503, requestId } = cause instanceof RunstateError ? cause : {};
     return new UnavailableError(
       `no node served the request (${outcome}); the last attempt went to ${endpoint.url}: ${cause.message}. ${remedy}`,

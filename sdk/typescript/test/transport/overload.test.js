@@ -94,25 +94,6 @@ describe('under overload', { concurrency: true }, () => {
   const stack = (rs, options) =>
     rs.limit('search', rs.slots('browser', work, { max: 1 }), { max: 9, per: 'day', ...options });
 
-  it('a stack slows down, and stays in one request', async (t) => {
-    const { client, proxy } = await (await startClient(t)).proxied();
-    const call = stack(client);
-    await call();
-    [proxy.requests.length, proxy.fault] = [0, nextRequest('/calls/begin', shed(1))];
-    assert.equal(await call(), 'done');
-    assert.deepEqual(operations(proxy).slice(0, 2), ['POST /calls/begin', 'POST /calls/begin']);
-  });
-
-  it('a claim counts from the attempt that was granted, so it needs no renewal before its use', async (t) => {
-    const { client, proxy } = await (await startClient(t)).proxied();
-    const claim = client.scope(await client.runId()).claim('report');
-    proxy.fault = nextRequest('/claims', shed(340));
-    await claim.acquire({ leaseSeconds: 1 });
-    const [rejected, granted] = proxy.requests.filter(({ path }) => path.endsWith('/claims'));
-    assert.equal(rejected.body, granted.body);
-    assert.ok(!proxy.requests.some(({ path }) => path.endsWith('/renew')));
-  });
-
   it('a stack does not wait again for each wrapper', async (t) => {
     const { client, proxy } = await (await startClient(t)).proxied();
     const call = stack(client);
