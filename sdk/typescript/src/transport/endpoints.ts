@@ -62,10 +62,13 @@ export class Endpoints {
   pick(tried: ReadonlySet<Endpoint>): Endpoint | undefined {
     this.#followMembers();
     const time = now();
-    let ready = this.all.filter((endpoint) => !tried.has(endpoint) && endpoint.backoffUntil <= time);
+    const isReady = (endpoint: Endpoint): boolean => !tried.has(endpoint) && endpoint.backoffUntil <= time;
+    const preferred = this.#preferred;
+    if (isReady(preferred) && !preferred.removed && this.all.includes(preferred)) return preferred;
+    let ready = this.all.filter(isReady);
     if (ready.some(({ removed }) => !removed)) ready = ready.filter(({ removed }) => !removed);
     // A random choice spreads the clients of a dead node over the others.
-    return ready.includes(this.#preferred) ? this.#preferred : ready[Math.floor(Math.random() * ready.length)];
+    return ready[Math.floor(Math.random() * ready.length)];
   }
 
   /** Returns the node whose backoff ends first. */

@@ -141,15 +141,18 @@ export class Transport {
       const attemptMs = Math.min((options.attemptMs ?? FIRST_ATTEMPT_MS) * 2 ** slowAttempts, this.#config.attemptMs);
       // Only requests with equal timeouts share a batch.
       const timeoutMs = Math.max(Math.min(attemptMs + holdMs, shed ? leftMs - (leftMs % RETRY_GRID_MS) : leftMs), 50);
-      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - holdMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
       // Retries are sent individually, so that calls fail independently. In a burst, the first ones are not, because
       // thousands of new connections would make a slow node slower. Nor are those of shed requests.
       const burst = shed || (retries > 0 && retries <= BURST.retries && this.#pending >= BURST.requests);
       const coalesce = (retries === 0 || burst) && batchable;
       if (coalesce && burst) await nextTurn();
       const began = now();
-      const keyed = key !== undefined && { 'idempotency-key': key, 'idempotency-attempt': `${this.keys.attempt(key)}` };
-      const attempt = { url: endpoint.url, method, path, headers: { ...headers, ...keyed }, data, timeoutMs, signal };
+      headers['x-max-queue-ms'] = `${Math.floor(clamp((timeoutMs - holdMs) * QUEUE_SHARE, 1, maxQueueMs))}`;
+      if (key !== undefined) {
+        headers['idempotency-key'] = key;
+        headers['idempotency-attempt'] = `${this.keys.attempt(key)}`;
+      }
+      const attempt = { url: endpoint.url, method, path, headers, data, timeoutMs, signal };
       const outcome = await this.#attempt(endpoint, inDoubt, key, () => {
         if (coalesce) return this.#coalescer.send(attempt);
         return batchable ? this.#coalescer.sendAlone(attempt) : this.#http.send(attempt);
