@@ -47,8 +47,8 @@ def register(commands: "Commands") -> None:
         "remove",
         help="remove a node, which may be the leader",
         description="Remove a voter or a learner, running or not. A leader first transfers leadership, and the removed "
-        "node exits. The command fails if the connected voters that remain would not form a quorum. Clients do "
-        "not discover nodes, so first make sure that their endpoints include one that remains.",
+        "node exits. The command fails if the connected voters that remain would not form a quorum. First make "
+        "sure that the clients' endpoints include a node that remains, or that they set RUNSTATE_DISCOVER_NODES=1.",
     )
     remove.add_argument("node_id", metavar="NODE", help="ID of the node")
     _add_wait_option(remove, "how long to wait until the node has left the member list", REMOVE_WAIT_SECONDS)
