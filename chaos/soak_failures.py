@@ -94,6 +94,8 @@ def failure_cases(url: str, space_id: str, key: str) -> list[Case]:
         Case("abandoned headers", None, [read[:40]]),
         Case("abandoned body", None, [request("POST", "/claims", b"{", length=100)]),
         Case("abandoned pipeline", None, [poll + read + read]),
+        Case("abandoned pipelined body", None, [poll + request("POST", "/claims", claim)]),
+        Case("abandoned pipelined garbage", None, [poll, b"GARBAGE\r\n\r\n"]),
         Case("unread responses", 200, [openapi * 20]),
         Case("metrics", 200, [b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n"]),
     ]

@@ -86,6 +86,12 @@ class HttpProtocol(web.RequestHandler):
         )
         self.owner = owner
 
+    def connection_lost(self, exc: BaseException | None) -> None:
+        """Also discard the queued requests and parser errors, which refer to this object."""
+        super().connection_lost(exc)
+        while self._messages:
+            detach(getattr(self._messages.pop()[0], "exc", None))
+
     def handle_error(
         self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
