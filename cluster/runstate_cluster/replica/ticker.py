@@ -17,6 +17,7 @@ from runstate_cluster.runtime.interfaces import Clocks
 MIN_PASSES = 3  # event loop passes between the timer and the tick
 MAX_PASSES = 10  # tick after this many even if input keeps arriving
 SLOW_PASS_S = 0.1  # a slower pass was itself a stall, so the count restarts
+BUSY_PASS_S = 0.02  # a slower pass runs an iteration while the tick waits
 MAX_RESTARTS = 3
 MIN_DELAY_S = 0.001
 
@@ -131,6 +132,8 @@ class Ticker:
         if now - passed_at > SLOW_PASS_S and self._restarts < MAX_RESTARTS:
             self._restarts += 1
             number = 0
+        if now - passed_at > BUSY_PASS_S:
+            self.schedule()  # only the timeouts must wait; an iteration sends the heartbeats that are due
         quiet = self._input == input_before
         if number >= MAX_PASSES or (number >= MIN_PASSES and quiet):
             self._tick_pending = self._busy()

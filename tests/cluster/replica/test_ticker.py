@@ -1,6 +1,7 @@
 """After a stall, the node reads pending input before it checks timeouts."""
 
 import asyncio
+from itertools import pairwise
 from typing import NoReturn
 
 from runstate_cluster.replica.ticker import Ticker
@@ -100,3 +101,21 @@ def test_leader_survives_a_pause_shorter_than_the_election_timeout() -> None:
         assert leader.core.is_active_leader()
 
     simulate(scenario)
+
+
+def test_iterations_run_while_a_tick_waits_for_a_busy_event_loop() -> None:
+    loop = VirtualLoop()
+
+    async def run() -> None:
+        iterated_at = [loop.now]
+        ticker = Ticker(
+            SimulatedClocks(loop), _end, lambda: iterated_at.append(loop.now), lambda: None, lambda now: now
+        )
+        ticker.start()
+        for _ in range(20):
+            loop.now += 0.15  # clients' requests fill the pass
+            await asyncio.sleep(0)
+        ticker.close()
+        assert max(later - earlier for earlier, later in pairwise([*iterated_at, loop.now])) < 0.5
+
+    loop.run(run())
