@@ -15,6 +15,7 @@ from runstate_api.auth.rate_limits import RateLimiter
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.limits import IDLE_DRAIN_SECONDS, ClientLimits
 from runstate_api.core.replica import Replica
+from runstate_api.dispatch.admission_control import AdmissionControl
 from runstate_api.dispatch.batch import BatchEndpoint
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler
@@ -67,8 +68,8 @@ class HttpServer:
         """
         credentials, limits = credentials or Credentials(), limits or ClientLimits()
         counters = HttpCounters()
-        guard = BodyGuard(replica)
-        batches, pages = BatchEndpoint(replica, guard, counters), OpenApiPages()
+        guard, admission = BodyGuard(replica), AdmissionControl(replica, counters)
+        batches, pages = BatchEndpoint(replica, guard, admission, counters), OpenApiPages()
         self._registry = WatchRegistry(replica, limits.polls_of_key)
         probes = ProbeEndpoints(replica, lambda: self.handler.draining)
         collector = NodeCollector(
@@ -77,12 +78,13 @@ class HttpServer:
             connections=lambda: self._http.limiter.count,
             in_flight=lambda: self.handler.in_flight,
             long_polls=lambda: len(self._registry),
+            queued=lambda: {name: lane.queued for name, lane in admission.lanes.items()},
             evicted=lambda: self._http.limiter.evicted,
             https=credentials.https,
         )
         self.responder = responder = Responder(replica)
         self.endpoints: list[Endpoint] = [
-            *declared_endpoints(replica, self._registry, counters),
+            *declared_endpoints(replica, self._registry, admission, counters),
             *probes.endpoints(),
             *AdminEndpoints(replica).endpoints(),
             BackupStream(replica, lambda: self.handler.draining).endpoint(),
@@ -106,6 +108,7 @@ class HttpServer:
             Authenticator(credentials),
             rate_limiter,
             guard,
+            admission,
             responder,
             counters,
             body_budget,
@@ -144,9 +147,11 @@ class HttpServer:
         await self._http.close_all(CLOSE_SECONDS)
 
 
-def declared_endpoints(replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> list[Endpoint]:
+def declared_endpoints(
+    replica: Replica, registry: WatchRegistry, admission: AdmissionControl, counters: HttpCounters
+) -> list[Endpoint]:
     """Return an endpoint for each declared operation and query that has a path."""
-    writes, plans = WritePath(replica, registry, counters), PlanLimits(replica)
+    writes, plans = WritePath(replica, registry, admission, counters), PlanLimits(replica)
     operations = [
         OperationEndpoint(operation, writes, plans.payload_bytes_max)
         for operation in OPERATIONS.values()

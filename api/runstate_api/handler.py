@@ -20,6 +20,7 @@ from runstate_api.core.counters import HttpCounters
 from runstate_api.core.error_mapping import detach, to_api_error
 from runstate_api.core.limits import LEADER_WAIT_SECONDS
 from runstate_api.core.replica import Replica
+from runstate_api.dispatch.admission_control import AdmissionControl
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler
 from runstate_api.http.body import BodyBudget, encoding_error, read_body
@@ -54,6 +55,7 @@ class RequestHandler:
         authenticator: Authenticator,
         rate_limiter: RateLimiter,
         guard: BodyGuard,
+        admission: AdmissionControl,
         responder: Responder,
         counters: HttpCounters,
         body_budget: BodyBudget,
@@ -64,6 +66,7 @@ class RequestHandler:
         self._authenticator = authenticator
         self._rate_limiter = rate_limiter
         self._guard = guard
+        self._admission = admission
         self._responder = responder
         self._counters = counters
         self._prefix = f"req_{secrets.token_hex(5)}"
@@ -101,6 +104,8 @@ class RequestHandler:
         call.request, call.arrival_index = request, self._replica.machine.index
         if (attempt := headers.get("Idempotency-Attempt")) is not None:
             call.set_attempt(attempt)
+        if (queue_ms := headers.get("X-Max-Queue-Ms")) is not None:
+            call.set_queue_limit(queue_ms)
         # aiohttp passes the last trailer of a chunked body to the next request as a header, such as an API key.
         last = not request.keep_alive or "Transfer-Encoding" in headers or request.version <= HttpVersion10
         keep_alive = not (last or self.draining)
@@ -119,6 +124,8 @@ class RequestHandler:
             self._rate_limiter.admit(call, endpoint)
             if call.body and endpoint.access is not None:
                 await self._guard.admit(call, endpoint.access)
+            if not self._admission.try_admit(endpoint):
+                await self._admission.wait(call, endpoint, connection)
             result = await endpoint.handle(call)
             if isinstance(result, Outcome):
                 code = result.code

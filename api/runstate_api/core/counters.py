@@ -25,5 +25,6 @@ class HttpCounters:
         self.commit_seconds = Histogram()
         self.forwarded = 0  # operations forwarded to the leader
         self.no_response = 0  # connections closed because the outcome is unknown and a retry is unsafe
+        self.shed = 0  # requests and batch items that admission control rejected
         self.empty_wakeups = 0  # proposals of parked requests that found no work
         self.disconnected = 0  # requests whose client disconnected before the response

@@ -30,6 +30,7 @@ TCP_TIMEOUT_SECONDS = 30.0  # TCP keepalive idle time, and the timeout for unack
 LINGER_SECONDS = 2.0  # the rest of a rejected body is discarded for this long, so that the client sees the response
 
 LEADER_WAIT_SECONDS = 8.0  # how long a request waits for a leader
+QUEUE_SECONDS = 8.0  # how long new work waits for its turn on an overloaded node, unless the client allows less
 OPERATION_MS = 10_000  # lease time after which a proposed operation expires: LEADER_WAIT_SECONDS plus a margin
 IDLE_DRAIN_SECONDS = 1.0  # how long a draining node keeps an idle connection open for one last request
 GRACE_SECONDS = 1.0  # how long a disconnected waiter with an idempotency key keeps its queue position

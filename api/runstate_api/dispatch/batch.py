@@ -19,6 +19,7 @@ from runstate_api.core.counters import HttpCounters
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.core.limits import BATCH_OPERATIONS, PARSE_BYTES
 from runstate_api.core.replica import Replica
+from runstate_api.dispatch.admission_control import AdmissionControl
 from runstate_api.dispatch.arrival import check_arrival
 from runstate_api.dispatch.body_guard import BodyGuard
 from runstate_api.dispatch.not_found import NotFoundHandler, placeholder_query
@@ -80,9 +81,10 @@ class BatchResults(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class BatchEndpoint:
-    def __init__(self, replica: Replica, guard: BodyGuard, counters: HttpCounters) -> None:
+    def __init__(self, replica: Replica, guard: BodyGuard, admission: AdmissionControl, counters: HttpCounters) -> None:
         self._replica = replica
         self._guard = guard
+        self._admission = admission
         self._authorizer = Authorizer(replica)
         self._counters = counters
         self._decode = msgspec.json.Decoder(Batch).decode
@@ -150,11 +152,13 @@ class BatchEndpoint:
         routed = [self._route(batch, item) async for item in self._paced(batch, items, lambda item: len(item.path))]
         # A shortcut waits for a ReadIndex, so it could miss an earlier write of the batch or see a later one.
         ordered = not all(isinstance(one, OperationEndpoint) and one.declared.shortcut for _, one in routed)
+        hurried = not all(isinstance(one, OperationEndpoint) and one.declared.renews for _, one in routed)
+        admitted = self._admission.try_admit_batch(endpoint for _, endpoint in routed)
         tasks: list[asyncio.Task[Outcome]] = []
         try:
             async for call, endpoint in self._paced(batch, routed, lambda one: len(one[0].body)):
-                call.ordered = ordered
-                tasks.append(asyncio.create_task(self._run_item(call, endpoint)))
+                call.ordered, call.hurried = ordered, hurried
+                tasks.append(asyncio.create_task(self._run_item(batch, call, endpoint, admitted[len(tasks)])))
         except asyncio.CancelledError:
             for task in tasks:
                 task.cancel()
@@ -184,15 +188,18 @@ class BatchEndpoint:
             batch.started,
             batch.deadline,
         )
-        call.actor, call.space = batch.actor, batch.space
+        call.actor, call.space, call.queue_seconds = batch.actor, batch.space, batch.queue_seconds
         call.attempt, call.arrival_index = batch.attempt, batch.arrival_index
         body = b"" if item.body is UNSET else bytes(item.body)
         call.body = b"" if body == b"null" else body
         return call, self._find(call)
 
-    async def _run_item(self, call: Call, endpoint: Endpoint) -> Outcome:
+    async def _run_item(self, batch: Call, call: Call, endpoint: Endpoint, admitted: bool) -> Outcome:
         try:
             self._rate_limiter.admit(call, endpoint)
+            if not admitted:
+                assert batch.connection is not None
+                await self._admission.wait(call, endpoint, batch.connection)
             outcome: Any = await endpoint.handle(call)
         except NoResponse:
             raise

@@ -3,6 +3,7 @@
 The endpoint validates, encodes and proposes the operation once. The state machine authorizes and executes it. Besides:
 
 - A retry waits for the original request if that is still in flight.
+- A routine renewal waits for others, and shares a log entry with them.
 - A PUT of an object that already exists, and a known `once` result, are served without a log entry.
 - An operation that must wait keeps its request open, either in a replicated wait queue or parked on this node.
 - An unknown outcome is never reported in a way that a client could mistake for "not applied".
@@ -211,6 +212,8 @@ class OperationEndpoint:
             return await self._wait_parked(declared.park, call, decoded, running)
         if self.name == "permits.acquire" and (waiter_id := self._decode(decoded.arguments).waiter_id) is not None:
             await confirm_pool_waiter(writes, call, waiter_id)
+        if declared.renews is not None and not call.hurried:
+            await writes.wait_to_renew(declared, call, self._decode(decoded.arguments))
         outcome = await writes.propose(declared, call, decoded.idempotency, decoded.arguments)
         if outcome.status == WAITING and declared.wait is not None:
             return await wait_in_queue(writes, declared.wait, call, decoded, outcome, running)

@@ -11,6 +11,8 @@ from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.limits import LEADER_WAIT_SECONDS, OPERATION_MS
 from runstate_api.core.replica import OutcomeUnknown, Replica
+from runstate_api.core.shared_rounds import SharedRounds
+from runstate_api.dispatch.admission_control import AdmissionControl
 from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
 from runstate_api.longpoll.in_flight import InFlight
@@ -24,17 +26,24 @@ from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, UNNUMBERED, encode_operation
 from runstate_statemachine.schema.types import Request, Response
 
+ROUTINE_USED_SHARE = 0.2  # of a lease; the SDKs renew after at least 0.23
+ROUTINE_LEFT_MS = 3_000
+
 
 class WritePath:
     """The state and steps that all operation endpoints of a node share."""
 
-    def __init__(self, replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> None:
+    def __init__(
+        self, replica: Replica, registry: WatchRegistry, admission: AdmissionControl, counters: HttpCounters
+    ) -> None:
         self.replica = replica
         self.registry = registry
         self.counters = counters
         self.authorizer = Authorizer(replica)
         self.in_flight: InFlight = {}
-        self.parked = ParkedRequests(replica, registry, counters)
+        self._admission = admission
+        self._rounds = SharedRounds()
+        self.parked = ParkedRequests(replica, registry, self._rounds, counters)
         self.now = asyncio.get_running_loop().time
 
     def reset_deadline(self, call: Call) -> None:
@@ -71,6 +80,24 @@ class WritePath:
             return None  # the apply loop reports it, in the guaranteed order of checks
         return found
 
+    async def wait_to_renew(self, declared: Operation, call: Call, request: Request) -> None:
+        """Hold a routine renewal until the next shared round.
+
+        A renewal is not routine if its lease is about to expire, or was granted or renewed only just now, in which case
+        a caller is probably waiting for it. Waiting is safe, because the holder counts its lease from sending.
+        """
+        assert declared.renews is not None
+        try:
+            lease = declared.renews(self.replica.machine.view(call.space, call.actor), request)
+        except ApiError:
+            lease = None  # the apply loop reports it
+        routine = lease is not None and (
+            ROUTINE_LEFT_MS
+            <= lease.deadline_ms - self.replica.lease_now_ms()
+            <= 1000 * lease.seconds * (1 - ROUTINE_USED_SHARE)
+        )
+        await self._rounds.wait(hurry=not routine)
+
     async def propose(
         self,
         declared: Operation,
@@ -100,7 +127,8 @@ class WritePath:
                 declared.name, call.space, call.actor, expires_ms, idempotency, arguments, attempt, seen_entry
             )
             try:
-                outcome = await replica.propose(data, urgent=declared.urgent, deadline=call.deadline)
+                with self._admission.lane_of(declared.name):
+                    outcome = await replica.propose(data, urgent=declared.urgent, deadline=call.deadline)
             except OutcomeUnknown:
                 if idempotency is None and not declared.idempotent and not safe:
                     raise NoResponse from None

@@ -1,8 +1,11 @@
 """Accept client connections, with or without TLS.
 
-A TLS handshake holds a file descriptor before it counts as a connection, and a node without free descriptors cannot
-write its WAL. Handshakes therefore have their own limit, and the oldest is cancelled to admit a new one. This needs a
-separate accept loop, because asyncio's server does not expose its pending handshakes.
+The node has its own accept loop, for two reasons:
+
+- uvloop's server accepts one connection per iteration of the event loop. On a busy node, a client that must connect to
+  renew its lease would wait for seconds.
+- A TLS handshake holds a file descriptor before it counts as a connection, and a node without free descriptors cannot
+  write its WAL. Handshakes therefore have their own limit, and the oldest is cancelled to admit a new one.
 """
 
 from __future__ import annotations
@@ -13,11 +16,13 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from runstate_api.core.limits import TCP_TIMEOUT_SECONDS, TLS_HANDSHAKE_SECONDS, TLS_HANDSHAKES
 
-BACKLOG = 1024
+BACKLOG = 4096
+ACCEPTS_MAX = 64  # per iteration of the event loop
 ACCEPT_RETRY_SECONDS = 0.2
 
 _log = logging.getLogger("runstate.http")
@@ -28,14 +33,14 @@ Accept = Callable[[], asyncio.BaseProtocol]
 class Listener:
     """The listening sockets that `listen` opened."""
 
-    def __init__(self, server: asyncio.Server, accepting: list[asyncio.Task[None]]) -> None:
+    def __init__(self, server: asyncio.Server, acceptors: list[_Acceptor]) -> None:
         self._server = server
-        self._accepting = accepting
+        self._acceptors = acceptors
 
     def close(self) -> None:
         """Stop accepting connections. Existing connections stay open."""
-        for task in self._accepting:
-            task.cancel()
+        for acceptor in self._acceptors:
+            acceptor.close()
         self._server.close()
 
 
@@ -54,61 +59,73 @@ async def listen(
         options: dict[str, Any] = {"sock": where}
     else:
         options = {"host": where[0], "port": where[1]}
-    server = await loop.create_server(accept, backlog=BACKLOG, start_serving=context is None, **options)
-    accepting = []
+    server = await loop.create_server(accept, backlog=BACKLOG, start_serving=False, **options)
+    acceptors = []
     for bound in server.sockets:
         listening = socket.socket(fileno=os.dup(bound.fileno()))
         _enable_keepalive(listening)
-        if context is None:
-            listening.close()
-        else:
-            listening.setblocking(False)
-            listening.listen(BACKLOG)
-            accepting.append(asyncio.create_task(_TlsAcceptor(accept, context, handshakes_max).run(listening)))
-    return Listener(server, accepting)
+        listening.setblocking(False)
+        listening.listen(BACKLOG)
+        acceptors.append(_Acceptor(listening, accept, context, handshakes_max))
+    return Listener(server, acceptors)
 
 
-class _TlsAcceptor:
-    """Accepts connections, with at most `handshakes_max` TLS handshakes in progress."""
+class _Acceptor:
+    """Accepts connections on one socket, with at most `handshakes_max` TLS handshakes in progress."""
 
-    def __init__(self, accept: Accept, context: ssl.SSLContext, handshakes_max: int) -> None:
+    def __init__(
+        self, listening: socket.socket, accept: Accept, context: ssl.SSLContext | None, handshakes_max: int
+    ) -> None:
+        self._listening = listening
         self._accept = accept
-        self._context = context
+        self._tls: dict[str, Any] = {"ssl": context, "ssl_handshake_timeout": TLS_HANDSHAKE_SECONDS} if context else {}
         self._handshakes_max = handshakes_max
-        self._handshakes: dict[asyncio.Task[None], None] = {}  # oldest first
+        self._handshakes: dict[asyncio.Task[bool], socket.socket] = {}  # oldest first
+        self._loop = asyncio.get_running_loop()
+        self._resume()
 
-    async def run(self, listening: socket.socket) -> None:
-        """Accept connections until cancelled."""
-        loop = asyncio.get_running_loop()
-        try:
-            while True:
-                try:
-                    connection, _ = await loop.sock_accept(listening)
-                except OSError as error:
-                    _log.warning("failed to accept a client connection: %s", error.strerror)
-                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
-                    continue
-                if len(self._handshakes) >= self._handshakes_max:
-                    next(iter(self._handshakes)).cancel()
-                task = asyncio.create_task(self._handshake(connection))
-                self._handshakes[task] = None
-                task.add_done_callback(self._handshakes.pop)
-        finally:
-            listening.close()
-            for task in list(self._handshakes):
+    def close(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.remove_reader(self._listening.fileno())
+            self._listening.close()
+        if self._tls:
+            for task in self._handshakes:
                 task.cancel()
 
-    async def _handshake(self, connection: socket.socket) -> None:
+    def _resume(self) -> None:
+        if self._listening.fileno() >= 0:
+            self._loop.add_reader(self._listening.fileno(), self._accept_ready)
+
+    def _accept_ready(self) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                connection, _ = self._listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                break
+            except OSError as error:
+                _log.warning("failed to accept a client connection: %s", error.strerror)
+                self._loop.remove_reader(self._listening.fileno())
+                self._loop.call_later(ACCEPT_RETRY_SECONDS, self._resume)
+                break
+            connection.setblocking(False)
+            task = self._loop.create_task(self._connect(connection))
+            self._handshakes[task] = connection
+            task.add_done_callback(self._on_done)
+        for task in islice(self._handshakes, max(len(self._handshakes) - self._handshakes_max, 0)):
+            task.cancel()
+
+    async def _connect(self, connection: socket.socket) -> bool:
         try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                self._accept, connection, ssl=self._context, ssl_handshake_timeout=TLS_HANDSHAKE_SECONDS
-            )
+            await self._loop.connect_accepted_socket(self._accept, connection, **self._tls)
         except (OSError, TimeoutError) as error:
-            _log.debug("TLS handshake with a client failed: %s", error)
+            _log.debug("failed to set up a client connection: %s", error)
+            return False
+        return True
+
+    def _on_done(self, task: asyncio.Task[bool]) -> None:
+        connection = self._handshakes.pop(task)
+        if task.cancelled() or not task.result():
             connection.close()
-        except asyncio.CancelledError:
-            connection.close()
-            raise
 
 
 def _enable_keepalive(listening: socket.socket) -> None:

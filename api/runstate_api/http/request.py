@@ -9,7 +9,7 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
-from runstate_api.core.limits import IDEMPOTENCY_KEY_CHARACTERS
+from runstate_api.core.limits import IDEMPOTENCY_KEY_CHARACTERS, QUEUE_SECONDS
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.log_entry import UNNUMBERED
 
@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 FINGERPRINT_BYTES = 16
 ATTEMPT_DIGITS = 9
+QUEUE_MS_DIGITS = 9
 
 
 class Call:
@@ -37,10 +38,12 @@ class Call:
         request: The aiohttp request, or None in a batch.
         started: When the call arrived, in loop seconds.
         deadline: Until when the call may wait for a leader, in loop seconds.
+        queue_seconds: How long the call may wait for its turn, if it is new work on an overloaded node.
         read_index: The log index of the local state that the call was evaluated against, or 0.
         invalid: A validation error to raise after authorization.
         held_bytes: The bytes that its body holds in the `BodyBudget`.
         ordered: The call must keep its position among the writes of its batch, so it takes no shortcut past the log.
+        hurried: The call is in a batch that holds more than renewals, so it waits for no shared round.
         waited: The call is a long poll or a stream, so the latency histogram excludes it.
         streaming: A streamed response has begun, so no other response is possible.
     """
@@ -54,6 +57,7 @@ class Call:
         "connection",
         "deadline",
         "held_bytes",
+        "hurried",
         "id",
         "idempotency_key",
         "invalid",
@@ -61,6 +65,7 @@ class Call:
         "ordered",
         "path",
         "query",
+        "queue_seconds",
         "read_index",
         "request",
         "space",
@@ -94,6 +99,7 @@ class Call:
         self.arrival_index = 0
         self.started = started
         self.deadline = deadline
+        self.queue_seconds = QUEUE_SECONDS
         self.actor = b""
         self.space = ""
         self.read_index = 0
@@ -101,6 +107,7 @@ class Call:
         self.values: list[str] = []
         self.invalid: ApiError | None = None
         self.ordered = False
+        self.hurried = False
         self.streaming = False
         self.waited = False
 
@@ -111,6 +118,13 @@ class Call:
         else:
             text = f"Idempotency-Attempt: must be a whole number from 1 to {'9' * ATTEMPT_DIGITS}"
             self.invalid = ApiError(VALIDATION_FAILED, text)
+
+    def set_queue_limit(self, header: str) -> None:
+        """Parse the X-Max-Queue-Ms header. An invalid value makes the call invalid."""
+        if header.isascii() and header.isdecimal() and len(header) <= QUEUE_MS_DIGITS:
+            self.queue_seconds = min(int(header) / 1000, QUEUE_SECONDS)
+        else:
+            self.invalid = ApiError(VALIDATION_FAILED, "X-Max-Queue-Ms: must be a whole number of milliseconds")
 
     def idempotency(self) -> tuple[str, bytes] | None:
         """Return the idempotency key and a fingerprint of the method, path and body, or None without a key.

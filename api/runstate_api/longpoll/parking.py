@@ -3,6 +3,9 @@
 Requests that the same work can satisfy form a `WaiterGroup`, which wakes them in FIFO order. A woken request proposes
 its operation. If another node or group was faster, it returns to its old position. If its client has disconnected, the
 wakeup passes to the next waiter.
+
+A request joins its group before it is authorized, so that the checks of many share one ReadIndex. That is safe because
+work is delivered only by an operation, which the state machine authorizes. Every other response waits for the check.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from collections.abc import Awaitable, Callable, Hashable
 
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Replica
+from runstate_api.core.shared_rounds import SharedRounds
 from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
 from runstate_api.longpoll.in_flight import InFlightOperation, track_presence
@@ -31,9 +35,10 @@ def _found_nothing(outcome: Outcome) -> bool:
 class ParkedRequests:
     """The waiter groups of one node."""
 
-    def __init__(self, replica: Replica, registry: WatchRegistry, counters: HttpCounters) -> None:
+    def __init__(self, replica: Replica, registry: WatchRegistry, rounds: SharedRounds, counters: HttpCounters) -> None:
         self._replica = replica
         self._registry = registry
+        self._rounds = rounds
         self._counters = counters
         self._contention = Contention()
         self._groups: dict[Hashable, WaiterGroup] = {}
@@ -67,11 +72,12 @@ class ParkedRequests:
         group = self._group(declared, call.space, request)
         try:
             if not group.try_wake(waiter):
-                stored = await confirm()
-                if stored is not None:
-                    return stored
-                group = self._group(declared, call.space, request)  # the group may have been dropped meanwhile
+                if not can_wait:
+                    if (stored := await confirm()) is not None:
+                        return stored
+                    group = self._group(declared, call.space, request)  # the group may have been dropped meanwhile
                 group.enter(waiter, can_wait=can_wait)
+            checked = waiter.woken  # by its proposal
             if running is None and call.connection is not None and call.connection.lost:
                 raise NoResponse
             if waiter.woken:
@@ -83,17 +89,27 @@ class ParkedRequests:
             call.waited = True
             with track_presence(call.connection, running) as presence, self._registry.poll(presence, until) as poll:
                 waiter.poll = poll
+                if not checked:
+                    self._rounds.call_next(poll.wake)
                 while True:
-                    while waiter.queued and await poll.wait_touched(()):
+                    while waiter.queued and await poll.wait_touched(()) and checked:
                         pass
                     if poll.end_reason is EndReason.GONE or not presence.connected:
                         raise NoResponse  # even within the grace period; a retry joins the end of the queue
+                    if not checked and (not waiter.woken or poll.end_reason is not None):
+                        if (stored := await confirm()) is not None:
+                            return stored
+                        if waiter.failure is not None:  # it may come from stale state
+                            waiter.failure, group = None, self._group(declared, call.space, request)
+                            group.enter(waiter, can_wait=True)
+                        checked = True
+                        continue
                     if waiter.failure is not None:
                         call.read_index = waiter.failed_at
                         raise waiter.failure
                     if poll.end_reason is not None:
                         return self._no_content()
-                    outcome = await self._propose(group, waiter, propose)
+                    outcome, checked = await self._propose(group, waiter, propose), True
                     if not _found_nothing(outcome):
                         return outcome
         finally:

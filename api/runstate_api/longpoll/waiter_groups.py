@@ -172,7 +172,7 @@ class WaiterGroup:
         return True
 
     def enter(self, waiter: Waiter, *, can_wait: bool) -> None:
-        """Add a waiter, and wake it if work is available. Call this after a ReadIndex.
+        """Add a waiter, and wake it if work is available. Unless it `can_wait`, call this after a ReadIndex.
 
         An error of `offer` is stored in the waiter if `can_wait`, and raised otherwise.
         """

@@ -42,11 +42,13 @@ class NodeCollector(Collector):
         connections: Callable[[], int],
         in_flight: Callable[[], int],
         long_polls: Callable[[], int],
+        queued: Callable[[], dict[str, int]],
         evicted: Callable[[], int],
         https: HttpsCertificate | None,
     ) -> None:
         self._replica = replica
         self._counters = counters
+        self._queued = queued
         self._evicted = evicted
         self._https = https
         self._gauges = {
@@ -127,6 +129,19 @@ class NodeCollector(Collector):
             "Requests whose client disconnected before the response.",
             value=counters.disconnected,
         )
+        yield CounterMetricFamily(
+            "runstate_requests_shed",
+            "Requests and operations of a batch that this node rejected with 429 because it was overloaded.",
+            value=counters.shed,
+        )
+        queued = GaugeMetricFamily(
+            "runstate_requests_queued",
+            "Requests that wait for their turn to start, by priority: renewal, urgent or work.",
+            labels=("priority",),
+        )
+        for priority, number in self._queued().items():
+            queued.add_metric((priority,), number)
+        yield queued
         yield CounterMetricFamily(
             "runstate_connections_turned_out",
             "Unauthenticated connections evicted because the node reached its connection limit.",

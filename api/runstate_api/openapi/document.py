@@ -110,12 +110,15 @@ def _operation(endpoint: Endpoint, schemas: Schemas) -> dict[str, Any]:
             successes, codes = responses.node_successes(endpoint, response), endpoint.errors
         case _:
             raise AssertionError(endpoint)
+    if endpoint.access is Access.SPACE:
+        parameters.append(_parameter("header", "X-Max-Queue-Ms", _QUEUE_SCHEMA))
     described["parameters"] = parameters
     described["responses"] = successes | responses.failures(endpoint, codes)
     return described
 
 
 _KEY_SCHEMA = {"type": "string", "minLength": 1, "maxLength": 255}
+_QUEUE_SCHEMA = {"type": "integer", "minimum": 0, "maximum": 999_999_999}
 _ATTEMPT_SCHEMA = {"type": "integer", "minimum": 1, "maximum": 999_999_999}
 
 

@@ -49,7 +49,7 @@ _200_OR_201 = {
 
 _ANY_CALL = (errors.VALIDATION_FAILED, errors.UNAVAILABLE, errors.INTERNAL)
 _WITH_KEY = (errors.UNAUTHENTICATED, errors.FORBIDDEN)
-_IN_SPACE = (errors.SPACE_SUSPENDED,)
+_IN_SPACE = (errors.SPACE_SUSPENDED, errors.SERVICE_RATE_LIMITED)
 
 HEADERS = {
     "X-Request-Id": "The ID of this request, as it appears in the node's log.",

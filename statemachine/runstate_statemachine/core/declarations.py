@@ -148,6 +148,8 @@ class Operation:
         shortcut: Returns the response that the operation would give if it would succeed and change nothing, otherwise
             None. Unlike `lookup`, it suits operations that usually write: a node waits for a ReadIndex only if its
             local state has a response, the permissions are the operation's own, and the apply loop never calls it.
+        renews: Marks a renewal. Returns its `Lease`, from which a node decides whether it can wait for others.
+            It may raise or return None if there is none. The apply loop never calls it.
         items_field: The list in the response of a bulk operation. Each of its items counts against API rate limits.
         since: The feature level that introduced the operation.
         later_fields: The feature level of each request field that was added later. These fields need defaults. A nested
@@ -173,6 +175,7 @@ class Operation:
     server_fields: tuple[str, ...]
     lookup: Callable[[Any, Any], Response | None] | None
     shortcut: Callable[[Any, Any], Response | None] | None
+    renews: Callable[[Any, Any], Any] | None
     items_field: str
     since: int
     later_fields: Mapping[str, int]
@@ -234,6 +237,7 @@ def operation(
     server_fields: tuple[str, ...] = (),
     lookup: Callable[[View, Any], Response | None] | None = None,
     shortcut: Callable[[View, Any], Response | None] | None = None,
+    renews: Callable[[View, Any], Any] | None = None,
     items_field: str = "",
     since: int = 1,
     later_fields: Mapping[str, int] = NO_FIELDS,
@@ -275,6 +279,7 @@ def operation(
             server_fields=server_fields,
             lookup=lookup,
             shortcut=shortcut,
+            renews=renews,
             items_field=items_field,
             since=since,
             later_fields=later_fields,

@@ -18,6 +18,7 @@ import uvloop
 
 from runstate_api.core.counters import HttpCounters
 from runstate_api.core.replica import Unavailable
+from runstate_api.core.shared_rounds import SharedRounds
 from runstate_api.http.endpoint import NoResponse
 from runstate_api.http.request import Call
 from runstate_api.longpoll.parking import ParkedRequests
@@ -142,7 +143,7 @@ class Scene:
         self.shop = Shop(seed, rough)
         self.registry = WatchRegistry(self.shop)  # type: ignore[arg-type]
         self.counters = HttpCounters()
-        self.parking = ParkedRequests(self.shop, self.registry, self.counters)  # type: ignore[arg-type]
+        self.parking = ParkedRequests(self.shop, self.registry, SharedRounds(), self.counters)  # type: ignore[arg-type]
         self.waiting: dict[asyncio.Task[Outcome], tuple[str, Link]] = {}
         self.ended = Counter[Any]()
         park = SimpleNamespace(offer=None, group=lambda request: request.kind.replace(BARRED, "any"), size_field="size")

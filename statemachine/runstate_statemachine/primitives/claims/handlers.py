@@ -351,11 +351,17 @@ class Claims(Response, frozen=True):
     next_cursor: str | None
 
 
+def _lease_to_renew(view: View, request: RenewClaim) -> leases.Lease | None:
+    claim = claims.find_by_token(view, request.key, request.token)
+    return None if claim is None else claim.lease
+
+
 @operation(
     "claims.renew",
     "POST /claims/{key}/renew",
     idempotent=True,
     urgent=True,
+    renews=_lease_to_renew,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewClaim) -> ClaimRenewed:

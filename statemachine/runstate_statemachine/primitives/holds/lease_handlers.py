@@ -112,6 +112,7 @@ class _StoredHold(msgspec.Struct, frozen=True, rename="camel"):
     "POST /holds/{holdId}/renew",
     idempotent=True,
     urgent=True,
+    renews=lambda view, request: _find_by_token(view, request.hold_id, request.token).lease,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
     since=2,
 )

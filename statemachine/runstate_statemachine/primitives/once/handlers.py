@@ -235,6 +235,7 @@ def _not_acquired_response(view: View, once: Once) -> OnceAcquired:
     "POST /once/renew",
     idempotent=True,
     urgent=True,
+    renews=lambda view, request: _find(view, request).lease,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewOnce) -> OnceRenewed:

@@ -310,6 +310,7 @@ class GrantReleased(Response, frozen=True):
     "POST /grants/{grantId}/renew",
     idempotent=True,
     urgent=True,
+    renews=lambda view, request: _find_by_token(view, request.grant_id, request.token).lease,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewGrant) -> GrantRenewed:

@@ -379,6 +379,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     "POST /messages/{messageId}/renew",
     idempotent=True,
     urgent=True,
+    renews=lambda view, request: _find_by_token(view, request).lease,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewMessage) -> MessageRenewed:
