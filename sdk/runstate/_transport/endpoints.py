@@ -120,7 +120,7 @@ class Endpoints:
         leader = None if leader_url is None else self._by_origin.get(origin(leader_url))
         if leader is not None and leader.backoff_until <= now:
             self._preferred = leader
-        elif self._preferred.backoff_until > now and endpoint in self.all:
+        elif (leader is not None or self._preferred.backoff_until > now) and endpoint in self.all:
             self._preferred = endpoint
 
     def record_failure(self, endpoint: Endpoint, retry_after: float | None = None) -> None:
@@ -131,6 +131,9 @@ class Endpoints:
             doublings = min(endpoint.failures - 1, _DOUBLINGS_MAX)
             backoff = min(BACKOFF_MIN_SECONDS * 2.0**doublings, BACKOFF_MAX_SECONDS) * random.uniform(0.75, 1.25)
         endpoint.backoff_until = max(endpoint.backoff_until, now + max(backoff, retry_after or 0.0))
+        # A restarted node accepts requests long before it can serve them. Return only when another names it as leader.
+        if endpoint is self._preferred and (others := [node for node in self.all if not node.failures]):
+            self._preferred = random.choice(others)
 
     def report_if_not_started(self) -> None:
         """Tell the user once if a local cluster has refused every connection so far."""

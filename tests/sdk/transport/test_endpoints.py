@@ -69,6 +69,17 @@ def test_backoff_grows_with_failures_and_resets_on_success() -> None:
     at_a_set_time(check)
 
 
+def test_failed_node_is_not_preferred_again_when_its_backoff_ends() -> None:
+    def check(clock: Clock) -> None:
+        endpoints = Endpoints(URLS)
+        first = endpoints.all[0]
+        endpoints.record_failure(first)
+        clock.now += 10
+        assert endpoints.pick([]) is not first
+
+    at_a_set_time(check)
+
+
 def test_concurrent_failures_of_a_node_count_once() -> None:
     def check(clock: Clock) -> None:
         endpoints = Endpoints(URLS)

@@ -3,7 +3,8 @@
  *
  * Without this, `Promise.all` over thousands of calls would open a connection for each. Only writes that start before
  * the microtask queue drains are combined, so a lone write is not delayed. If the batch request fails, each write gets
- * the error that it would have got alone, and retries with its own idempotency key.
+ * the error that it would have got alone, and retries with its own idempotency key. Retries of shed writes are combined
+ * again.
  *
  * A write whose path a proxy could rewrite is sent in a batch even if it is alone; see `paths.ts`.
  */

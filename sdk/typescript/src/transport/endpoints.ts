@@ -83,7 +83,7 @@ export class Endpoints {
     const origin = leaderUrl && URL.canParse(leaderUrl) ? new URL(leaderUrl).origin : undefined;
     const leader = this.all.find((each) => each.origin === origin);
     if (leader !== undefined && leader.backoffUntil <= now()) this.#preferred = leader;
-    else if (this.#preferred.backoffUntil > now()) this.#preferred = endpoint;
+    else if (leader !== undefined || this.#preferred.backoffUntil > now()) this.#preferred = endpoint;
   }
 
   /** Puts a node in backoff, for at least `retryAfterMs`. */
@@ -94,6 +94,11 @@ export class Endpoints {
       backoff = Math.min(BACKOFF_MIN_MS * 2 ** endpoint.failures++, BACKOFF_MAX_MS) * uniform(0.75, 1.25);
     }
     endpoint.backoffUntil = Math.max(endpoint.backoffUntil, now() + Math.max(backoff, retryAfterMs));
+    // A restarted node accepts requests long before it can serve them. Return only when another names it as leader.
+    if (endpoint === this.#preferred) {
+      const others = this.all.filter(({ failures }) => !failures);
+      this.#preferred = others[Math.floor(Math.random() * others.length)] ?? endpoint;
+    }
   }
 
   /** Shares the members with the other users of `exchange` from now on. */

@@ -242,3 +242,13 @@ describe('the backoff of a node', () => {
     });
   }
 });
+
+describe('a failed node', () => {
+  it('is not preferred again when its backoff ends', () => {
+    const endpoints = new Endpoints(['http://n1', 'http://n2']);
+    const [first, second] = endpoints.all;
+    endpoints.recordFailure(first);
+    first.backoffUntil = 0;
+    assert.equal(endpoints.pick(new Set()), second);
+  });
+});
