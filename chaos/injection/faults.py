@@ -1,10 +1,17 @@
-"""Process and network faults. Each fault is a generator that injects the fault, yields, and heals it.
+"""Process, network and load faults. Each fault is a generator that injects the fault, yields, and heals it.
 
 The seed determines the schedule. Each fault has its own random generator for choosing targets.
 """
 
+import sys
+import time
 from collections.abc import Iterator
+from contextlib import closing
 
+from chaos.harness.builds import tree_environ
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from chaos.injection import flood
 from chaos.injection.disk_faults import DISK_SPACE_FAULTS
 from chaos.injection.membership_faults import MEMBERSHIP_FAULTS
 from chaos.injection.outages import cut, isolated, killed
@@ -137,3 +144,20 @@ def requests_stalled(context: FaultContext) -> Iterator[None]:
     yield
     for link in context.cluster.client_links:
         link.stalls = 0.0
+
+
+# ---------------------------------------------------------------------- load
+
+
+@fault
+def leader_overloaded(context: FaultContext) -> Iterator[None]:
+    """Send the leader more new work than it can serve, from a space of its own, for longer than that space's leases."""
+    cluster, leader = context.cluster, context.leader
+    space = cluster.space(f"flood-{context.rng.getrandbits(32):x}")
+    environ = {**tree_environ(), **space.environ(), "RUNSTATE_BASE_URL": leader.url}
+    command = [sys.executable, "-m", flood.__name__]
+    with closing(Program("flood", command, cluster.directory / "flood.log", environ=environ)) as program:
+        eventually(lambda: flood.SHEDDING in program.output(), within_seconds=30, what=program.log_tail)
+        time.sleep(flood.LEASE_SECONDS)
+        yield
+        assert program.terminate(60) == 0, program.log_tail()
