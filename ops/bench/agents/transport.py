@@ -4,6 +4,7 @@ The SDK's own HTTP client would use about as much CPU time as the leader that it
 """
 
 import asyncio
+import random
 import re
 from collections import Counter, deque
 from dataclasses import dataclass, field
@@ -13,9 +14,9 @@ import msgspec
 
 from ops.bench.http_client import HttpConnection
 from runstate._transport.endpoints import Endpoint, Endpoints
-from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS
+from runstate._transport.http import CONNECT_SECONDS, IDLE_SECONDS, SHED_CODE
 from runstate._transport.idempotency import IdempotencyKeys
-from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS
+from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, FIRST_QUEUE_MS, RETRY_QUEUE_MS
 from runstate.config import DEFAULT_ATTEMPT_SECONDS, DEFAULT_TIMEOUT_SECONDS
 from runstate.version import __version__
 
@@ -79,7 +80,7 @@ class Transport:
         content = msgspec.json.encode(body)
         head = f"POST {self._space_path}{path} HTTP/1.1\r\n{self._headers}Idempotency-Key: {key}\r\n"
         head += "Idempotency-Attempt: 1\r\n"
-        request = b"%bContent-Length: %d\r\n\r\n%b" % (head.encode(), len(content), content)
+        queue_ms = FIRST_QUEUE_MS
         deadline, attempt_seconds = self._time() + within_seconds + long_poll_seconds, FIRST_ATTEMPT_SECONDS
         tried: set[Endpoint] = set()
         while (left := deadline - self._time()) > 0:
@@ -89,13 +90,23 @@ class Transport:
                 tried.clear()
                 continue
             tried.add(endpoint)
+            request = f"{head}X-Max-Queue-Ms: {queue_ms}\r\nContent-Length: {len(content)}\r\n\r\n".encode() + content
             if response := await self._attempt(endpoint, request, min(attempt_seconds + long_poll_seconds, left)):
-                status, content = response
-                if status >= 300:
-                    raise RequestFailed(f"HTTP {status}: {msgspec.json.decode(content)['error']['code']}", status)
-                return msgspec.json.decode(content) if content else None
+                status, wait_seconds, payload = response
+                if status < 300:
+                    return msgspec.json.decode(payload) if payload else None
+                code, wait_seconds = (
+                    msgspec.json.decode(payload)["error"]["code"],
+                    wait_seconds * random.uniform(1, 1.25),
+                )
+                if code != SHED_CODE or self._time() + wait_seconds >= deadline:
+                    raise RequestFailed(f"HTTP {status}: {code}", status)
+                await asyncio.sleep(wait_seconds)
+                queue_ms = RETRY_QUEUE_MS
+                tried.clear()
+            else:
+                attempt_seconds = min(2 * attempt_seconds, DEFAULT_ATTEMPT_SECONDS)
             self._tally.retries += 1
-            attempt_seconds = min(2 * attempt_seconds, DEFAULT_ATTEMPT_SECONDS)
         raise RequestFailed("no node served the request in time")
 
     def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
@@ -103,8 +114,10 @@ class Transport:
             while idle and idle[0][1] <= self._time() - older_than_seconds:
                 idle.popleft()[0].close()
 
-    async def _attempt(self, endpoint: Endpoint, request: bytes, within_seconds: float) -> tuple[int, bytes] | None:
-        """Return the status and the body, or None if the request needs a retry."""
+    async def _attempt(
+        self, endpoint: Endpoint, request: bytes, within_seconds: float
+    ) -> tuple[int, float, bytes] | None:
+        """Return the status, the seconds of Retry-After and the body, or None if the request needs a retry."""
         try:
             async with asyncio.timeout(within_seconds):
                 status, head, content = await self._exchange(endpoint, request)
@@ -113,13 +126,14 @@ class Transport:
                 self._idle[endpoint].pop()[0].close()
             self._endpoints.record_failure(endpoint)
             return None
+        wait_ms = _RETRY_AFTER_MS.search(head) if status >= 300 else None
+        wait_seconds = int(wait_ms[1]) / 1000 if wait_ms else 0.0
         if status == 503:
-            wait_ms = _RETRY_AFTER_MS.search(head)
-            self._endpoints.record_failure(endpoint, int(wait_ms[1]) / 1000 if wait_ms else None)
+            self._endpoints.record_failure(endpoint, wait_seconds)
             return None
         leader = _LEADER.search(head)
         self._endpoints.record_success(endpoint, leader[1].decode() if leader else None)
-        return status, content
+        return status, wait_seconds, content
 
     async def _exchange(self, endpoint: Endpoint, request: bytes) -> tuple[int, bytes, bytes]:
         idle = self._idle[endpoint]
