@@ -139,6 +139,14 @@ CLUSTER = Dashboard(
                 },
             ),
             Panel(
+                "Overload",
+                "Queued: requests that wait for their turn. Shed: requests per second that got 429 instead.",
+                {
+                    "queued {{priority}} {{instance}}": "runstate_requests_queued",
+                    "shed {{instance}}": f"rate(runstate_requests_shed_total{RATE})",
+                },
+            ),
+            Panel(
                 "Forwarded and abandoned requests",
                 "Per second. Forwarded: a follower sent the operation to the leader. Outcome unknown: the node "
                 "closed the connection without a response. Client disconnected: the client left before the "

@@ -86,6 +86,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "p90 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+      - alert: RunstateOverloaded
+        # Clients that allow a long wait are queued instead of shed.
+        expr: |
+          rate(runstate_requests_shed_total[2m]) > 0
+            or sum without (priority) (min_over_time(runstate_requests_queued[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is overloaded, and delays or rejects new work"
       - alert: RunstateLeaderChanges
         expr: sum by (job, namespace, app_kubernetes_io_instance) (increase(runstate_raft_leaderships_total[15m])) > 3
         labels: {severity: warning}

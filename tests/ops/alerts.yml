@@ -205,6 +205,22 @@ tests:
           - exp_labels: {job: runstate, instance: b, severity: warning}
             exp_annotations: {summary: "p90 fsync latency on b is 100ms"}
 
+  - name: a node is overloaded if it keeps shedding or queueing requests, but not after a burst
+    interval: 30s
+    input_series:
+      - {series: 'runstate_requests_shed_total{job="runstate", instance="a"}', values: "0+100x40"}
+      - {series: 'runstate_requests_queued{job="runstate", instance="b", priority="work"}', values: "900x40"}
+      - {series: 'runstate_requests_shed_total{job="runstate", instance="c"}', values: "0x12 5000x28"}
+      - {series: 'runstate_requests_queued{job="runstate", instance="c", priority="work"}', values: "0x12 900 0x27"}
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: RunstateOverloaded
+        exp_alerts:
+          - exp_labels: {job: runstate, instance: a, severity: warning}
+            exp_annotations: {summary: "a is overloaded, and delays or rejects new work"}
+          - exp_labels: {job: runstate, instance: b, severity: warning}
+            exp_annotations: {summary: "b is overloaded, and delays or rejects new work"}
+
   - name: a backup is overdue after two intervals, unless scheduled backups are disabled
     interval: 1m
     input_series:
