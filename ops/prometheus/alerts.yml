@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "p90 fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
       - alert: RunstateOverloaded
-        # Clients that allow a long wait are queued instead of shed.
+        # A backlog with waits under the limit is queued, but not shed.
         expr: |
           rate(runstate_requests_shed_total[2m]) > 0
             or sum without (priority) (min_over_time(runstate_requests_queued[2m])) > 0

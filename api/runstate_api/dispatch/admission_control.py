@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Iterable
 
 from runstate_api.auth.authorization import Authorizer
 from runstate_api.core.counters import HttpCounters
-from runstate_api.core.limits import LEADER_WAIT_SECONDS
+from runstate_api.core.limits import LEADER_WAIT_SECONDS, QUEUE_SECONDS
 from runstate_api.core.replica import Replica
 from runstate_api.http.connection import Connection
 from runstate_api.http.endpoint import Endpoint, NoResponse
@@ -28,6 +28,8 @@ STARTS_MAX = 32  # per lane and iteration of the event loop
 URGENT_PENDING_MAX = 256  # uncommitted operations of a lane
 WORK_PENDING_MAX = 64  # every request waits behind these, so more would raise the latency of quiet spaces
 
+# The longest wait once a backlog is more than a burst. Released SDKs would time out soon after, and all reconnect.
+OVERLOAD_QUEUE_SECONDS = 2.0
 RETRY_SECONDS_MAX = 10.0  # leaves time for two retries within the SDKs' default timeout
 RATE_MIN = 50.0  # requests per second, assumed of a lane that has not moved yet
 SPREAD_MAX = 4.0  # see `Lane.plan_retry`
@@ -76,9 +78,12 @@ class Lane:
         return True
 
     async def wait(self, space: str, client: Hashable, until: float | None) -> bool:
-        """Queue a request that `try_start` refused. Return True at its turn, or False at the loop time `until`."""
-        if not self._spaces and max(self._retry_at.values(), default=0.0) <= self._loop.time():
-            self._backlog_since, self._served, self._retry_at = self._loop.time(), 0, {}
+        """Queue a request that `try_start` refused. Return True at its turn, or False by the loop time `until`."""
+        now = self._loop.time()
+        if not self._spaces and max(self._retry_at.values(), default=0.0) <= now:
+            self._backlog_since, self._served, self._retry_at = now, 0, {}
+        if until is not None and now - self._backlog_since > QUEUE_SECONDS:
+            until = min(until, now + OVERLOAD_QUEUE_SECONDS)
         turn: asyncio.Future[bool] = self._loop.create_future()
         self._spaces.setdefault(space, OrderedDict()).setdefault(client, deque()).append(turn)
         timer = None if until is None else self._loop.call_at(until, self._expire, turn)
@@ -185,7 +190,7 @@ class AdmissionControl:
         """Return at the call's turn.
 
         Raises:
-            ApiError: SERVICE_RATE_LIMITED. The call is new work, and was queued for `call.queue_seconds`.
+            ApiError: SERVICE_RATE_LIMITED. The call is new work, and was queued for too long.
             NoResponse: The call is new work, and its client has disconnected.
         """
         lane, key = self.lane_of(endpoint.name), self._key_of(call.actor)

@@ -165,3 +165,20 @@ def test_retries_are_spread_by_the_rate_and_the_age_of_the_backlog():
         assert [waits[999][0], waits[999][-1]] == pytest.approx([0.01 * SPREAD_MAX, RETRY_SECONDS_MAX], rel=0.05)
 
     VirtualLoop().run(scenario())
+
+
+def test_patient_request_outlasts_a_burst_but_not_a_lasting_overload():
+    loop = VirtualLoop()
+
+    async def scenario():
+        lane = Lane(0, lambda: True)
+
+        async def seconds_until_shed(delay_seconds):
+            await asyncio.sleep(delay_seconds)
+            began = loop.now
+            assert not await lane.wait("space", "client", began + 8)
+            return loop.now - began
+
+        assert await asyncio.gather(*map(seconds_until_shed, (0, 7, 9))) == pytest.approx([8, 8, 2])
+
+    loop.run(scenario())
