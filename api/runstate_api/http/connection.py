@@ -18,6 +18,7 @@ from aiohttp import web
 from runstate_api.core import limits
 from runstate_api.core.error_mapping import to_api_error
 from runstate_api.http.connection_limits import ConnectionLimiter, address_of
+from runstate_api.http.parse_pacer import ParsePacer
 from runstate_api.http.pause_detector import PauseDetector
 from runstate_api.http.protocol import HttpProtocol, make_server
 from runstate_api.http.read_ahead import ReadAhead
@@ -65,6 +66,7 @@ class Connection(asyncio.Protocol):
         "_loop",
         "_read_ahead",
         "_request",
+        "_unparsed",
         "_watchers",
         "address",
         "authenticated",
@@ -79,6 +81,7 @@ class Connection(asyncio.Protocol):
         self._head_deadline: float | None = None  # set from the first byte of a request until its handler starts
         self._head_timer: asyncio.TimerHandle | None = None
         self._read_ahead = ReadAhead()
+        self._unparsed = b""  # the start of a request that waits for its turn; reading is paused meanwhile
         self._watchers: list[Callable[[], None]] = []
         self.transport: asyncio.Transport | None = None
         self.address = ""
@@ -110,7 +113,7 @@ class Connection(asyncio.Protocol):
     @property
     def idle(self) -> bool:
         """No request is arriving or in progress."""
-        return self._request is None and self._head_deadline is None
+        return self._request is None and self._head_deadline is None and not self._unparsed
 
     @property
     def task(self) -> asyncio.Task[None] | None:
@@ -151,6 +154,20 @@ class Connection(asyncio.Protocol):
         self._http.connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
+        if self._unparsed or (self.idle and not self._all.parse_pacer.try_parse(self._parse_waiting)):
+            assert self.transport is not None
+            self._unparsed += data
+            self.transport.pause_reading()
+        else:
+            self._parse(data)
+
+    def _parse_waiting(self) -> None:
+        data, self._unparsed = self._unparsed, b""
+        if data and self.transport is not None and not self.lost:
+            self.transport.resume_reading()
+            self._parse(data)
+
+    def _parse(self, data: bytes) -> None:
         if self._http is None or self._all.pause_detector.check():
             return
         idle = self._request is None
@@ -164,6 +181,7 @@ class Connection(asyncio.Protocol):
             self._read_ahead.received(len(data), idle=idle)
 
     def eof_received(self) -> bool | None:
+        self._parse_waiting()  # TLS can report the end while reading is paused
         return None if self._http is None else self._http.eof_received()
 
     def pause_writing(self) -> None:
@@ -250,6 +268,7 @@ class Connections:
         self._request_id = request_id
         self.limiter = limiter
         self.slow_clients = SlowClients()
+        self.parse_pacer = ParsePacer()
         self.pause_detector = PauseDetector(self.drop_all)
         self._open: set[Connection] = set()
         self._empty: asyncio.Future[None] | None = None
