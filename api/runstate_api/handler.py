@@ -125,7 +125,7 @@ class RequestHandler:
             if call.body and endpoint.access is not None:
                 await self._guard.admit(call, endpoint.access)
             if not self._admission.try_admit(endpoint):
-                await self._admission.wait(call, endpoint, connection)
+                await self._admission.wait(call, endpoint, connection, call)
             result = await endpoint.handle(call)
             if isinstance(result, Outcome):
                 code = result.code

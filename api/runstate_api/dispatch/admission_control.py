@@ -186,8 +186,8 @@ class AdmissionControl:
         started = {lane: lane.try_start(count) for lane, count in Counter(lanes).items()}
         return [started[lane] for lane in lanes]
 
-    async def wait(self, call: Call, endpoint: Endpoint, connection: Connection) -> None:
-        """Return at the call's turn.
+    async def wait(self, call: Call, endpoint: Endpoint, connection: Connection, first: Call) -> None:
+        """Return at the call's turn. `first` names the client: the call, or its batch's first, which keeps the order.
 
         Raises:
             ApiError: SERVICE_RATE_LIMITED. The call is new work, and was queued for too long.
@@ -197,7 +197,7 @@ class AdmissionControl:
         space = "" if key is None else key.space  # not the path's, or made-up spaces would get a turn each
         sheds = lane is self._work and endpoint.name not in self._polls
         until = call.started + call.queue_seconds if sheds else None
-        admitted = await lane.wait(space, _client_of(call, connection), until)
+        admitted = await lane.wait(space, _client_of(first, connection), until)
         if lane is self._work and connection.lost:
             raise NoResponse
         if not admitted:

@@ -158,7 +158,8 @@ class BatchEndpoint:
         try:
             async for call, endpoint in self._paced(batch, routed, lambda one: len(one[0].body)):
                 call.ordered, call.hurried = ordered, hurried
-                tasks.append(asyncio.create_task(self._run_item(batch, call, endpoint, admitted[len(tasks)])))
+                first = None if admitted[len(tasks)] else routed[0][0]
+                tasks.append(asyncio.create_task(self._run_item(batch, call, endpoint, first)))
         except asyncio.CancelledError:
             for task in tasks:
                 task.cancel()
@@ -194,12 +195,13 @@ class BatchEndpoint:
         call.body = b"" if body == b"null" else body
         return call, self._find(call)
 
-    async def _run_item(self, batch: Call, call: Call, endpoint: Endpoint, admitted: bool) -> Outcome:
+    async def _run_item(self, batch: Call, call: Call, endpoint: Endpoint, first: Call | None) -> Outcome:
+        """Run one operation. `first` is the batch's first one if this must wait for its turn, or else None."""
         try:
             self._rate_limiter.admit(call, endpoint)
-            if not admitted:
+            if first is not None:
                 assert batch.connection is not None
-                await self._admission.wait(call, endpoint, batch.connection)
+                await self._admission.wait(call, endpoint, batch.connection, first)
             outcome: Any = await endpoint.handle(call)
         except NoResponse:
             raise

@@ -91,13 +91,15 @@ async def test_spaces_take_turns_and_then_their_clients(api):
     path, key = f"/v1/spaces/{other}", await api.make_key(space=other)
     body = {**CLAIM, "scopeId": (await api.request("PUT", f"{path}/runs/run", {}, key=key))["id"]}
     async with saturated(api):
-        names = ["busy:1", "busy:2", "busy:3", "quiet:1"]
-        first = asyncio.create_task(batch(api, *[acquire(run, name, idempotencyKey=name) for name in names]))
+        names = ["busy:1", "busy:2", "same-batch:1"]  # a batch has one client, so that it keeps its order
+        waiting = [asyncio.create_task(batch(api, *[acquire(run, name, idempotencyKey=name) for name in names]))]
+        await eventually(lambda: queued(api) == 3)
+        waiting.append(asyncio.create_task(claim(api, run, "quiet:1", idempotency_key="quiet:1")))
         await eventually(lambda: queued(api) == 4)
-        second = asyncio.create_task(api.request("POST", f"{path}/claims", {**body, "key": "other"}, key=key))
+        waiting.append(asyncio.create_task(api.request("POST", f"{path}/claims", {**body, "key": "other"}, key=key)))
         await eventually(lambda: queued(api) == 5)
-    await asyncio.gather(first, second)
-    assert claimed_keys(api) == ["busy:1", "other", "quiet:1", "busy:2", "busy:3"]
+    await asyncio.gather(*waiting)
+    assert claimed_keys(api) == ["busy:1", "other", "quiet:1", "busy:2", "same-batch:1"]
 
 
 @served
