@@ -46,11 +46,10 @@ async def _main() -> None:
         run = await client.scopes.join("flood")
         leases = [await run.claim(f"held-{number}").acquire(lease_seconds=LEASE_SECONDS) for number in range(LEASES)]
         await asyncio.gather(*(_send_claims(session, run.id, shed, stop) for _ in range(CLIENTS)))
-        for lease in leases:
-            await lease.release()
+        await asyncio.gather(*(lease.release() for lease in leases))
         assert not any(lease.is_lost for lease in leases), "a lease was lost during the overload"
-        for key in shed[-CHECKED_KEYS:]:
-            assert (await run.claim(key).acquire()).generation == 1, f"the shed request for {key} took effect"
+        fresh = await asyncio.gather(*(run.claim(key).acquire() for key in shed[-CHECKED_KEYS:]))
+        assert {lease.generation for lease in fresh} == {1}, "a shed request took effect"
 
 
 if __name__ == "__main__":
