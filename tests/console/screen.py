@@ -84,6 +84,10 @@ class Screen:
     def button(self, name: str) -> Locator:
         return self.page.get_by_role("button", name=name)
 
+    def dialog_button(self, name: str) -> Locator:
+        """A button of the dialog. Until that opens, `button` can match the one that opens it."""
+        return self.dialog.get_by_role("button", name=name)
+
     def expect_toast(self, text: str) -> None:
         """Wait until the toast contains the text."""
         expect(self.page.locator("#toast")).to_contain_text(text)

@@ -14,9 +14,9 @@ def test_a_run_is_cancelled_after_its_name_was_typed(console: Screen, swarm: Swa
     console.button("Cancel run…").click()
     expect(console.dialog).to_contain_text("This cancels 1 pending task")
     expect(console.button("Keep running")).to_be_focused()
-    expect(console.button("Cancel run").last).to_be_disabled()
+    expect(console.dialog_button("Cancel run")).to_be_disabled()
     console.dialog.get_by_role("textbox").fill("doomed")
-    console.button("Cancel run").last.click()
+    console.dialog_button("Cancel run").click()
     console.expect_toast("Run doomed cancelled.")
     expect(console.heading).to_contain_text("cancelled")
     assert swarm.do("GET", f"/scopes/{run}")["effective"] == "CANCELLED"
@@ -30,7 +30,7 @@ def test_task_is_cancelled_only_after_confirmation(console: Screen, swarm: Swarm
     expect(console.button("Cancel task…")).to_be_focused()
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "PENDING"
     console.button("Cancel task…").click()
-    console.button("Cancel task").last.click()
+    console.dialog_button("Cancel task").click()
     console.expect_toast("Task not wanted cancelled.")
     assert swarm.do("GET", f"/tasks/{task}")["state"] == "CANCELLED"
 
@@ -57,13 +57,13 @@ def test_dead_messages_are_requeued_and_discarded_by_their_cause(console: Screen
     console.open("queues", again)
     console.button("Requeue 2…").click()
     expect(console.dialog).to_contain_text(CAUSE)
-    console.button("Requeue 2").last.click()
+    console.dialog_button("Requeue 2").click()
     console.expect_toast("2 messages requeued.")
     assert counts(swarm, again) == (2, 0)
     console.open("queues", gone)
     console.button("Discard 3…").click()
     expect(console.dialog).to_contain_text("This cannot be undone.")
-    console.button("Discard 3").last.click()
+    console.dialog_button("Discard 3").click()
     console.expect_toast("3 messages discarded.")
     expect(console.main).to_contain_text("No dead letters. A message is dead-lettered when its last attempt fails")
     assert counts(swarm, gone) == (0, 0)
@@ -78,7 +78,7 @@ def test_force_release_does_not_revoke_the_next_holder(console: Screen, swarm: S
     swarm.do("POST", "/claims/file%3Areport/release", {"token": first["token"]})
     second = swarm.claim("file:report", "writer-2", "report")
     console.accepted.append("status of 409")
-    console.button("Force release").last.click()
+    console.dialog_button("Force release").click()
     expect(console.dialog.get_by_role("alert")).to_contain_text("CONFLICT")
     assert swarm.do("POST", "/claims/file%3Areport/verify", {"token": second["token"]})["valid"]
     console.button("Cancel").click()
@@ -87,7 +87,7 @@ def test_force_release_does_not_revoke_the_next_holder(console: Screen, swarm: S
     console.button("Force release…").click()
     expect(console.dialog).to_contain_text("Force release claim file:report held by writer-2?")
     console.dialog.get_by_role("textbox").fill("file:report")
-    console.button("Force release").last.click()
+    console.dialog_button("Force release").click()
     console.expect_toast("Claim file:report revoked from writer-2.")
     expect(console.main).to_contain_text("writer-2 revoked")
     assert not swarm.do("POST", "/claims/file%3Areport/verify", {"token": second["token"]})["valid"]
@@ -111,10 +111,10 @@ def test_a_budget_is_raised_once_and_never_below_what_is_committed(console: Scre
         ("250,50", "Enter an amount"),
     ):
         field.fill(text)
-        console.button("Change limit").last.click()
+        console.dialog_button("Change limit").click()
         expect(console.dialog.get_by_role("alert")).to_contain_text(problem)
     field.fill("250.5")
-    console.button("Change limit").last.dblclick()
+    console.dialog_button("Change limit").dblclick()
     console.expect_toast("Limit of fares changed to 250.50 EUR.")
     assert swarm.do("GET", f"/budgets/{budget}")["limitMinor"] == "25050"
     assert len(sent) == 1

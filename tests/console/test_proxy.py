@@ -43,7 +43,7 @@ def test_events_arrive_and_the_right_claim_is_revoked(
         console.open("claims", swarm.runs["report"], key)
         console.button("Force release…").click()
         console.dialog.get_by_role("textbox").fill(key)
-        console.button("Force release").last.click()
+        console.dialog_button("Force release").click()
         console.expect_toast(f"Claim {key} revoked from writer-2.")
         held = swarm.do("GET", f"/claims?scopeId={swarm.runs['report']}")["claims"]
         assert [claim["key"] for claim in held if claim["key"] in (key, similar["key"])] == [similar["key"]]
