@@ -147,7 +147,8 @@ class Consumer:
         self._stop.set(StoppedError(f"of {type(error).__name__}: {error}"))
 
     def _log_stop(self) -> None:
-        reason, count = self._stop.reason, sum(not received.lease.ended for received in self._working.values())
+        reason = self._stop.reason
+        count = sum(not (received.is_reporting or received.lease.ended) for received in self._working.values())
         text = f"worker of queue {self._name!r} is stopping because {reason or 'the program asked it to'}"
         text += f"; waiting for {count} running job{'s' * (count > 1)}" if count else ""
         expected = (

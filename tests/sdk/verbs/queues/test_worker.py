@@ -167,7 +167,8 @@ def test_shutdown_timeout_returns_a_job_without_using_an_attempt(client, name, i
     assert "because shutdown_timeout=50ms has passed" in caplog.text
 
 
-def test_job_whose_result_is_in_flight_is_not_logged_as_returned(client, name, caplog, monkeypatch):
+def test_job_whose_result_is_in_flight_is_not_logged_as_unfinished(client, name, caplog, monkeypatch):
+    caplog.set_level("INFO", "runstate")
     stop, send = threading.Event(), LeasedMessage._send
 
     async def send_slowly(*arguments):
@@ -181,6 +182,8 @@ def test_job_whose_result_is_in_flight_is_not_logged_as_returned(client, name, c
     ticket = box.submit(1, key="k")
     box.consume(lambda _, delivery: delivery.complete(), stop_event=stop, shutdown_timeout="1ms")
     assert ticket.result()["state"] == "SUCCEEDED"
+    assert "is stopping" in caplog.text
+    assert "running job" not in caplog.text
     assert "returning" not in caplog.text
 
 
