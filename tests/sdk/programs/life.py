@@ -144,13 +144,14 @@ def queues(client: Runstate) -> None:
     server.start()
     assert double(4) == 8
     assert half.gather([1, 2, 3], accept=lambda result, number: number > 1) == [1.0, 1.5]
+    assert half.gather([20, 22], need=1) in ([10], [11])
     stop.set()
     server.join()
 
     async def main() -> None:
         serving = asyncio.ensure_future(client.aserve())
         assert await half(8) == 4
-        assert await half.agather([10, 12], need=1) in ([5], [6])
+        assert await half.agather([10, 12]) == [5, 6]  # no job may be left running, or the worker reports it
         serving.cancel()
         await asyncio.wait([serving])
 
