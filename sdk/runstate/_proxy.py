@@ -38,9 +38,7 @@ def choose(given: object, endpoints: Iterable[str], source: str = "proxy") -> di
     """Return the proxy of each endpoint that has one. `given` is the option named `source`. Raises ConfigError."""
     if given is not None and not isinstance(given, str):
         raise ConfigError(f"{source}: must be a string, such as {_EXAMPLE!r}, {FROM_ENVIRONMENT!r} or {DIRECT!r}")
-    setting = (given or "").strip()
-    if not setting:
-        source, setting = VARIABLE, os.environ.get(VARIABLE, "").strip() or DIRECT
+    source, setting = find_setting(given, source)
     if setting.lower() == DIRECT:
         return {}
     if setting.lower() == FROM_ENVIRONMENT:
@@ -48,6 +46,13 @@ def choose(given: object, endpoints: Iterable[str], source: str = "proxy") -> di
     if "://" not in setting:
         raise ConfigError(f"{source}: must be a URL such as {_EXAMPLE}, {FROM_ENVIRONMENT!r} or {DIRECT!r}")
     return dict.fromkeys(endpoints, _parse(setting, source))
+
+
+def find_setting(given: str | None, source: str = "proxy") -> tuple[str, str]:
+    """Return the name and value of the setting that applies: the option named `source`, or else the variable."""
+    if setting := (given or "").strip():
+        return source, setting
+    return VARIABLE, os.environ.get(VARIABLE, "").strip() or DIRECT
 
 
 def _parse(text: str, source: str) -> Proxy:

@@ -199,7 +199,7 @@ def resolve(options: Options) -> Config:
         ca_file=_check_ca_file(ca_file),
         payload_store=_payload_store(options.payload_store),
         proxies=_proxy.choose(options.proxy, endpoints),
-        proxy=(options.proxy or "").strip() or _environ(_proxy.VARIABLE) or _proxy.DIRECT,
+        proxy=_proxy.find_setting(options.proxy)[1],
         discover_nodes=parse_discover_nodes(options.discover_nodes, discover),
     )
 
