@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from runstate_api.http.connection import Connection
 
 FINGERPRINT_BYTES = 16
-ATTEMPT_DIGITS = 9
-QUEUE_MS_DIGITS = 9
+HEADER_DIGITS = 9
 
 
 class Call:
@@ -113,16 +112,16 @@ class Call:
 
     def set_attempt(self, header: str) -> None:
         """Parse the Idempotency-Attempt header. An invalid value makes the call invalid."""
-        if header.isascii() and header.isdecimal() and len(header) <= ATTEMPT_DIGITS and (number := int(header)):
+        if number := _whole_number(header):
             self.attempt = number
         else:
-            text = f"Idempotency-Attempt: must be a whole number from 1 to {'9' * ATTEMPT_DIGITS}"
+            text = f"Idempotency-Attempt: must be a whole number from 1 to {'9' * HEADER_DIGITS}"
             self.invalid = ApiError(VALIDATION_FAILED, text)
 
     def set_queue_limit(self, header: str) -> None:
         """Parse the X-Max-Queue-Ms header. An invalid value makes the call invalid."""
-        if header.isascii() and header.isdecimal() and len(header) <= QUEUE_MS_DIGITS:
-            self.queue_seconds = min(int(header) / 1000, QUEUE_SECONDS)
+        if (queue_ms := _whole_number(header)) is not None:
+            self.queue_seconds = min(queue_ms / 1000, QUEUE_SECONDS)
         else:
             self.invalid = ApiError(VALIDATION_FAILED, "X-Max-Queue-Ms: must be a whole number of milliseconds")
 
@@ -145,3 +144,7 @@ class Call:
             raise ApiError(VALIDATION_FAILED, "Idempotency-Key: must be UTF-8") from None
         self._idempotency = key, blake2b(request_line + self.body, digest_size=FINGERPRINT_BYTES).digest()
         return self._idempotency
+
+
+def _whole_number(header: str) -> int | None:
+    return int(header) if header.isascii() and header.isdecimal() and len(header) <= HEADER_DIGITS else None
