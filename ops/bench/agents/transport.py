@@ -95,10 +95,8 @@ class Transport:
                 status, wait_seconds, payload = response
                 if status < 300:
                     return msgspec.json.decode(payload) if payload else None
-                code, wait_seconds = (
-                    msgspec.json.decode(payload)["error"]["code"],
-                    wait_seconds * random.uniform(1, 1.25),
-                )
+                code = msgspec.json.decode(payload)["error"]["code"]
+                wait_seconds *= random.uniform(1, 1.25)
                 if code != SHED_CODE or self._time() + wait_seconds >= deadline:
                     raise RequestFailed(f"HTTP {status}: {code}", status)
                 await asyncio.sleep(wait_seconds)
