@@ -21,7 +21,7 @@ from uuid import uuid4
 from chaos.harness.http import call
 
 PAUSE_SECONDS = 0.25
-RESPONSE_SECONDS = 25.0
+RESPONSE_SECONDS = 15.0
 _HOLDER = {"holder": "failures", "holderSession": "failures", "leaseSeconds": 600}
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER with no time
 

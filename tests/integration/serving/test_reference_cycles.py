@@ -29,8 +29,8 @@ import runpy, chaos.harness.garbage_probe.sitecustomize
 from runstate_api.core import limits
 from runstate_cluster.runtime import gc_tuning
 gc_tuning.THRESHOLDS, gc_tuning.INTERVAL_SECONDS = (0,), 3600
-limits.BODY_SECONDS, limits.IDLE_SECONDS = 10, 20  # short enough to wait for, and longer than a busy machine's stalls
-limits.LEADER_WAIT_SECONDS, limits.TLS_HANDSHAKES = 5, 100
+limits.HEAD_SECONDS = limits.BODY_SECONDS = 7  # short enough to wait for, and longer than a busy machine's stalls
+limits.IDLE_SECONDS, limits.LEADER_WAIT_SECONDS, limits.TLS_HANDSHAKES = 20, 5, 100
 runpy.run_module("runstate_api.cli", run_name="__main__")
 """
 # msgspec leaves recursive closures when it first meets a type, and `json` when it indents the identity file.
