@@ -119,6 +119,7 @@ class RequestHandler:
                 call.body = body
             else:
                 keep_alive = await self._read_body(call, request.content) and keep_alive
+                call.deadline = self._now() + LEADER_WAIT_SECONDS  # a body may take longer than that to arrive
             if "Content-Encoding" in headers:
                 call.invalid = call.invalid or encoding_error(headers["Content-Encoding"], call.body)
             self._rate_limiter.admit(call, endpoint)

@@ -216,6 +216,22 @@ async def test_late_malformed_chunk_gets_400_by_the_body_timeout(api: Api, monke
     writer.close()
 
 
+@served
+async def test_slow_body_does_not_use_up_the_wait_for_a_leader(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, deadlines = api.replica.read, []
+    monkeypatch.setattr(api.replica, "read", lambda deadline: deadlines.append(deadline) or read(deadline))
+    head = f"POST /v1/spaces/{api.space}/scopes HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {api.key}\r\n"
+    reader, writer = await asyncio.open_connection("127.0.0.1", api.port)
+    writer.write(f"{head}Content-Length: 1\r\nExpect: 100-continue\r\n\r\n".encode())
+    await reader.readuntil(b"100 Continue\r\n\r\n")
+    await asyncio.sleep(0.01)
+    sent_at = asyncio.get_running_loop().time()
+    writer.write(b"{")
+    assert (await reader.readline()).startswith(b"HTTP/1.1 400 ")
+    assert min(deadlines) >= sent_at + limits.LEADER_WAIT_SECONDS
+    writer.close()
+
+
 @pytest.mark.parametrize("protocol", ["h2c", "websocket"])
 @served
 async def test_upgrade_header_is_ignored(api: Api, protocol: str) -> None:
