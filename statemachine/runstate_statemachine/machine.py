@@ -49,7 +49,7 @@ from runstate_statemachine.schema.types import Response
 from runstate_statemachine.store import snapshot
 from runstate_statemachine.store.snapshot import FrozenState, SnapshotValues
 from runstate_statemachine.store.tables import DUE_KINDS, PackedEvent, Store, Topic
-from runstate_statemachine.tenancy import spaces
+from runstate_statemachine.tenancy import spaces, usage_history
 from runstate_statemachine.tenancy.api_keys import ApiKey
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 from runstate_statemachine.tenancy.metering import EntryMeter
@@ -212,6 +212,7 @@ class Machine:
         context = self._context("", SYSTEM, len(outcomes), entry.entropy)
         for context.space in self._meter.record(self.store, self.wall_now_ms):
             spaces.note_usage(context)
+            usage_history.sample(context)
             self._may_need_room.add(context.space)
         for space in sorted(self._may_need_room):
             purging.start_if_needed(context, space)

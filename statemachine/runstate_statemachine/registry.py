@@ -9,7 +9,7 @@ from importlib import import_module
 
 _MODULES = {
     "core": ("audit", "events"),
-    "tenancy": ("api_keys", "organizations", "spaces", "usage", "whoami"),
+    "tenancy": ("api_keys", "organizations", "spaces", "usage", "usage_history", "whoami"),
     "idempotency": ("state", "late_copies"),
     "runs": ("state", "handlers", "purge_handlers", "space_deletion", "tombstones"),
     "leasing": ("wait_queue", "waiter_outcomes"),
@@ -37,7 +37,7 @@ _MODULES = {
     "primitives.calls": ("begin_handlers", "end_handlers"),
     "primitives.deadlocks": ("state", "handlers"),
     "primitives.deletion": ("handlers",),
-    "diagnostics": ("alerts", "explain", "history", "queue_stats", "run_overview", "waiters", "watch"),
+    "diagnostics": ("alerts", "explain", "history", "queue_stats", "run_overview", "storage", "waiters", "watch"),
 }
 
 PRIMITIVES = tuple(

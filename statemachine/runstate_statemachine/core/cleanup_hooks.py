@@ -12,6 +12,9 @@ A primitive registers its hooks next to its table:
 Each call gets a budget of records to change. A hook is called repeatedly until it changes fewer than that. A large
 record counts as several (see `take`).
 
+A primitive that stores results also calls `register_results`, so that an operator can delete old ones from a run that
+continues.
+
 Hooks run in the order of their names, so a name must never change. A hook must be idempotent and must tolerate that
 other primitives' records are already gone. It finds its records through an index, never by a scan.
 """
@@ -20,7 +23,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.schema.types import Record
@@ -29,6 +32,7 @@ from runstate_statemachine.store.tables import Ordered, Table
 R = TypeVar("R", bound=Record)
 Step: TypeAlias = Callable[[Context, str, int], int]  # (context, run or space ID, budget) -> records changed
 Check: TypeAlias = Callable[[View, str], bool]  # (view, run ID)
+Position: TypeAlias = tuple[str, str | int]  # a result hook's name, and the order value of the last record that it saw
 
 BYTES_PER_RECORD = 4_096  # from feature level 3, each full multiple of this in `Table.size` counts as another record
 
@@ -42,6 +46,7 @@ class RunHooks:
 
 RUN_HOOKS: dict[str, RunHooks] = {}
 SPACE_HOOKS: dict[str, Step] = {}
+RESULT_HOOKS: dict[str, tuple[Table[Any], Ordered[Any], Callable[[Context, Any, int], None]]] = {}
 
 
 def register_run(name: str, *, remove: Step, end: Step | None = None, in_use: Check | None = None) -> None:
@@ -56,10 +61,20 @@ def register_space(name: str, remove: Step) -> None:
     SPACE_HOOKS[name] = remove
 
 
-def take(context: Context, table: Table[R], index: Ordered[R], group: str, budget: int) -> tuple[list[R], int]:
+def register_results(
+    name: str, table: Table[R], in_run: Ordered[R], purge_if_older: Callable[[Context, R, int], None]
+) -> None:
+    """Register a function that deletes a record if it is a result that was recorded by the given wall time."""
+    assert name not in RESULT_HOOKS, name
+    RESULT_HOOKS[name] = table, in_run, purge_if_older
+
+
+def take(
+    context: Context, table: Table[R], index: Ordered[R], group: str, budget: int, after: Any = None
+) -> tuple[list[R], int]:
     """Return the first records of an index group that the budget covers, and how much of the budget they use."""
     found: list[R] = []
-    records, by_size, spent = context.rows(table).ordered(index, group), context.feature_level >= 3, 0
+    records, by_size, spent = context.rows(table).ordered(index, group, after), context.feature_level >= 3, 0
     while spent < budget and (record := next(records, None)) is not None:
         found.append(record)
         spent += 1 + (table.size(record) // BYTES_PER_RECORD if by_size else 0)
@@ -98,6 +113,21 @@ def end_run(context: Context, scope_id: str, budget: int) -> int:
 def purge_run(context: Context, scope_id: str, budget: int) -> int:
     """Run the `remove` hooks for one step. Return the records changed; fewer than `budget` means done."""
     return _run_steps(context, [one.remove for _, one in sorted(RUN_HOOKS.items())], scope_id, budget)
+
+
+def purge_results(
+    context: Context, scope_id: str, ended_by_ms: int, after: Position | None, budget: int
+) -> tuple[Position | None, int]:
+    """Run the result hooks for one step. Return where to continue, or None if they are done, and the budget spent."""
+    left, (first, last_order) = budget, after or ("", None)
+    for name, (table, index, purge_if_older) in sorted(RESULT_HOOKS.items()):
+        if name >= first:
+            found, spent = take(context, table, index, scope_id, left, last_order if name == first else None)
+            for record in found:
+                purge_if_older(context, record, ended_by_ms)
+            if (left := left - spent) <= 0:
+                return (name, index.order(found[-1])), budget
+    return None, budget - left
 
 
 def purge_space(context: Context, space_id: str, budget: int) -> int:

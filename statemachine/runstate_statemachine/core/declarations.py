@@ -258,7 +258,9 @@ def operation(
             assert event in EVENT_TYPES, f"{name} emits {event}, which is not declared with event_types()"
         optional = {field.name for field in fields(request) if not field.required}
         assert optional.issuperset(server_fields), f"{name}: server fields need defaults"
-        assert optional.issuperset(path.split(".")[0] for path in later_fields), f"{name}: later_fields need defaults"
+        assert optional.issuperset(path for path in later_fields if "." not in path), (
+            f"{name}: later_fields need defaults"
+        )
         OPERATIONS[name] = Operation(
             name=name,
             method=method,

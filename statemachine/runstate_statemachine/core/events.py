@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -24,6 +25,7 @@ from runstate_statemachine.store.tables import Due, Ordered, PackedEvent, Store,
 
 CHUNK_EVENTS = 256  # further events of the same entry and space go into another chunk
 TRIM = 256  # events that a space can hold beyond its limit; also the most chunks dropped at once
+SKIPPED = 4  # events that can be skipped in the time that it takes to examine one
 DAY_MS = 86_400_000
 # Functions (context, retention in ms) -> retention in ms. `tenancy` registers one that applies the plan's limit.
 AGE_BOUNDS: list[Callable[[Any, int], int]] = []
@@ -199,9 +201,15 @@ def events_after(store: Store, space: str, position: int | None = None) -> Itera
                 yield event
 
 
-def events_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
-    """Yield a space's events before a position, newest first. None yields all."""
-    return _backwards(store, _IN_SPACE, _unpack, space, position)
+def events_before(
+    store: Store, space: str, position: int | None = None, runs: Callable[[str | None], bool] | None = None
+) -> Iterator[Event]:
+    """Yield a space's events before a position, newest first. None yields all.
+
+    Of a chunk in which `runs` accepts no event's run, only every SKIPPED-th event is built and yielded. Those let the
+    reader advance its cursor and bound its work.
+    """
+    return _backwards(store, _IN_SPACE, _unpack if runs is None else partial(_unpack_for, runs), space, position)
 
 
 def notable_before(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
@@ -226,6 +234,11 @@ def _backwards(
 
 def _unpack(chunk: Chunk) -> list[Event]:
     return _events(chunk, sorted(_decode(chunk.milestones) + _decode(chunk.others)))
+
+
+def _unpack_for(runs: Callable[[str | None], bool], chunk: Chunk) -> list[Event]:
+    packed = sorted(_decode(chunk.milestones) + _decode(chunk.others))
+    return _events(chunk, packed if any(map(runs, {event[4] for event in packed})) else packed[::SKIPPED])
 
 
 def _unpack_notable(chunk: Chunk) -> list[Event]:

@@ -13,7 +13,19 @@ from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Response, time_text
 
 Kind: TypeAlias = Literal[
-    "DISK", "MEMORY", "NODE", "FAILED", "STUCK", "LOST", "STARVED", "NO_WORKER", "BUDGET", "DEAD", "COOLDOWN", "BARRIER"
+    "DISK",
+    "MEMORY",
+    "NODE",
+    "STORAGE",
+    "FAILED",
+    "STUCK",
+    "LOST",
+    "STARVED",
+    "NO_WORKER",
+    "BUDGET",
+    "DEAD",
+    "COOLDOWN",
+    "BARRIER",
 ]
 SECOND_MS = 1_000
 MINUTE_MS = 60_000
@@ -33,8 +45,8 @@ class Trouble(Response, frozen=True, kw_only=True):
     """An active alert.
 
     `severity` is `bad` if work has failed, is stuck or was lost and not taken over, and otherwise `warn`.
-    `id` identifies the affected task, message, waiter, queue, budget, quota, barrier or node; for LOST it is the
-    holder.
+    `id` identifies the affected task, message, waiter, queue, budget, quota, barrier, space or node; for LOST it is
+    the holder.
     `message` describes the alert for people.
     `since` is absent if the start time is unknown. For FAILED, it is when the task in `label` and `reason` failed.
     For the keys of a pool or quota, the alert describes the oldest case, and `count` is the number of keys.

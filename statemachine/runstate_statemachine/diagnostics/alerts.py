@@ -7,6 +7,7 @@ oldest first. DISK, MEMORY and NODE do not come from the replicated state: the n
     DISK       New work is rejected because the cluster's disks are nearly full.
     MEMORY     New work is rejected for lack of memory, or a node's memory is low.
     NODE       A node is unreachable or is not a voter.
+    STORAGE    The space is full, or will be within 7 days at the rate of the last day. `until` is that time.
     FAILED     A queue has failed tasks that can be retried.
     STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.
     LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since. It is only a
@@ -29,7 +30,7 @@ from typing import get_args
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.diagnostics import alert_rules
+from runstate_statemachine.diagnostics import alert_rules, storage
 from runstate_statemachine.diagnostics.alert_rules import QueueScanner, RecentEvents
 from runstate_statemachine.diagnostics.alert_types import Finding, Kind, Trouble
 from runstate_statemachine.diagnostics.failure_alerts import FailureScanner
@@ -67,7 +68,12 @@ def list_alerts(view: View, request: ListAlerts) -> Attention:
     keys = KeyScanner(view, recent)
     found: dict[str, list[Finding]] = {}
     for finding in chain(
-        failures.scan(), queues.scan(), recent.lost_holders(), alert_rules.scan_resources(view, recent), keys.scan()
+        storage.scan(view),
+        failures.scan(),
+        queues.scan(),
+        recent.lost_holders(),
+        alert_rules.scan_resources(view, recent),
+        keys.scan(),
     ):
         found.setdefault(finding.kind, []).append(finding)
     alerts = [one.render() for kind in KINDS for one in nsmallest(ALERTS_PER_KIND_MAX, found.get(kind, ()), key=_age)]

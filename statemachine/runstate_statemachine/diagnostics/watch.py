@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -104,12 +105,16 @@ class Filter:
             return False
         if self._aggregate is not None and (event.aggregate_type, event.aggregate_id) != self._aggregate:
             return False
-        return self._root is None or (event.scope_id is not None and self._in_subtree(event.scope_id, self._root))
+        return self.covers(event.scope_id)
+
+    def covers(self, scope_id: str | None) -> bool:
+        """Return whether the events of a run can match."""
+        return self._root is None or (scope_id is not None and self._in_subtree(scope_id, self._root))
 
     def start(self) -> int:
-        """Return a position that every matching event follows. A task has no events before its ID was issued."""
+        """Return a position that every matching event follows. A run or task has none before its ID was issued."""
         if self._aggregate is None or self._aggregate[0] != "task":
-            return 0
+            return 0 if self._root is None else int(self._root.removeprefix("scp_"), 16)
         task = self._view.rows(MESSAGES).get(message_id_of(self._aggregate[1]))
         return task.number if task is not None and task.space == self._view.space else 0
 
@@ -120,15 +125,19 @@ class Filter:
         return below
 
 
-def read_back(view: View, reader: ReverseReader, request: Any, matches: Callable[[Event], bool]) -> ReversePage:
+def read_back(
+    view: View, reader: ReverseReader, request: Any, matches: Callable[[Event], bool], start: int = 0
+) -> ReversePage:
     """Read a page of events, newest first, using the request's `limit` and `cursor`.
 
-    The cursor never expires: reading ends at the oldest retained event.
+    The cursor never expires: reading ends at the position `start`, or at the oldest retained event.
     """
     before = None if request.cursor is None else _position_of(request.cursor)
     found: list[Event] = []
     size = 0
     for examined, event in enumerate(reader(view.store, view.space, before)):
+        if event.position <= start:
+            break
         if len(found) == request.limit or examined == EXAMINED_MAX or size >= PAGE_BYTES_MAX:
             assert before is not None
             return ReversePage(found, cursor_of(before), True)
@@ -228,7 +237,8 @@ def list_retained(view: View, request: ListEvents) -> EventPage:
     """
     wanted = Filter(view, request)
     if request.order == "newest":
-        page = read_back(view, events_before, request, wanted.matches)
+        reader = events_before if request.scope_id is None else partial(events_before, runs=wanted.covers)
+        page = read_back(view, reader, request, wanted.matches, wanted.start())
         return EventPage([event_view(event) for event in page.events], page.cursor, page.more or UNSET)
     after = floor(view.store, view.space) if request.cursor is None else _retained(view, request.cursor)
     return _read(view, after, request.limit, wanted)

@@ -24,6 +24,7 @@ from runstate_statemachine.schema.types import COUNT_MAX, Request, Response
 from runstate_statemachine.store.tables import Store
 
 _split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_split_nested = msgspec.json.Decoder(dict[str, msgspec.Raw] | list[msgspec.Raw] | None).decode
 _LATER = "requires a higher feature level; upgrade all nodes, then raise it with `runstate cluster feature-level`"
 
 
@@ -62,17 +63,18 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
         on_wire = dict(zip(declared.request.__struct_fields__, declared.request.__struct_encode_fields__, strict=True))
         for name in later:
             first, *inner = name.split(".")
-            if on_wire[first] in sent and (not inner or _has(msgspec.json.decode(sent[on_wire[first]]), inner)):
+            if on_wire[first] in sent and _has(sent[on_wire[first]], inner):
                 raise ApiError(VALIDATION_FAILED, f"{'.'.join([on_wire[first], *inner])} {_LATER}")
 
 
-def _has(value: object, path: list[str]) -> bool:
+def _has(value: msgspec.Raw, path: list[str]) -> bool:
     """Return whether a JSON value has a field at the path, in any item of the lists on the way."""
     if not path:
         return True
-    if isinstance(value, list):
-        return any(_has(item, path) for item in value)
-    return isinstance(value, dict) and path[0] in value and _has(value[path[0]], path[1:])
+    parts = _split_nested(value)
+    if isinstance(parts, list):
+        return any(_has(item, path) for item in parts)
+    return parts is not None and path[0] in parts and _has(parts[path[0]], path[1:])
 
 
 Level: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]

@@ -20,10 +20,14 @@ Age: TypeAlias = Annotated[int, Meta(ge=0, le=315_360_000)]
 
 
 class CreatePurge(Request, frozen=True):
-    """Give either `scopeId`, to purge one run, or `olderThanSeconds`, to purge all runs that ended that long ago."""
+    """Give either `scopeId`, to purge one run, or `olderThanSeconds`, to purge all runs that ended that long ago.
+
+    With `scopeId` and `resultsOlderThanSeconds`, the run can be active, and only its old results are deleted.
+    """
 
     scope_id: Id | None = None
     older_than_seconds: Age | None = None
+    results_older_than_seconds: Age | None = None
 
 
 class PurgeSpace(Request, frozen=True):
@@ -96,7 +100,14 @@ def _find_ended(view: View, scope_id: str) -> runs.Run:
 
 
 @operation(
-    "purges.create", "POST /purges", audited=True, idempotent=True, urgent=True, errors=(NOT_FOUND, CONFLICT), since=2
+    "purges.create",
+    "POST /purges",
+    audited=True,
+    idempotent=True,
+    urgent=True,
+    errors=(NOT_FOUND, CONFLICT),
+    since=2,
+    later_fields={"results_older_than_seconds": 3},
 )
 def create(context: Context, request: CreatePurge) -> PurgeView:
     """Start to delete ended runs with their descendants and results, to free storage. This cannot be undone.
@@ -104,8 +115,16 @@ def create(context: Context, request: CreatePurge) -> PurgeView:
     It works in a full space, and while the cluster rejects new work. Budgets keep their spending. A run in which a
     client still holds a lease or a reservation is skipped. Poll `GET /purges/{purgeId}` for the result. Fails with
     CONFLICT if `scopeId` is an active run, or the run of a task group that has a parent.
+
+    `resultsOlderThanSeconds` deletes the `once` outcomes, ended tasks, task groups and ended runs of that age in the
+    run's subtree. Their keys then run again. Failed tasks and dead letters of active runs are kept.
     """
-    if request.scope_id is not None and request.older_than_seconds is None:
+    if request.results_older_than_seconds is not None:
+        if request.scope_id is None or request.older_than_seconds is not None:
+            raise ApiError(VALIDATION_FAILED, "resultsOlderThanSeconds: needs scopeId, and excludes olderThanSeconds")
+        run = runs.find(context, request.scope_id)
+        purge = purging.start_for_results(context, run, request.results_older_than_seconds * 1000)
+    elif request.scope_id is not None and request.older_than_seconds is None:
         purge = purging.start_for_run(context, _find_ended(context, request.scope_id))
     elif request.scope_id is None and request.older_than_seconds is not None:
         purge = purging.start_for_space(context, context.space, request.older_than_seconds * 1000)

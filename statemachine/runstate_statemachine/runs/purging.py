@@ -8,6 +8,9 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 3. It marks the run as purged. From that entry on the subtree is not found, so no reader sees a part of it.
 4. It deletes the records, with the hooks that the end of the retention period uses.
 
+A purge of results takes only the ended runs of one subtree. It then walks the rest of that subtree, and deletes the old
+results there. Their keys can run again, so the cluster never does this by itself.
+
 A space has one automatic purge while its usage is at least PURGE_PERCENT of a limit. That purge spares a run for the
 space's `purgeGraceSeconds` after its end and after its last result, so that waiting clients can read the results.
 """
@@ -16,7 +19,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
@@ -54,6 +57,9 @@ class Purge(Record, frozen=True):
         path: The position of the walk, as in `Teardown`. Empty once the run is marked.
         purged: The runs that this purge marked, not counting their descendants.
         skipped: The runs that were in use.
+        under: For a purge of results, the root of its subtree.
+        results_path: The position of the walk that deletes results, as in `Teardown`.
+        results_after: Its position among the results of the last run on that path.
     """
 
     id: str
@@ -69,6 +75,9 @@ class Purge(Record, frozen=True):
     skipped: int = 0
     freed_records: int = 0
     freed_bytes: int = 0
+    under: str | UnsetType = UNSET
+    results_path: tuple[str, ...] | UnsetType = UNSET
+    results_after: cleanup_hooks.Position | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -90,6 +99,12 @@ def start_for_space(context: Context, space_id: str, older_than_ms: int) -> Purg
     return context.rows(PURGES).put(
         Purge(context.new_id("prg"), space_id, context.lease_now_ms, ended_by_ms=ended_by_ms)
     )
+
+
+def start_for_results(context: Context, run: Run, older_than_ms: int) -> Purge:
+    """Start to purge the results and the descendants of a run that ended at least `older_than_ms` ago."""
+    purge = start_for_space(context, run.space, older_than_ms)
+    return context.rows(PURGES).put(replace(purge, under=run.id, results_path=(run.id,)))
 
 
 def start_if_needed(context: Context, space_id: str) -> None:
@@ -127,6 +142,8 @@ def _step(context: Context, purge: Purge) -> None:
             purge, spent = _delete(context, purge, purge.current, left)
         elif (run := _next_run(context, purge, space)) is not None:
             purge, spent = _take(purge, run), 1
+        elif purge.results_path:
+            purge, spent = _delete_results(context, purge, list(purge.results_path), left)
         else:
             _finish(context, purge, space)
             return
@@ -152,6 +169,8 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
     top = rows.get(path[0])
     if top is None or runs.is_purged(context, top):  # by its retention period or by another purge
         return replace(purge, path=()), 1
+    if purge.under is not UNSET and not runs.in_subtree(context, top.id, purge.under):
+        return replace(purge, current=None, path=()), 1
     if any(run.id in teardowns for run in runs.lineage(context, top)):
         return purge, budget
     for spent in range(1, budget + 1):
@@ -181,16 +200,31 @@ def _mark(context: Context, run: Run, reason: str) -> None:
 
 def _delete(context: Context, purge: Purge, scope_id: str, budget: int) -> tuple[Purge, int]:
     """Delete up to `budget` records of the current subtree. Also return the budget spent."""
-    records, size = spaces.usage_of(context, purge.space)
+    before = spaces.usage_of(context, purge.space)
     spent = runs.remove_subtree(context, scope_id, budget)
-    records_left, size_left = spaces.usage_of(context, purge.space)
-    purge = replace(
-        purge,
-        current=scope_id if scope_id in context.rows(RUNS) else None,
-        freed_records=purge.freed_records + records - records_left,
-        freed_bytes=purge.freed_bytes + size - size_left,
+    purge = replace(purge, current=scope_id if scope_id in context.rows(RUNS) else None)
+    return _count_freed(context, purge, before), max(spent, 1)
+
+
+def _delete_results(context: Context, purge: Purge, path: list[str], budget: int) -> tuple[Purge, int]:
+    """Examine up to `budget` results of the last run on the path, and delete old ones. Also return the budget spent."""
+    rows, before = context.rows(RUNS), spaces.usage_of(context, purge.space)
+    run, after, spent = rows.get(path[-1]), None, 0
+    # A task group's caller reads the results together, when the group ends.
+    if run is not None and (not run.belongs_to_group or (run.ended_at_ms or runs.NEVER_MS) <= purge.ended_by_ms):
+        position = purge.results_after or None
+        after, spent = cleanup_hooks.purge_results(context, run.id, purge.ended_by_ms, position, budget)
+    if after is None:
+        runs.walk_on(rows, path, descend=run is not None)
+    purge = replace(purge, results_path=tuple(path), results_after=after or UNSET)
+    return _count_freed(context, purge, before), max(spent, 1)
+
+
+def _count_freed(view: View, purge: Purge, before: tuple[int, int]) -> Purge:
+    records, size = spaces.usage_of(view, purge.space)
+    return replace(
+        purge, freed_records=purge.freed_records + before[0] - records, freed_bytes=purge.freed_bytes + before[1] - size
     )
-    return purge, max(spent, 1)
 
 
 def _finish(context: Context, purge: Purge, space: Space) -> None:

@@ -34,7 +34,7 @@ from runstate_statemachine.schema.errors import (
     ErrorCode,
 )
 from runstate_statemachine.schema.types import Record, time_text
-from runstate_statemachine.store.tables import Due, Ordered, Rows, Table, Topic, Unique
+from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Rows, Table, Topic, Unique
 from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 DEPTH_MAX = 64  # a root has depth 1
@@ -63,6 +63,8 @@ class Run(Record, frozen=True):
         ends_as: The state that the run enters at its deadline.
         last_outcome_ms: The lease time at which the run ended or, if later, a worker recorded a result in it.
         purged: The run and its descendants are being purged, and are no longer found.
+        key: Identifies the run among its parent's children, until it is purged.
+        tags: The sorted (name, value) pairs that the run adds to those of its ancestors.
     """
 
     id: str
@@ -82,6 +84,8 @@ class Run(Record, frozen=True):
     ends_as: str = EXPIRED
     last_outcome_ms: int | UnsetType = UNSET
     purged: bool | UnsetType = UNSET
+    key: str | UnsetType = UNSET
+    tags: tuple[tuple[str, str], ...] | UnsetType = UNSET
 
     @property
     def belongs_to_group(self) -> bool:
@@ -119,7 +123,7 @@ class Teardown(Record, frozen=True):
 
 
 event_types(
-    scope_created="a run was created",
+    scope_created="a run was created; `key` is set for a child that has one",
     scope_cancelled="a run was cancelled",
     scope_completed="a run was completed",
     scope_expired="a run's deadline passed",
@@ -150,9 +154,9 @@ def end(context: Context, run: Run, state: str, cancels_as: str = ENDED_REASON) 
     return ended_run
 
 
-def retain_until(context: Context, run: Run, until_ms: int) -> None:
-    """Retain an ended run and its contents at least until the given wall time."""
-    if run.forget_at_ms is not None and run.forget_at_ms < until_ms:
+def retain_until(context: Context, run: Run, until_ms: int, *, shorten: bool = False) -> None:
+    """Retain an ended run and its contents at least until the given wall time, or with `shorten`, no longer."""
+    if run.forget_at_ms is not None and (shorten or run.forget_at_ms < until_ms):
         context.rows(RUNS).put(msgspec.structs.replace(run, forget_at_ms=until_ms))
 
 
@@ -200,6 +204,8 @@ def walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
 
 
 def _purge(context: Context, run: Run) -> None:
+    if context.feature_level >= 3 and context.wall_now_ms < (run.ended_at_ms or 0) + RETENTION_MS:
+        context.rows(RUNS).put(msgspec.structs.replace(run, purged=True))  # it is early, so it needs tombstones
     remove_subtree(context, run.id, STEP_RECORDS)
     left = context.rows(RUNS).get(run.id)
     if left is not None:
@@ -229,7 +235,13 @@ def remove_subtree(context: Context, scope_id: str, budget: int) -> int:
 
 # ---------------------------------------------------------------------- tables
 
+
+def _weight(run: Run) -> int:
+    return 512 + len(run.name or "") + len(run.key or "") + sum(len(name + value) for name, value in run.tags or ())
+
+
 BY_NAME: Unique[Run] = Unique(by=lambda s: (s.space, s.name) if s.named else None, states=(ACTIVE,))
+BY_KEY: Unique[Run] = Unique(by=lambda s: None if s.key is UNSET or s.purged else (s.parent_id, s.key), many=True)
 IN_SPACE: Ordered[Run] = Ordered(group=lambda s: s.space, order=lambda s: s.id, fixed=True)
 IN_STATE: Ordered[Run] = Ordered(group=lambda s: (s.space, s.state), order=lambda s: s.id)
 CHILDREN: Ordered[Run] = Ordered(group=lambda s: s.parent_id, order=lambda s: s.id, fixed=True)
@@ -244,14 +256,17 @@ PURGEABLE: Ordered[Run] = Ordered(
     states=tuple(END_EVENTS),
 )
 BEING_PURGED: Ordered[Run] = Ordered(group=lambda s: s.space if s.purged is True else None, order=lambda s: s.id)
+ACTIVE_USAGE: Breakdown[Run] = Breakdown(
+    group=lambda s: s.space, part=lambda s: s.parent_id, weight=_weight, states=(ACTIVE,), fixed=True
+)
 
 RUNS = Table(
     "scopes",
     Run,
     key=lambda s: s.id,
     space=lambda s: s.space,
-    weight=lambda s: 512 + len(s.name or ""),
-    indexes=(BY_NAME, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE, BEING_PURGED),
+    weight=_weight,
+    indexes=(BY_NAME, BY_KEY, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE, BEING_PURGED, ACTIVE_USAGE),
     due=(
         Due("scopes.expire", "wall", at=lambda s: s.deadline_ms, run=_expire, states=(ACTIVE,)),
         Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_purge),
@@ -395,6 +410,11 @@ def lineage(view: View, run: Run) -> Iterator[Run]:
         run = rows[run.parent_id]
 
 
+def tags_of(view: View, run: Run) -> dict[str, str]:
+    """Return the tags of the run, with those that it inherits, ordered by name."""
+    return dict(sorted(tag for ancestor in lineage(view, run) for tag in ancestor.tags or ()))
+
+
 def in_subtree(view: View, scope_id: str, root_id: str) -> bool:
     """Return whether a run is `root_id` or one of its descendants. A purged run matches only itself."""
     if scope_id == root_id:
@@ -463,6 +483,8 @@ def add(
     child_limit: int | None = None,
     cancels_as: str = "",
     ends_as: str = EXPIRED,
+    key: str | None = None,
+    tags: tuple[tuple[str, str], ...] = (),
 ) -> Run:
     """Create a run and emit its event. The caller must have checked the parent with `require_child_allowed`.
 
@@ -483,8 +505,11 @@ def add(
             created_at_ms=context.wall_now_ms,
             cancels_as=cancels_as,
             ends_as=ends_as,
+            key=key or UNSET,
+            tags=tags or UNSET,
         )
     )
     deadline = None if deadline_ms is None else time_text(deadline_ms)
-    context.emit("scope.created", ("scope", run.id), run.id, name=name, parentId=run.parent_id, deadline=deadline)
+    facts = {"name": name, "parentId": run.parent_id, "deadline": deadline} | ({} if key is None else {"key": key})
+    context.emit_payload("scope.created", ("scope", run.id), run.id, facts)
     return run

@@ -32,6 +32,7 @@ WaitMs: TypeAlias = Annotated[int, Meta(ge=0, description="How long to wait, in 
 Priority: TypeAlias = Annotated[int, Meta(ge=-1_000_000, le=1_000_000)]  # higher values go first
 DelaySeconds: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000)]  # time until the item is ready
 DelayMs: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000_000, description="Overrides `delaySeconds`.")]
+TtlMs: TypeAlias = Annotated[int, Meta(ge=0, le=31_536_000_000)]  # lifetime of an outcome, in wall time
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=1000)]
 Cursor: TypeAlias = Annotated[str, Meta(max_length=1024)]
 Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # requires a UTC offset
@@ -143,6 +144,7 @@ __all__ = [
     "Text",
     "Time",
     "Token",
+    "TtlMs",
     "UnsetType",
     "WaitMs",
     "WaitingResponse",

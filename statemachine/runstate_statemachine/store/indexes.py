@@ -27,6 +27,7 @@ from runstate_statemachine.store.agent_index import (
 from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
 from runstate_statemachine.store.index_updates import Column, States, TableObserver, is_uniform
 from runstate_statemachine.store.sorted_set import SortedSet
+from runstate_statemachine.store.usage_index import Breakdown, BreakdownIndex
 
 R = TypeVar("R", bound=Record)
 
@@ -168,7 +169,9 @@ class Ordered(Generic[R]):
     key: Callable[[Any, Any], Any] | None = None
 
 
-IndexDeclaration: TypeAlias = Unique[R] | Ordered[R] | Sum[R] | Counts[R] | Dispatch[R] | AgentLeases[R] | SpaceOwner[R]
+IndexDeclaration: TypeAlias = (
+    Unique[R] | Ordered[R] | Sum[R] | Counts[R] | Breakdown[R] | Dispatch[R] | AgentLeases[R] | SpaceOwner[R]
+)
 
 
 class UniqueIndex(TableObserver):
@@ -419,6 +422,8 @@ def build(declared: IndexDeclaration[Any], agents: ActiveAgents) -> TableObserve
             return SumIndex(declared)
         case Counts():
             return CountsIndex(declared)
+        case Breakdown():
+            return BreakdownIndex(declared)
         case Dispatch():
             return DispatchIndex(declared)
         case AgentLeases():

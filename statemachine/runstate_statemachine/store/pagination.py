@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import Error as Base64Error
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
+from heapq import merge
 from typing import Any, TypeVar
 
 import msgspec
@@ -33,6 +34,9 @@ def page(
     *,
     may_match: Callable[[Any], bool] = lambda _: True,
     by_size: bool = True,
+    reverse: bool = False,
+    stop: Callable[[R], bool] = lambda _: False,
+    more_groups: Sequence[Hashable] = (),
 ) -> tuple[list[R], str | None]:
     """Return up to `limit` rows of a group and the cursor of the next page, which is None at the end.
 
@@ -41,22 +45,29 @@ def page(
     Args:
         may_match: Takes a row's key. If it returns False, the row is skipped without being read.
         by_size: Whether PAGE_BYTES_MAX applies. An operation passes False below feature level 3.
+        reverse: List in descending order.
+        stop: Ends the list before the first row for which it returns True.
+        more_groups: Groups to merge into the list. The index must declare `key`.
     """
     found: list[R] = []
-    first = rows.first(index, group)
+    groups = (group, *more_groups)
+    first = next(filter(None, (rows.first(index, one) for one in groups)), None)
     after = decode_cursor(cursor)
     if after is not None and first is not None and not _comparable(after, index.order(first)):
         raise ApiError(
             VALIDATION_FAILED, "cursor: does not belong to this list; pass the nextCursor of its previous page"
         )
     last_key, size = None, 0
-    for examined, key in enumerate(rows.ordered_keys(index, group, after=after)):
+    keys_of = rows.backwards_keys if reverse else rows.ordered_keys
+    for examined, key in enumerate(merge(*[keys_of(index, one, after) for one in groups], reverse=reverse)):
         if len(found) == limit or examined == EXAMINED_MAX or (by_size and size >= PAGE_BYTES_MAX):
             return found, encode_cursor(index.order(rows[last_key]))
         last_key = key
         if not may_match(key):
             continue
         row = rows[key]
+        if stop(row):
+            break
         if matches(row):
             found.append(row)
         elif not rows.is_settled(key):

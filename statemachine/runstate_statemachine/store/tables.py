@@ -29,7 +29,7 @@ from runstate_statemachine.store.indexes import (
     build,
 )
 from runstate_statemachine.store.packed_records import PackedRecords, packing
-from runstate_statemachine.store.usage_index import Usage, UsageIndex, Usages
+from runstate_statemachine.store.usage_index import Breakdown, Usage, UsageIndex, Usages
 
 R = TypeVar("R", bound=Record)
 
@@ -174,6 +174,16 @@ class Rows(Generic[R]):
     def backwards(self, index: Ordered[R], group: Hashable, before: Any = None) -> Iterator[R]:
         """Iterate over the group's records before the order value, in descending order."""
         return map(self._records.__getitem__, self._indexes[index].backwards(group, before))
+
+    def backwards_keys(self, index: Ordered[R], group: Hashable, before: Any = None) -> Iterator[Any]:
+        """Like `backwards`, but yield the keys without reading the records."""
+        keys: Iterator[Any] = self._indexes[index].backwards(group, before)
+        return keys
+
+    def breakdown(self, index: Breakdown[R], group: Hashable) -> Mapping[Any, Usage]:
+        """Return the usage of each part of the group, in no defined order."""
+        parts: Mapping[Any, Usage] = self._indexes[index].groups.get(group, {})
+        return parts
 
     def first(self, index: Ordered[R], group: Hashable) -> R | None:
         key = self._indexes[index].first(group)
@@ -411,6 +421,7 @@ __all__ = [
     "DUE_KINDS",
     "TABLES",
     "AgentLeases",
+    "Breakdown",
     "Change",
     "Counts",
     "Dirty",

@@ -1,13 +1,16 @@
-"""Count the records and estimated bytes of each space, for its storage limits."""
+"""Count the records and estimated bytes of each space, for its storage limits, and by what uses them."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, Generic, TypeAlias, TypeVar
 
-from runstate_statemachine.store.index_updates import Column, TableObserver, is_uniform
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.index_updates import Column, States, TableObserver, is_uniform
+
+R = TypeVar("R", bound=Record)
 
 
 @dataclass(slots=True)
@@ -70,3 +73,48 @@ class UsageIndex(TableObserver):
             more = self._weight(new) - self._weight(old)
             self._usages[space].bytes += more
             self.total += more
+
+
+@dataclass(frozen=True, eq=False)
+class Breakdown(Generic[R]):
+    """Declares a `Usage` for each part of a group. For `states` and `fixed`, see `indexes.Unique`."""
+
+    group: Callable[[R], Hashable]
+    part: Callable[[R], Hashable]
+    weight: Callable[[R], int]
+    states: States = ()
+    fixed: bool = False
+
+
+class BreakdownIndex(TableObserver):
+    def __init__(self, declared: Breakdown[Any]) -> None:
+        self.columns = self._group, self._part, self._weight = declared.group, declared.part, declared.weight
+        self.groups: dict[Hashable, dict[Hashable, Usage]] = {}
+
+    def load_columns(self, keys: Column, *columns: Column) -> None:
+        groups, parts, weights = columns
+        if is_uniform(groups) and is_uniform(parts):
+            self._add(groups[0], parts[0], len(keys), sum(weights))
+            return
+        for group, part, weight in zip(groups, parts, weights, strict=True):
+            self._add(group, part, 1, weight)
+
+    def on_insert(self, key: Any, old: Any, new: Any) -> None:
+        self._add(self._group(new), self._part(new), 1, self._weight(new))
+
+    def on_delete(self, key: Any, old: Any, new: Any) -> None:
+        self._add(self._group(old), self._part(old), -1, -self._weight(old))
+
+    def on_update(self, key: Any, old: Any, new: Any) -> None:
+        self.on_insert(key, None, new)
+        self.on_delete(key, old, None)
+
+    def _add(self, group: Hashable, part: Hashable, records: int, weight: int) -> None:
+        parts = self.groups.setdefault(group, {})
+        usage = parts.get(part) or parts.setdefault(part, Usage())
+        usage.records += records
+        usage.bytes += weight
+        if not usage.records:
+            del parts[part]
+            if not parts:
+                del self.groups[group]

@@ -139,17 +139,19 @@ def full_error(view: View) -> ApiError | None:
 
 
 def _full(view: View, space: Space, limit: int, unit: str) -> ApiError:
-    purge = "`runstate purge --all`"
-    if view.feature_level < 2:
-        then = f"then purge them with {purge}, which needs `runstate cluster feature-level 2`"
-    elif space.settings.purges_automatically:
-        then = f"which are then purged after {space.settings.purge_grace_ms // 1000} s, or at once by {purge}"
+    if view.feature_level >= 3:
+        remedy = (
+            "`runstate usage` shows what fills it; delete old results with `runstate purge RUN --results-older-than 2d`"
+        )
     else:
-        then = f"then purge them with {purge}"
+        remedy = "upgrade all nodes and run `runstate cluster feature-level 3`, to be able to delete old results"
+    if view.feature_level >= 2:
+        remedy += ", purge ended runs with `runstate purge --all`"
     return ApiError(
         RESOURCE_EXHAUSTED,
-        f"the space holds its maximum of {limit} {unit}; finish or stop runs (`runstate stop RUN`), {then}; "
+        f"the space holds its maximum of {limit} {unit}; {remedy}, "
         f"or ask the operator to run `runstate space change {space.id} --max-{unit} NUMBER`",
+        spaceFull=True,
     )
 
 

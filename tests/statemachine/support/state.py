@@ -11,6 +11,7 @@ from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.indexes import OrderedIndex, UniqueIndex
 from runstate_statemachine.store.sorted_set import SortedSet
 from runstate_statemachine.store.tables import TABLES, Rows, Store, Table, Usage, encode_record
+from runstate_statemachine.store.usage_index import BreakdownIndex
 
 
 class SparseStore(Store):
@@ -149,6 +150,8 @@ def _index(index: Any) -> dict[Any, Any]:
         return found | {("kinds", place): dict(kinds) for place, kinds in index._kinds.items()}
     if isinstance(index, OrderedIndex):
         return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
+    if isinstance(index, BreakdownIndex):
+        return dict(index.groups)
     if isinstance(index, AgentLeasesIndex | SpaceOwnerIndex):  # their counters belong to the store
         return {}
     found = index.keys if isinstance(index, UniqueIndex) else index.sums

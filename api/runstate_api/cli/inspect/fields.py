@@ -29,6 +29,7 @@ class Kind(Enum):
 _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|at|ms|seconds|minor)")
 
 _PUBLIC_NAMES = """
+results_after results_path samples transient under use_run
 accept_earlier accepted action address after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at
 attempt attempts auto_purge available backlog_limit bounds budget budgets bytes calls cancels_as changed
 charge_on_expiry charged checkpoint child_limit claim_key complete_once condition consumptions cooldown_until count

@@ -292,10 +292,12 @@ export interface components {
             allowOverrun?: boolean;
             amount?: string;
             final?: boolean;
+            transient?: boolean;
         };
         BudgetsVoidRequest: {
             reservationId: string;
             workKey: string;
+            transient?: boolean;
         };
         CallBegun: {
             steps: components["schemas"]["BegunStep"][];
@@ -427,6 +429,17 @@ export interface components {
             taskId?: string;
             state?: string;
             errorCode?: string;
+        };
+        Consumer: {
+            kind: "BACKLOG" | "FUNCTION" | "QUEUE" | "RUNS";
+            scopeId: string;
+            run: string;
+            runActive: boolean;
+            name: string;
+            records: number;
+            bytes: number;
+            description: string;
+            remedy: string;
         };
         DeadMessage: {
             id: string;
@@ -604,6 +617,7 @@ export interface components {
             deadline?: string | null;
             parentScopeId?: string | null;
             callerTaskId?: string | null;
+            ttlMs?: number | null;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -621,6 +635,15 @@ export interface components {
             delaySeconds?: number;
             delayMs?: number | null;
             label?: string | null;
+            useRun?: boolean;
+        };
+        HandlerRun: {
+            id: string;
+            name: string | null;
+            key: string | null;
+            tags: {
+                [key: string]: string;
+            };
         };
         HeldBy: {
             holder: string;
@@ -700,6 +723,7 @@ export interface components {
         };
         HoldsReleaseRequest: {
             token: string;
+            transient?: boolean;
         };
         HoldsRenewRequest: {
             token: string;
@@ -711,6 +735,7 @@ export interface components {
             budgets?: components["schemas"]["UsedMoney"][];
             inputTokens?: number;
             outputTokens?: number;
+            transient?: boolean;
         };
         HoldsWithdrawRequest: {
             idempotencyKey: string;
@@ -952,7 +977,10 @@ export interface components {
             delaySeconds?: number;
             delayMs?: number | null;
             label?: string | null;
+            useRun?: boolean;
             subscriberId?: string | null;
+            ttlMs?: number | null;
+            submissionId?: string | null;
         };
         NewTask: {
             taskKey: string;
@@ -964,6 +992,7 @@ export interface components {
             delaySeconds?: number;
             delayMs?: number | null;
             label?: string | null;
+            useRun?: boolean;
         };
         OnceAcquireRequest: {
             scopeId: string;
@@ -972,6 +1001,7 @@ export interface components {
             holderSession: string;
             leaseSeconds?: number | null;
             fingerprint?: string | null;
+            ttlMs?: number | null;
         };
         OnceAcquired: {
             state: "ACQUIRED" | "DONE" | "FAILED" | "HELD" | "MISMATCH";
@@ -1035,6 +1065,7 @@ export interface components {
             key: string;
             leaseSeconds?: number | null;
             fingerprint?: string | null;
+            ttlMs?: number | null;
         };
         OnceTried: {
             state: "FAILED" | "OPEN";
@@ -1047,6 +1078,7 @@ export interface components {
             result?: unknown;
             lastError?: string;
             scopeState?: string;
+            expiresAt?: string;
         };
         OrganizationUsage: {
             id: string;
@@ -1155,6 +1187,7 @@ export interface components {
         PurgesCreateRequest: {
             scopeId?: string | null;
             olderThanSeconds?: number | null;
+            resultsOlderThanSeconds?: number | null;
         };
         QueueList: {
             now: string;
@@ -1239,6 +1272,7 @@ export interface components {
         ReleaseHold: {
             holdId: string;
             token: string;
+            transient?: boolean;
         };
         ReleaseOnce: {
             scopeId: string;
@@ -1331,6 +1365,12 @@ export interface components {
             effective: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
             deadline: string | null;
             createdAt: string;
+            key?: string;
+            tags?: {
+                [key: string]: string;
+            };
+            endedAt?: string;
+            group?: boolean;
         };
         Scopes: {
             scopes: components["schemas"]["ScopeView"][];
@@ -1341,6 +1381,10 @@ export interface components {
             parentId?: string | null;
             deadline?: string | null;
             childLimit?: number | null;
+            key?: string | null;
+            tags?: {
+                [key: string]: string;
+            } | null;
         };
         Settle: {
             budgetId: string;
@@ -1350,6 +1394,7 @@ export interface components {
             allowOverrun?: boolean;
             amount?: string;
             final?: boolean;
+            transient?: boolean;
         };
         SettleHold: {
             holdId: string;
@@ -1358,6 +1403,7 @@ export interface components {
             budgets?: components["schemas"]["UsedMoney"][];
             inputTokens?: number;
             outputTokens?: number;
+            transient?: boolean;
         };
         Settled: {
             reservationId: string;
@@ -1391,14 +1437,29 @@ export interface components {
             budgetId: string;
             budget: string;
             currency: string;
-            kind: "MODEL" | "NO_MODEL" | "OTHER_MODELS" | "PURGED_RUNS" | "RUN" | "UNTRACKED";
+            kind: "IDLE_TAGS" | "MODEL" | "NO_MODEL" | "NO_TAG" | "OTHER_MODELS" | "PURGED_RUNS" | "RUN" | "TAG" | "UNTRACKED";
             name?: string;
             scopeId?: string;
+            key?: string;
             ancestors?: string[];
             amount: string;
             calls: number;
             inputTokens: number;
             outputTokens: number;
+        };
+        Storage: {
+            now: string;
+            records: number;
+            maxRecords: number;
+            bytes: number;
+            maxBytes: number;
+            measuredSince: string | null;
+            recordsPerDay: number | null;
+            bytesPerDay: number | null;
+            limitedBy: "bytes" | "records";
+            fullAt: string | null;
+            forecast: string;
+            consumers: components["schemas"]["Consumer"][];
         };
         TakenBack: {
             messageId: string;
@@ -1419,6 +1480,7 @@ export interface components {
             label?: string;
             retryOf?: string;
             requirements?: components["schemas"]["RequirementsView"];
+            run?: components["schemas"]["HandlerRun"];
         };
         TaskRetried: {
             taskId: string;
@@ -1458,6 +1520,10 @@ export interface components {
             retriedAs?: string;
             traceback?: string;
             input?: unknown;
+            startedAt?: string;
+            lastHolder?: string;
+            ttlMs?: number;
+            useRun?: boolean;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1519,7 +1585,10 @@ export interface components {
             delaySeconds?: number;
             delayMs?: number | null;
             label?: string | null;
+            useRun?: boolean;
             subscriberId?: string | null;
+            ttlMs?: number | null;
+            submissionId?: string | null;
         };
         TasksSubmitted: {
             tasks: components["schemas"]["TaskSubmitted"][];
@@ -1566,7 +1635,7 @@ export interface components {
             limit?: number;
         };
         Trouble: {
-            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "STARVED" | "STUCK";
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "STARVED" | "STORAGE" | "STUCK";
             severity: "bad" | "warn";
             id: string;
             name: string;
@@ -1631,6 +1700,7 @@ export interface components {
             budgetId: string;
             reservationId: string;
             workKey: string;
+            transient?: boolean;
         };
         Voided: {
             reservationId: string;
@@ -2006,6 +2076,7 @@ export interface components {
                     scopeId: string;
                     key: string;
                     waitMs?: number;
+                    includeExpired?: boolean;
                 };
                 response: components["schemas"]["OnceView"];
             };
@@ -2075,6 +2146,9 @@ export interface components {
                 };
                 response: components["schemas"]["RunView"];
             };
+            "GET /ops/storage": {
+                response: components["schemas"]["Storage"];
+            };
             "GET /ops/waits": {
                 query: {
                     limit?: number;
@@ -2143,6 +2217,14 @@ export interface components {
                     state?: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
                     limit?: number;
                     cursor?: string;
+                    order?: "newest" | "oldest";
+                    effective?: "ACTIVE" | "CANCELLED" | "COMPLETED" | "EXPIRED";
+                    name?: string;
+                    key?: string;
+                    tag?: string;
+                    createdAfter?: string;
+                    createdBefore?: string;
+                    excludeGroups?: boolean;
                 };
                 response: components["schemas"]["Scopes"];
             };
@@ -2163,10 +2245,11 @@ export interface components {
                 query: {
                     budgetId?: string;
                     scopeId?: string;
-                    by?: "model" | "run";
+                    by?: "model" | "run" | "tag";
                     period?: "all" | "current";
                     limit?: number;
                     cursor?: string;
+                    tag?: string;
                 };
                 response: components["schemas"]["SpendingReport"];
             };
@@ -2211,6 +2294,8 @@ export interface components {
                     state?: "CANCELLED" | "EXPIRED" | "FAILED" | "PENDING" | "RUNNING" | "SUCCEEDED";
                     limit?: number;
                     cursor?: string;
+                    order?: "newest" | "oldest";
+                    includeDescendants?: boolean;
                 };
                 response: components["schemas"]["Tasks"];
             };

@@ -6,9 +6,9 @@ first response, even after the reservation has ended. A retry with a different a
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import operation
@@ -53,6 +53,10 @@ from runstate_statemachine.schema.types import (
 
 State: TypeAlias = Literal["ACTIVE", "SETTLED", "VOIDED", "RELEASED"]
 OnExpiry: TypeAlias = Literal["RELEASE", "CHARGE"]
+Transient: TypeAlias = Annotated[
+    bool,
+    Meta(description="Delete the ended reservation after 15 minutes instead of 7 days. Retry only within that time."),
+]
 
 
 class Reserve(Request, frozen=True):
@@ -93,6 +97,7 @@ class Settle(Request, frozen=True, kw_only=True):
     allow_overrun: bool = False
     amount: Exact | UnsetType = UNSET
     final: bool = False
+    transient: Transient = False
 
     def __post_init__(self) -> None:
         amounts.require_either("amountMinor", self.amount_minor, self.amount)
@@ -118,6 +123,7 @@ class Void(Request, frozen=True):
     budget_id: Id
     reservation_id: Id
     work_key: Key
+    transient: Transient = False
 
 
 class Reserved(Response, frozen=True):
@@ -191,7 +197,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     urgent=True,
     errors=(NOT_FOUND, CONFLICT, IDEMPOTENCY_CONFLICT),
     events=("budget.settled", "budget.released", "budget.reset", "budget.soft-limit-reached"),
-    later_fields={"amount": 2, "final": 2},
+    later_fields={"amount": 2, "final": 2, "transient": 3},
 )
 def settle(context: Context, request: Settle) -> Settled:
     """Charge a reservation.
@@ -209,6 +215,8 @@ def settle(context: Context, request: Settle) -> Settled:
             _require_active(context, reservation)
             _require_covered(context, budget, reservation, amount, request.allow_overrun)
         stored = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
+        if request.transient:
+            reservations.keep_for_retries(context, reservation.id)
     _require_same_amount(context, budget, stored, amount)
     return _settle_response(context, budget, stored)
 
@@ -248,6 +256,7 @@ def charge(context: Context, request: Charge) -> Settled:
     urgent=True,
     errors=(NOT_FOUND, CONFLICT),
     events=("budget.voided", "budget.released", "budget.reset"),
+    later_fields={"transient": 3},
 )
 def void(context: Context, request: Void) -> Voided:
     """Void a reservation and free its uncharged amount. Fails with CONFLICT if the reservation has ended."""
@@ -257,6 +266,8 @@ def void(context: Context, request: Void) -> Voided:
     if stored is None:
         _require_active(context, reservation)
         stored = reservations.void(context, reservation, request.work_key)
+        if request.transient:
+            reservations.keep_for_retries(context, reservation.id)
     exact = amounts.exact(context, budget.scale, released=stored.released)
     return Voided(stored.reservation_id, "VOIDED", str(amounts.round_up(stored.released)), **exact)
 

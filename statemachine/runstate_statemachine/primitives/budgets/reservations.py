@@ -12,7 +12,8 @@ After a run ends, it accepts no new reservations, but existing ones can still be
 reservation left is a direct charge: an empty reservation that one operation creates and settles.
 
 The response to each settle or void request is stored under its work key for as long as the reservation is kept, so that
-a retry gets the same response. Ended reservations and stored responses do not affect the balance.
+a retry gets the same response. Ended reservations and stored responses do not affect the balance. A client that
+will not read them again marks its request as transient, which keeps them only for retries.
 
 To reserve atomically with other resources, call `shortage` and then `reserve` in one operation.
 """
@@ -221,7 +222,7 @@ RESPONSES = Table(
 
 RELEASED_RETENTION_MS = 86_400_000  # wall time
 ENDED_RETENTION_MS = 7 * 86_400_000  # wall time, for settled and voided reservations
-RETRY_RETENTION_MS = 15 * 60_000  # the same if their run is purged early; a settlement can still be retried
+RETRY_RETENTION_MS = 15 * 60_000  # the same if they are transient or their run is purged early; for retries
 ENDED_MAX = 250_000  # per space; the oldest are evicted. From feature level 3, ENDED and ENDED_LATE count separately
 PARTS_MAX = 10_000  # partial settlements per reservation
 OVERDUE_MAX = 256  # overdue but unswept reservations of a budget that one operation examines
@@ -374,6 +375,14 @@ def settle_within(context: Context, reservation: Reservation, ms: int) -> Reserv
     if reservation.settle_by_ms is not None:
         by_ms = min(by_ms, reservation.settle_by_ms)
     return context.rows(RESERVATIONS).put(msgspec.structs.replace(reservation, settle_by_ms=by_ms))
+
+
+def keep_for_retries(context: Context, reservation_id: str) -> None:
+    """Shorten the retention of a reservation that its client has just settled or voided."""
+    ended = context.rows(RESERVATIONS).get(reservation_id)
+    if ended is not None and ended.state != ACTIVE and _run_if_closed(ended) is not None:
+        forget_at_ms = (ended.ended_at_ms or 0) + RETRY_RETENTION_MS
+        context.rows(RESERVATIONS).put(msgspec.structs.replace(ended, forget_at_ms=forget_at_ms))
 
 
 def current(context: Context, budget: Budget) -> Budget:

@@ -1,9 +1,12 @@
-"""Who spent a budget's money: totals by model, and by run and model.
+"""Who spent a budget's money: totals by model, by run and model, and by tag.
 
-A charge changes two records, one in each table. It counts for the nearest run that has a name, or for the root, so task
-groups and unnamed child runs add no records. When a run is purged, its totals move to the next such run above it, or
-to the budget's PURGED record. Both tables therefore always have the same sum. In the current period, that sum is the
-budget's `spent`, less what was spent before feature level 2.
+A charge changes a record in each of the first two tables. It counts for the nearest run that has a name, a key or tags,
+or for the root, so task groups and anonymous child runs add no records. When a run is purged, its totals move to the
+next such run above it, or to the budget's PURGED record. Both tables therefore always have the same sum. In the current
+period, that sum is the budget's `spent`, less what was spent before feature level 2.
+
+A charge also counts for each tag of its run: for the value, and for ALL_VALUES. These totals outlive the run. Those of
+a value that is no longer charged move to IDLE_VALUES, so that a tag with unique values does not fill the space.
 
 A reset changes no record here. Each record names the period of its last charge, and is empty in any other.
 """
@@ -13,7 +16,8 @@ from __future__ import annotations
 from itertools import islice
 from typing import Protocol
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -24,11 +28,14 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS, STEP_RECORDS, Run
 from runstate_statemachine.schema.types import COUNT_MAX, Record
 from runstate_statemachine.store.tables import Due, Ordered, Table
+from runstate_statemachine.tenancy.spaces import DAY_MS, effective_retention_ms
 
 MODELS_MAX = 256  # per budget; further models share the record OTHER_MODELS
 NO_MODEL = ""
 OTHER_MODELS = "\x00"  # no name contains this character
 PURGED = ""  # the `scope_id` and `path` of spending whose run tree is gone
+ALL_VALUES = ""  # of a tag
+IDLE_VALUES = "\x00"
 
 
 class Charged(Protocol):
@@ -79,6 +86,8 @@ def totals(amount: int, calls: int, input_tokens: int, output_tokens: int) -> To
 class Spending(Record, frozen=True):
     """What one budget was charged for one model: in one run (BY_RUN), or in all runs (BY_MODEL).
 
+    In BY_TAG, `path` is a tag's name and `model` is its value.
+
     Attributes:
         scope_id: The run. Empty in BY_MODEL.
         path: See `path`. Empty in BY_MODEL.
@@ -86,6 +95,7 @@ class Spending(Record, frozen=True):
         latest: The totals of `period`.
         period: The number of resets of the budget before the last charge.
         ends_at_ms: The end of the period, if `latest` has no money. Free calls alone do not make a budget reset.
+        idle_at_ms: The wall time at which the totals of a tag's value move to IDLE_VALUES.
     """
 
     budget_id: str
@@ -97,6 +107,7 @@ class Spending(Record, frozen=True):
     latest: Totals = NOTHING
     period: int = 0
     ends_at_ms: int | None = None
+    idle_at_ms: int | UnsetType = UNSET
 
 
 class Deletion(Record, frozen=True):
@@ -127,6 +138,10 @@ def record(
         found = rows.get((budget.id, model))
     rows.put(_plus(context, budget, found or Spending(budget.id, "", model, budget.space, ""), added, added))
     _add_to_run(context, budget, reservation.charged_run_id, model, added, added)
+    run = context.rows(RUNS).get(reservation.charged_run_id)
+    for tag, value in () if run is None else runs.tags_of(context, run).items():
+        _add_to_tag(context, budget, tag, ALL_VALUES, added, added)
+        _add_to_tag(context, budget, tag, value, added, added)
 
 
 def forget(context: Context, budget_id: str) -> None:
@@ -146,6 +161,22 @@ def _add_to_run(
         key = budget.id, run.id, model
     found = rows.get(key) or Spending(*key, budget.space, PURGED if run is None else path(context, run))
     rows.put(_plus(context, budget, found, overall, latest))
+
+
+def _add_to_tag(context: Context, budget: Budget, tag: str, value: str, overall: Totals, latest: Totals) -> None:
+    rows = context.rows(BY_TAG)
+    found = rows.get((budget.id, tag, value)) or Spending(budget.id, "", value, budget.space, tag)
+    found = _plus(context, budget, found, overall, latest)
+    if value not in (ALL_VALUES, IDLE_VALUES):
+        idle_at_ms = max(context.wall_now_ms + effective_retention_ms(context), budgets.resets_at(context, budget) or 0)
+        found = replace(found, idle_at_ms=-(-idle_at_ms // DAY_MS) * DAY_MS)  # rounded, so that few charges move it
+    rows.put(found)
+
+
+def _move_to_idle(context: Context, one: Spending) -> None:
+    context.rows(BY_TAG).delete(BY_TAG.key(one))
+    if (budget := context.rows(BUDGETS).get(one.budget_id)) is not None:
+        _add_to_tag(context, budget, one.path, IDLE_VALUES, one.overall, in_period(context, budget, one))
 
 
 def _plus(view: View, budget: Budget, old: Spending, overall: Totals, latest: Totals) -> Spending:
@@ -188,7 +219,7 @@ def path(view: View, run: Run) -> str:
 
 
 def _has_totals(run: Run) -> bool:
-    return run.parent_id is None or run.name is not None
+    return run.parent_id is None or run.name is not None or run.key is not UNSET or run.tags is not UNSET
 
 
 # ---------------------------------------------------------------------- tables
@@ -200,6 +231,9 @@ IN_RUN: Ordered[Spending] = Ordered(
 )
 WITHOUT_RUN: Ordered[Spending] = Ordered(
     group=lambda s: None if s.scope_id else s.space, order=lambda s: (s.budget_id, s.model), fixed=True
+)
+IN_SPACE: Ordered[Spending] = Ordered(
+    group=lambda s: s.space, order=lambda s: (s.budget_id, s.path, s.model), fixed=True
 )
 
 BY_MODEL = Table(
@@ -220,11 +254,20 @@ BY_RUN = Table(
     watchable=False,
     indexes=(IN_BUDGET, IN_RUN, WITHOUT_RUN),
 )
+BY_TAG = Table(
+    "tag_spending",
+    Spending,
+    key=lambda s: (s.budget_id, s.path, s.model),
+    space=lambda s: s.space,
+    weight=BY_RUN.weight,
+    indexes=(IN_BUDGET, IN_SPACE),
+    due=(Due("spending.idle", "wall", at=lambda s: s.idle_at_ms or None, run=_move_to_idle),),
+)
 
 
 def _delete_step(context: Context, deletion: Deletion) -> None:
     left = STEP_RECORDS
-    for table, index in ((BY_RUN, IN_BUDGET), (BY_MODEL, MODELS)):
+    for table, index in ((BY_RUN, IN_BUDGET), (BY_TAG, IN_BUDGET), (BY_MODEL, MODELS)):
         left -= cleanup_hooks.delete_step(table, index)(context, deletion.budget_id, left)
     if left:
         context.rows(DELETIONS).delete(deletion.budget_id)
@@ -255,3 +298,4 @@ def _move_to_parent(context: Context, scope_id: str, most: int) -> int:
 cleanup_hooks.register_run("spending", remove=_move_to_parent)
 cleanup_hooks.register_space("spending.models", cleanup_hooks.delete_step(BY_MODEL, WITHOUT_RUN))
 cleanup_hooks.register_space("spending.runs", cleanup_hooks.delete_step(BY_RUN, WITHOUT_RUN))
+cleanup_hooks.register_space("spending.tags", cleanup_hooks.delete_step(BY_TAG, IN_SPACE))

@@ -1,4 +1,4 @@
-"""The query that reports spending by run or by model, from the totals in `spending`."""
+"""The query that reports spending by run, model or tag, from the totals in `spending`."""
 
 from __future__ import annotations
 
@@ -13,18 +13,21 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
 from runstate_statemachine.primitives.budgets import amounts, spending
 from runstate_statemachine.primitives.budgets import state as budgets
-from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_RUN, NOTHING, Spending, Totals
+from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_RUN, BY_TAG, NOTHING, Spending, Totals
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.types import Id, Limit, Request, Response, Text
+from runstate_statemachine.schema.types import Id, Limit, Name, Request, Response, Text
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
 
 EXAMINED_MAX = 5_000  # records per page; the page then ends before the next run or model
 AFTER_IDS = "~"  # sorts after every ID
 
-Kind: TypeAlias = Literal["RUN", "PURGED_RUNS", "MODEL", "NO_MODEL", "OTHER_MODELS", "UNTRACKED"]
+Kind: TypeAlias = Literal[
+    "RUN", "PURGED_RUNS", "MODEL", "NO_MODEL", "OTHER_MODELS", "TAG", "NO_TAG", "IDLE_TAGS", "UNTRACKED"
+]
 MODEL_KINDS: dict[str, Kind] = {spending.NO_MODEL: "NO_MODEL", spending.OTHER_MODELS: "OTHER_MODELS"}
+TAG_KINDS: dict[str, Kind] = {spending.ALL_VALUES: "NO_TAG", spending.IDLE_VALUES: "IDLE_TAGS"}
 
 
 class ListSpending(Request, frozen=True):
@@ -32,26 +35,32 @@ class ListSpending(Request, frozen=True):
 
     Attributes:
         scope_id: Count only this run and its descendants.
+        tag: The name of the tag to group by, with `by=tag`.
         period: Each budget's current period, or all periods.
     """
 
     budget_id: Id | None = None
     scope_id: Id | None = None
-    by: Literal["run", "model"] = "run"
+    by: Literal["run", "model", "tag"] = "run"
     period: Literal["current", "all"] = "current"
     limit: Limit = 1_000
     cursor: Text | None = None  # longer than other cursors, because it can contain a path of runs
+    tag: Name | None = None
 
 
 class SpendingRow(Response, frozen=True, kw_only=True):
     """Part of what a budget was charged. `amount` is exact, in major units.
 
-    RUN: the run `scopeId`, with its task groups and unnamed descendants. A named descendant has its own row until it is
-    purged. `name` is absent if the run has none. `ancestors` names the runs above it, root first.
+    RUN: the run `scopeId`, with its task groups and anonymous descendants. One with a name, a key or tags has its own
+    row until it is purged. `name` and `key` are absent if the run has none. `ancestors` names the runs above it, root
+    first.
     PURGED_RUNS: run trees that have been purged.
     MODEL: the model `name`.
     NO_MODEL: charges that named no model.
     OTHER_MODELS: models beyond the first 256 of the budget.
+    TAG: the runs whose tag has the value `name`, including purged ones.
+    NO_TAG: the runs without the tag.
+    IDLE_TAGS: values that were not charged for the space's `resultDays`, nor since the last reset of the budget.
     UNTRACKED: spending of the current period from before feature level 2.
 
     An amount is negative if it corrects a charge of an earlier period.
@@ -63,6 +72,7 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     kind: Kind
     name: str | UnsetType = UNSET
     scope_id: str | UnsetType = UNSET
+    key: str | UnsetType = UNSET
     ancestors: list[str] | UnsetType = UNSET
     amount: str
     calls: int
@@ -77,14 +87,18 @@ class SpendingReport(Response, frozen=True):
 
 @query("spending.list", "GET /spending", errors=(NOT_FOUND,))
 def list_all(view: View, request: ListSpending) -> SpendingReport:
-    """List the money, calls and tokens that budgets were charged, by run or by model.
+    """List the money, calls and tokens that budgets were charged, by run, model or tag.
 
-    Charges are tracked from feature level 2. Rows are ordered by budget, then by run, newest first, or by model name.
+    Charges are tracked from feature level 2. Rows are ordered by budget, then by run, newest first, or by name.
     Without `scopeId`, a budget's rows for the current period add up to its `spent`.
 
     With `scopeId` and `by=model`, a page sums up to `limit` runs, so add up the rows of all pages. Fails with
-    VALIDATION_FAILED if the run has a parent and no name; `details.scopeId` is then the run that its charges count for.
+    VALIDATION_FAILED if the run has no totals of its own; `details.scopeId` is then the run that its charges count for.
     """
+    if (request.by == "tag") != (request.tag is not None):
+        raise ApiError(VALIDATION_FAILED, "tag: give it together with by=tag, as in by=tag&tag=customer")
+    if request.tag is not None and request.scope_id is not None:
+        raise ApiError(VALIDATION_FAILED, "scopeId: spending by tag is kept for the whole space; omit the run")
     prefix = _prefix(view, request.scope_id)
     rows: list[SpendingRow] = []
     by_model: dict[tuple[str, str], Totals] = {}
@@ -98,6 +112,10 @@ def list_all(view: View, request: ListSpending) -> SpendingReport:
             if not prefix and (untracked := budgets.spent(view, budget) - _sum(view, budget, records).amount):
                 rows.append(_row(budget, "UNTRACKED", spending.totals(untracked, 0, 0, 0)))
                 listed += 1
+        elif request.tag is not None:
+            row = _tag_row(view, budget, position, records, request.period)
+            rows += row
+            listed += len(row)
         elif prefix and request.by == "model":
             for one in records:
                 key = budget.id, one.model
@@ -132,8 +150,8 @@ def _prefix(view: View, scope_id: str | None) -> str:
 def _walk(view: View, request: ListSpending, prefix: str) -> Iterator[tuple[Budget, str | None, list[Spending]]]:
     """Yield (budget, position, records) from the cursor on.
 
-    Each budget starts with the position None and, for the whole space, all its totals by model. The records of one run
-    or one model follow at each further position.
+    Each budget starts with the position None and, for the whole space, all its totals by model. The records of one run,
+    model or tag value follow at each further position.
     """
     first_id, start = _position(request.cursor)
     rows = view.rows(BUDGETS)
@@ -149,6 +167,9 @@ def _walk(view: View, request: ListSpending, prefix: str) -> Iterator[tuple[Budg
         models = [] if prefix else list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id))
         if resume is None:
             yield budget, None, models
+        if request.tag is not None:
+            yield from ((budget, *one) for one in _values(view, budget, request.tag, resume or spending.ALL_VALUES))
+            continue
         if request.by == "model" and not prefix:
             yield from ((budget, one.model, [one]) for one in models if one.model >= (resume or ""))
             continue
@@ -156,6 +177,15 @@ def _walk(view: View, request: ListSpending, prefix: str) -> Iterator[tuple[Budg
         newest = view.rows(BY_RUN).backwards(spending.IN_BUDGET, budget.id, (before,))
         for path, records in groupby(takewhile(lambda one: one.path.startswith(prefix), newest), lambda one: one.path):
             yield budget, path, list(records)
+
+
+def _values(view: View, budget: Budget, tag: str, start: str) -> Iterator[tuple[str, list[Spending]]]:
+    """Yield the values of a tag from `start` on, with their records. ALL_VALUES is yielded even if it has none."""
+    rows = view.rows(BY_TAG)
+    first = rows.get((budget.id, tag, start))
+    yield start, [] if first is None else [first]
+    later = rows.ordered(spending.IN_BUDGET, budget.id, after=(tag, start))
+    yield from ((one.model, [one]) for one in takewhile(lambda one: one.path == tag, later))
 
 
 def _position(cursor: str | None) -> tuple[str | None, str | None]:
@@ -180,7 +210,21 @@ def _run_row(view: View, budget: Budget, record: Spending, totals: Totals) -> Sp
         return _row(budget, "PURGED_RUNS", totals)
     *above, run = (view.rows(runs.RUNS)[scope_id] for scope_id in record.path.split("/")[:-1])
     ancestors = [one.name or one.id for one in above]
-    return _row(budget, "RUN", totals, name=run.name or UNSET, scope_id=run.id, ancestors=ancestors)
+    return _row(budget, "RUN", totals, name=run.name or UNSET, scope_id=run.id, key=run.key, ancestors=ancestors)
+
+
+def _tag_row(view: View, budget: Budget, value: str, records: list[Spending], period: str) -> list[SpendingRow]:
+    """Return the row of a tag's value, unless it is empty. That of ALL_VALUES shows the rest of the budget."""
+    totals = _sum(view, budget, records, period)
+    if value == spending.ALL_VALUES:
+        everything = _sum(view, budget, list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id)), period)
+        totals = everything.plus(
+            spending.totals(-totals.amount, -totals.calls, -totals.input_tokens, -totals.output_tokens)
+        )
+    if totals == NOTHING:
+        return []
+    kind = TAG_KINDS.get(value)
+    return [_row(budget, "TAG", totals, name=value) if kind is None else _row(budget, kind, totals)]
 
 
 def _model_row(budget: Budget, model: str, totals: Totals) -> SpendingRow:

@@ -22,7 +22,18 @@ from runstate_statemachine.primitives.pools.grant_handlers import AcquireUnits, 
 from runstate_statemachine.primitives.pools.handlers import Units as Slots
 from runstate_statemachine.primitives.quotas.handlers import AllowanceConsumed, ConsumeAllowance, Units
 from runstate_statemachine.schema.errors import ApiError
-from runstate_statemachine.schema.types import Exact, Id, Key, LeaseSeconds, LimitKey, Name, Request, Response, Time
+from runstate_statemachine.schema.types import (
+    Exact,
+    Id,
+    Key,
+    LeaseSeconds,
+    LimitKey,
+    Name,
+    Request,
+    Response,
+    Time,
+    TtlMs,
+)
 from runstate_statemachine.tenancy import spaces
 from runstate_statemachine.tenancy.authorization import authenticate, require_permission
 
@@ -33,6 +44,7 @@ class OnceStep(Request, frozen=True):
     key: Key
     lease_seconds: LeaseSeconds | None = None
     fingerprint: Name | None = None
+    ttl_ms: TtlMs | None = None
 
 
 class QuotaStep(Request, frozen=True):
@@ -110,7 +122,8 @@ def _single_request(call: BeginCall, step: Any) -> tuple[str, Any]:
     run, holder, session = call.scope_id, call.holder, call.holder_session
     match step:
         case OnceStep():
-            return "once.acquire", AcquireOnce(run, step.key, holder, session, step.lease_seconds, step.fingerprint)
+            once = AcquireOnce(run, step.key, holder, session, step.lease_seconds, step.fingerprint, step.ttl_ms)
+            return "once.acquire", once
         case QuotaStep():
             return "allowances.consume", ConsumeAllowance(step.allowance_id, run, holder, step.units, key=step.key)
         case PoolStep():
@@ -146,6 +159,7 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
     events=("once.acquired", "once.lapsed", "once.exhausted", *ACQUIRE_EVENTS),
     shortcut=_known_outcome,
     since=2,
+    later_fields={"steps.once.ttlMs": 3},
 )
 def begin(context: Context, request: BeginCall) -> CallBegun:
     """Acquire several resources in the given order, without waiting.

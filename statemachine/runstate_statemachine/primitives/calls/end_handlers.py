@@ -103,6 +103,9 @@ _HANDLERS: Mapping[str, Callable[[Context, Any], Any]] = {
     urgent=True,
     events=("once.completed", "once.failed", "once.exhausted", "once.released", "budget.voided", *holds.SETTLE_EVENTS),
     since=2,
+    later_fields={
+        f"steps.{step}.transient": 3 for step in ("settleReservation", "voidReservation", "settleHold", "releaseHold")
+    },
 )
 def end(context: Context, request: EndCall) -> CallEnded:
     """Settle, release and complete several resources in the given order.

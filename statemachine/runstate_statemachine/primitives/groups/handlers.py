@@ -59,6 +59,7 @@ from runstate_statemachine.schema.types import (
     Request,
     Response,
     Time,
+    TtlMs,
     WaitMs,
     time_ms,
     time_text,
@@ -127,6 +128,7 @@ class CreateGroup(Request, frozen=True):
     deadline: Time | None = None
     parent_scope_id: Id | None = None
     caller_task_id: Id | None = None
+    ttl_ms: TtlMs | None = None
 
 
 class SubmitToGroup(NewTask, frozen=True):
@@ -183,7 +185,7 @@ class GroupSubmittedMany(Response, frozen=True):
     "POST /task-groups",
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
-    later_fields={"caller_task_id": 2},
+    later_fields={"caller_task_id": 2, "ttl_ms": 3},
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
     """Create a task group, with its own run for its tasks.
@@ -193,6 +195,8 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     past finalizes the group immediately. Fails with CONFLICT if the parent has reached its limit of active children.
 
     A handler that will wait for all members passes its own task as `callerTaskId`, so that endless recursion fails.
+    With `ttlMs`, the group and its run are purged 15 minutes after that time has passed since its finalization, unless
+    one of its tasks has failed.
     """
     _validate_threshold(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
@@ -207,6 +211,7 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         expected=request.expected_members,
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
         caller_id=request.caller_task_id,
+        ttl_ms=request.ttl_ms,
     )
     context.mark_created()
     return GroupCreated(group.id, group.scope_id, effective_status(context, group).state)  # type: ignore[arg-type]
@@ -265,6 +270,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
+    later_fields={"tasks.useRun": 3},
 )
 def submit_many(context: Context, request: SubmitManyToGroup) -> GroupSubmittedMany:
     """Submit up to 256 tasks to a group, each as `POST /task-groups/{groupId}/tasks` does.

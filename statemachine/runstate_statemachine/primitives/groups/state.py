@@ -26,7 +26,14 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.groups import members as group_members
 from runstate_statemachine.primitives.groups.members import MEMBERS, REJECTED, Counts, Member
-from runstate_statemachine.primitives.queues.records import GROUP_FINALIZED, SUCCEEDED, TASK_FINAL_STATES, Message
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.records import (
+    FAILURE_COUNTS,
+    GROUP_FINALIZED,
+    SUCCEEDED,
+    TASK_FINAL_STATES,
+    Message,
+)
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import ACTIVE, COMPLETED, RUNS, Run
@@ -71,6 +78,7 @@ class Group(Record, frozen=True):
         forget_at_ms: Wall time at which the group is purged. None if it is not finalized or is purged with its run.
         caller_id: ID of the task whose handler waits for all members, if it said so.
         purged: The group's retention period is over, and some of its members have been deleted.
+        ttl_ms: For how long the group and its gate are kept after it is finalized, unless a task has failed.
     """
 
     id: str
@@ -89,6 +97,7 @@ class Group(Record, frozen=True):
     forget_at_ms: int | None = None
     caller_id: str | UnsetType = UNSET
     purged: bool | UnsetType = UNSET
+    ttl_ms: int | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
@@ -144,6 +153,7 @@ def create(
     expected: int | None,
     deadline_ms: int | None,
     caller_id: str | None = None,
+    ttl_ms: int | None = None,
 ) -> Group:
     """Create a group and its gate. The parent, if there is one, must be active and able to take another child."""
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=GROUP_FINALIZED, ends_as=COMPLETED)
@@ -161,6 +171,7 @@ def create(
             state=OPEN,
             created_at_ms=context.wall_now_ms,
             caller_id=UNSET if caller_id is None else caller_id,
+            ttl_ms=UNSET if ttl_ms is None else ttl_ms,
         )
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}
@@ -244,10 +255,13 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     """Finalize a group, and end its gate unless a run's end is the cause. This is the only function that finalizes."""
     assert group.state != FINALIZED, group
     assert outcome in (SUCCEEDED, FAILED), outcome
+    ttl_ms = UNSET if _has_failed_tasks(context, group) else group.ttl_ms
+    if ttl_ms is UNSET:
+        forget_at_ms = _retained_until_ms(context, group)
+    else:
+        forget_at_ms = lifecycle.after_ttl_ms(context, context.wall_now_ms, ttl_ms)
     decided = context.rows(GROUPS).put(
-        msgspec.structs.replace(
-            group, state=FINALIZED, outcome=outcome, reason=reason, forget_at_ms=_retained_until_ms(context, group)
-        )
+        msgspec.structs.replace(group, state=FINALIZED, outcome=outcome, reason=reason, forget_at_ms=forget_at_ms)
     )
     counts = group_members.counts(context, group.id)
     totals = {"members": counts.members, "accepted": counts.accepted, "rejected": counts.rejected}
@@ -256,8 +270,12 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     if reason != SCOPE_CANCELLED and gate.state == ACTIVE:
         gate = runs.end(context, gate, COMPLETED, GROUP_FINALIZED)
     if decided.forget_at_ms is not None:  # retain the task results as long as the group
-        runs.retain_until(context, gate, decided.forget_at_ms)
+        runs.retain_until(context, gate, decided.forget_at_ms, shorten=ttl_ms is not UNSET)
     return decided
+
+
+def _has_failed_tasks(view: View, group: Group) -> bool:
+    return view.rows(lifecycle.MESSAGES).total(FAILURE_COUNTS, (group.scope_id, None)) > 0
 
 
 def _retained_until_ms(context: Context, group: Group) -> int | None:
@@ -381,4 +399,17 @@ def _remove_one(context: Context, group: Group, budget: int) -> int:
     return removed + 1
 
 
+def _purge_if_older(context: Context, group: Group, ended_by_ms: int) -> None:
+    """End the retention period of an old group, and that of its gate unless a client can still need it."""
+    rows, now_ms = context.rows(RUNS), context.wall_now_ms
+    gate = rows.get(group.scope_id)
+    if group.state != FINALIZED or gate is None or gate.ended_at_ms is None or gate.ended_at_ms > ended_by_ms:
+        return
+    context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=now_ms, purged=True))
+    in_use = cleanup_hooks.run_in_use(context, gate.id) or rows.count(runs.CHILDREN, gate.id)
+    if not in_use and not _has_failed_tasks(context, group):
+        runs.retain_until(context, gate, now_ms, shorten=True)
+
+
+cleanup_hooks.register_results("groups", GROUPS, IN_RUN, _purge_if_older)
 cleanup_hooks.register_run("groups", end=_end, remove=_remove)

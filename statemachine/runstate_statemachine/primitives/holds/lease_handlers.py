@@ -16,7 +16,8 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
-from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets.reservation_handlers import Transient
 from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.holds.handlers import RESOURCE_EVENTS
 from runstate_statemachine.primitives.holds.resources import BUDGET, POOL, QUOTA, Need
@@ -80,11 +81,13 @@ class SettleHold(Request, frozen=True):
     budgets: Annotated[tuple[UsedMoney, ...], Meta(max_length=2)] = ()
     input_tokens: Count = 0
     output_tokens: Count = 0
+    transient: Transient = False
 
 
 class ReleaseHold(Request, frozen=True):
     hold_id: Id
     token: Token
+    transient: Transient = False
 
 
 class HoldRenewed(Response, frozen=True):
@@ -135,6 +138,7 @@ def renew(context: Context, request: RenewHold) -> HoldRenewed:
     errors=(STALE_CLAIM, CONFLICT),
     events=SETTLE_EVENTS,
     since=2,
+    later_fields={"transient": 3},
 )
 def settle(context: Context, request: SettleHold) -> HoldSettled:
     """Record what a hold used, and free the rest. A quota or budget that is not listed was used in full.
@@ -152,7 +156,8 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
     for money in request.budgets:
         need = _listed(hold, BUDGET, "budgets", money.name, used)
         used[need.resource_id] = amounts.parse("budgets.amount", money.amount, need.scale)
-    return _settle(context, hold, Usage(used, cooldowns_ms, request.input_tokens, request.output_tokens))
+    usage = Usage(used, cooldowns_ms, request.input_tokens, request.output_tokens)
+    return _settle(context, hold, usage, transient=request.transient)
 
 
 @operation(
@@ -163,11 +168,12 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
     errors=(STALE_CLAIM, CONFLICT),
     events=SETTLE_EVENTS,
     since=2,
+    later_fields={"transient": 3},
 )
 def release(context: Context, request: ReleaseHold) -> HoldSettled:
     """Settle a hold of which nothing was used."""
     hold = _find_by_token(context, request.hold_id, request.token)
-    return _settle(context, hold, holds.nothing_used(hold))
+    return _settle(context, hold, holds.nothing_used(hold), transient=request.transient)
 
 
 @operation("holds.withdraw", "POST /holds/withdraw", idempotent=True, urgent=True, events=SETTLE_EVENTS, since=2)
@@ -192,11 +198,13 @@ def withdraw(context: Context, request: Withdraw) -> HoldWithdrawn:
     return HoldWithdrawn(None if hold is None else hold.id)
 
 
-def _settle(context: Context, hold: Hold, usage: Usage) -> HoldSettled:
+def _settle(context: Context, hold: Hold, usage: Usage, *, transient: bool = False) -> HoldSettled:
     used = [str(usage.amounts.get(need.resource_id, need.amount)) for need in hold.needs if need.kind != POOL]
     digest = blake2b(" ".join(used).encode(), digest_size=16).digest()
     if hold.state != SETTLED:
         holds.settle(context, hold, usage, digest)
+        for reservation_id in hold.taken(BUDGET) if transient else ():
+            reservations.keep_for_retries(context, reservation_id)
     elif hold.returned != digest:
         raise ApiError(CONFLICT, f"failed to settle hold {hold.id}: it is already settled with other amounts")
     return HoldSettled(hold.id, SETTLED)

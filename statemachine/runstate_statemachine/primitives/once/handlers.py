@@ -41,7 +41,9 @@ from runstate_statemachine.schema.types import (
     Request,
     Response,
     Token,
+    TtlMs,
     WaitMs,
+    time_text,
 )
 from runstate_statemachine.store.tables import Topic
 from runstate_statemachine.tenancy import spaces
@@ -51,7 +53,11 @@ State: TypeAlias = Literal["OPEN", "HELD", "DONE", "FAILED"]
 
 
 class AcquireOnce(Request, frozen=True):
-    """Acquire a key. `fingerprint` is opaque text that identifies the work; a key keeps the first one it receives."""
+    """Acquire a key. `fingerprint` is opaque text that identifies the work; a key keeps the first one it receives.
+
+    `ttlMs` is the lifetime of the result or final failure, from when it is recorded. It also applies to an existing
+    outcome that has a longer lifetime or none.
+    """
 
     scope_id: Id
     key: Key
@@ -59,14 +65,19 @@ class AcquireOnce(Request, frozen=True):
     holder_session: Name
     lease_seconds: LeaseSeconds | None = None
     fingerprint: Name | None = None
+    ttl_ms: TtlMs | None = None
 
 
 class GetOnce(Request, frozen=True):
-    """Read a key, waiting up to `wait_ms` while it is held."""
+    """Read a key, waiting up to `wait_ms` while it is held.
+
+    With `include_expired`, an outcome is returned for five minutes after its TTL. Set it when you wait for a holder.
+    """
 
     scope_id: Id
     key: Key
     wait_ms: WaitMs = 0
+    include_expired: bool = False
 
 
 class RenewOnce(Request, frozen=True):
@@ -136,7 +147,10 @@ class OnceAcquired(Response, frozen=True):
 
 
 class OnceView(Response, frozen=True):
-    """The state of a `once` key. `scopeState` is the run's final state, and is absent while the run is active."""
+    """The state of a `once` key. `scopeState` is the run's final state, and is absent while the run is active.
+
+    `expiresAt` is present if the outcome has a TTL.
+    """
 
     state: State
     attempts: int
@@ -144,6 +158,7 @@ class OnceView(Response, frozen=True):
     result: Raw | UnsetType = UNSET
     last_error: str | UnsetType = UNSET
     scope_state: str | UnsetType = UNSET
+    expires_at: str | UnsetType = UNSET
 
 
 class OnceRenewed(Response, frozen=True):
@@ -180,8 +195,11 @@ def known_outcome(view: View, request: AcquireOnce) -> OnceAcquired | None:
         return None
     runs.require_active(view, request.scope_id)
     if request.fingerprint in (None, once.fingerprint):
-        return _not_acquired_response(view, once)
-    return None if once.fingerprint is UNSET else OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
+        changes = once_state.has_expired(view, once) or once_state.shortens_ttl(once, request.ttl_ms)
+        return None if changes else _not_acquired_response(view, once)
+    if once.fingerprint is UNSET or once_state.must_record_redirect(view, once, request.ttl_ms):
+        return None
+    return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
 
 
 @operation(
@@ -190,13 +208,14 @@ def known_outcome(view: View, request: AcquireOnce) -> OnceAcquired | None:
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, CONCURRENCY_LIMITED),
     events=("once.acquired", "once.lapsed", "once.exhausted"),
     shortcut=known_outcome,
-    later_fields={"fingerprint": 2},
+    later_fields={"fingerprint": 2, "ttl_ms": 3},
 )
 def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     """Acquire a `once` key, or get its state or result.
 
     The key is not re-entrant: if the holder acquires it again, the state is HELD. After MISMATCH, use another key, or
-    send the stored fingerprint to share this one. A request without a fingerprint matches any.
+    send the stored fingerprint to share this one. A request without a fingerprint matches any. A key whose outcome has
+    expired is acquired again, with a higher generation.
     """
     run = runs.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((run.id, request.key))
@@ -204,8 +223,12 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
         once = once_state.expire(context, once)  # the sweep has not processed the expiry yet
     if once is not None and request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
         context.keyed = None
-        once_state.record_use(context, once)  # this record redirects the caller to its own result, so keep it
+        once_state.record_redirect(context, once, request.ttl_ms)
         return OnceAcquired("MISMATCH", once.attempts, fingerprint=once.fingerprint)
+    if once is not None and request.ttl_ms is not None and once_state.shortens_ttl(once, request.ttl_ms):
+        once = once_state.shorten_ttl(context, once, request.ttl_ms)
+    if once is not None and once_state.has_expired(context, once):
+        once = once_state.cleared(once)
     if once is not None and once.state != OPEN:
         context.keyed = None  # store no idempotency record: a retry must see the latest state
         if spaces.full_error(context) is None:  # a full space must still return its results
@@ -213,7 +236,8 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
         once_state.record_use(context, once)
         return _not_acquired_response(context, once)
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    held = once_state.hold(context, run, request.key, once, request.holder, request.holder_session, seconds)
+    holder, session = request.holder, request.holder_session
+    held = once_state.hold(context, run, request.key, once, holder, session, seconds, request.ttl_ms)
     once_state.record_fingerprint(context, held, request.fingerprint)
     lease = held.lease
     return OnceAcquired("ACQUIRED", held.attempts, lease.token, lease.generation, context.lease_text(lease.deadline_ms))
@@ -257,7 +281,7 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     events=("once.completed",),
 )
 def complete(context: Context, request: CompleteOnce) -> OnceDone:
-    """Store the result of a `once` key. It stays until the key is forgotten."""
+    """Store the result of a `once` key. It stays until it expires or the key is forgotten."""
     once = _find(context, request)
     result = bytes(request.result)
     if once.state == DONE and once.lease.token == request.token and once.result == result:
@@ -326,7 +350,7 @@ def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
     """
     run = runs.require_active(context, request.scope_id)
     once = context.rows(ONCE).get((run.id, request.key))
-    if once is None:
+    if once is None or once_state.has_expired(context, once):
         return OnceForgotten("ABSENT")
     if request.fingerprint is not None and once.fingerprint not in (UNSET, request.fingerprint):
         return OnceForgotten("MISMATCH", fingerprint=once.fingerprint)
@@ -372,7 +396,7 @@ def get(view: View, request: GetOnce) -> OnceView:
     state = runs.effective(view, run)
     ended = UNSET if state == runs.ACTIVE else state
     once = view.rows(ONCE).get((run.id, request.key))
-    if once is None:
+    if once is None or (once_state.has_expired(view, once) and not request.include_expired):
         return OnceView(state="OPEN", attempts=0, scope_state=ended)
     return _view(view, once_state.effective_record(view, once), ended)
 
@@ -386,4 +410,5 @@ def _view(view: View, once: Once, ended: str | UnsetType) -> OnceView:
         result=UNSET if once.result is None else Raw(once.result),
         last_error=UNSET if once.last_error is None or done else once.last_error,
         scope_state=ended,
+        expires_at=UNSET if once.expires_at_ms is None else time_text(once.expires_at_ms),
     )

@@ -11,8 +11,11 @@ A key is OPEN until a worker acquires it, and HELD while the worker runs it. It 
 `forget` reopens a key that is not held, as if it had never run. The record stays, so that it keeps its fingerprint and
 the next holder gets a higher generation.
 
-Records live as long as their run. If neither the run nor an ancestor has a deadline, a key that is not held is purged
-once it has been unused for the space's `resultDays`, and its generation raises the run's generation floor. Storage for
+A holder can give its outcome a TTL. Once that has passed, the key reads as OPEN and the next caller reopens it. The
+record is purged EXPIRED_RETENTION_MS later, which leaves time for waiting callers and for retries of the holder.
+
+Other records live as long as their run. If neither the run nor an ancestor has a deadline, a key that is not held is
+purged once it has been unused for the space's `resultDays`. A purged key raises the run's generation floor. Storage for
 a result is reserved while the key is held, so that completing it never fails because the space is full.
 """
 
@@ -31,14 +34,16 @@ from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
-from runstate_statemachine.store.tables import AgentLeases, Due, Ordered, Table
+from runstate_statemachine.store.tables import AgentLeases, Breakdown, Due, Ordered, Table
 from runstate_statemachine.tenancy import agent_limit
-from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, key_retention_ms
+from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, effective_retention_ms, key_retention_ms
 
 OPEN = "OPEN"
 HELD = "HELD"
 DONE = "DONE"
 FAILED = "FAILED"
+
+EXPIRED_RETENTION_MS = 5 * 60_000  # wall time
 
 event_types(
     once_acquired="a worker acquired a `once` key; `previousHolder` is set if the previous holder's lease expired",
@@ -63,8 +68,11 @@ class Once(Record, frozen=True):
         max_attempts: The value sent with the last failure, or 0 after a release.
         result: The result as JSON.
         used_ms: Wall time of the last recorded use.
-        forget_at_ms: Wall time at which the key is purged, or None if the run or an ancestor has a deadline.
+        forget_at_ms: Wall time at which the key is purged, or None if it is purged with its run.
         fingerprint: The first fingerprint that a caller sent.
+        ttl_ms: The lifetime of the outcome. This and the following fields are set only from feature level 3.
+        ended_at_ms: Wall time at which the last outcome was recorded.
+        root_id: The top-level run, if that is not the key's own run.
     """
 
     space: str
@@ -81,12 +89,27 @@ class Once(Record, frozen=True):
     used_ms: int
     forget_at_ms: int | None
     fingerprint: str | UnsetType = UNSET
+    ttl_ms: int | UnsetType = UNSET
+    ended_at_ms: int | UnsetType = UNSET
+    root_id: str | UnsetType = UNSET
+
+    @property
+    def outcome_at_ms(self) -> int:
+        """When the outcome was recorded or, for one from before feature level 3, last used."""
+        return self.used_ms if self.ended_at_ms is UNSET else self.ended_at_ms
+
+    @property
+    def expires_at_ms(self) -> int | None:
+        """When the outcome expires, or None if the key has no outcome or no TTL."""
+        return None if self.ttl_ms is UNSET or self.state not in (DONE, FAILED) else self.outcome_at_ms + self.ttl_ms
 
 
 # ---------------------------------------------------------------------- transitions
 
 
-def hold(context: Context, run: Run, key: str, once: Once | None, holder: str, session: str, seconds: int) -> Once:
+def hold(
+    context: Context, run: Run, key: str, once: Once | None, holder: str, session: str, seconds: int, ttl_ms: int | None
+) -> Once:
     """Make the caller the holder of an open key. Every hold starts here.
 
     `once` is the key's existing record, if any. Raises CONCURRENCY_LIMITED.
@@ -102,6 +125,10 @@ def hold(context: Context, run: Run, key: str, once: Once | None, holder: str, s
         if not once.handed_back:
             facts = {"previousHolder": once.lease.holder}
         held = msgspec.structs.replace(once, state=HELD, lease=lease, handed_back=False)
+    if ttl_ms is not None:
+        held = msgspec.structs.replace(held, ttl_ms=ttl_ms, forget_at_ms=None if once is None else once.forget_at_ms)
+    elif held.ttl_ms is not UNSET:
+        held = msgspec.structs.replace(held, ttl_ms=UNSET)
     context.rows(ONCE).put(held)
     _emit(context, "once.acquired", held, attempts=held.attempts, **facts)
     return held
@@ -145,13 +172,30 @@ def release(context: Context, once: Once) -> Once:
 def forget(context: Context, once: Once) -> Once:
     """Clear the result, error and attempts of a key that is not held."""
     assert once.state != HELD, once
-    lease = msgspec.structs.replace(once.lease, token="")  # matches no request, not even a retried one
-    forgotten = _reopen(
-        context, once, lease=lease, attempts=0, lapses=0, handed_back=True, max_attempts=0, result=None, last_error=None
-    )
-    facts = {"key": once.key, "generation": lease.generation, "state": OPEN, "previousState": once.state}
+    forgotten = _reopen(context, cleared(once))
+    facts = {"key": once.key, "generation": once.lease.generation, "state": OPEN, "previousState": once.state}
     context.emit_payload("once.forgotten", ("once", once.key), once.scope_id, facts)
     return forgotten
+
+
+def cleared(once: Once) -> Once:
+    """Return the record as an open key that has never run."""
+    lease = msgspec.structs.replace(once.lease, token="")  # matches no request, not even a retried one
+    fresh = {"attempts": 0, "lapses": 0, "max_attempts": 0, "result": None, "last_error": None}
+    return msgspec.structs.replace(once, state=OPEN, lease=lease, handed_back=True, **fresh)
+
+
+def shortens_ttl(once: Once, ttl_ms: int | None) -> bool:
+    """Return whether a caller's TTL is shorter than that of the key's outcome."""
+    return ttl_ms is not None and once.state in (DONE, FAILED) and (once.ttl_ms is UNSET or ttl_ms < once.ttl_ms)
+
+
+def shorten_ttl(context: Context, once: Once, ttl_ms: int) -> Once:
+    """Apply a caller's TTL to an existing outcome, so that adding `ttl=` to a program also expires its old results."""
+    forget_at_ms = once.outcome_at_ms + _retention_ms(context, ttl_ms)
+    changes = {"ttl_ms": ttl_ms, "ended_at_ms": once.outcome_at_ms, "forget_at_ms": forget_at_ms}
+    context.unmetered_changes += 1
+    return context.rows(ONCE).put(msgspec.structs.replace(once, **changes))
 
 
 def record_fingerprint(context: Context, once: Once, fingerprint: str | None) -> Once:
@@ -186,11 +230,30 @@ def record_use(context: Context, once: Once) -> None:
 
 def must_record_use(view: View, once: Once) -> bool:
     """Return whether a request for the key would extend its retention."""
-    return once.forget_at_ms is not None and view.wall_now_ms - once.used_ms >= USES_NOTED_MS
+    return once.ttl_ms is UNSET and once.forget_at_ms is not None and view.wall_now_ms - once.used_ms >= USES_NOTED_MS
+
+
+def record_redirect(context: Context, once: Once, ttl_ms: int | None) -> None:
+    """Keep a key that sends a caller with another fingerprint to its own result, for as long as that result is kept."""
+    record_use(context, once)
+    if must_record_redirect(context, once, ttl_ms):
+        forget_at_ms = context.wall_now_ms + _retention_ms(context, ttl_ms) + USES_NOTED_MS
+        context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=forget_at_ms))
+        context.unmetered_changes += 1
+
+
+def must_record_redirect(view: View, once: Once, ttl_ms: int | None) -> bool:
+    """Return whether the key has a TTL, and would be purged before a result with the given TTL."""
+    return once.ttl_ms is not UNSET and (once.forget_at_ms or 0) < view.wall_now_ms + _retention_ms(view, ttl_ms)
+
+
+def _retention_ms(view: View, ttl_ms: int | None) -> int:
+    return key_retention_ms(view) if ttl_ms is None else effective_retention_ms(view, ttl_ms + EXPIRED_RETENTION_MS)
 
 
 def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
-    no_deadline = all(ancestor.deadline_ms is None for ancestor in runs.lineage(context, run))
+    lineage = list(runs.lineage(context, run))
+    no_deadline = all(ancestor.deadline_ms is None for ancestor in lineage)
     return Once(
         space=context.space,
         scope_id=run.id,
@@ -205,6 +268,7 @@ def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
         last_error=None,
         used_ms=context.wall_now_ms,
         forget_at_ms=context.wall_now_ms + key_retention_ms(context) if no_deadline else None,
+        root_id=lineage[-1].id if run.parent_id is not None and context.feature_level >= 3 else UNSET,
     )
 
 
@@ -212,6 +276,8 @@ def _finish(context: Context, once: Once, state: str, **changes: Any) -> Once:
     """Move a key to DONE or FAILED. This is the only transition to a final state."""
     assert once.state not in (DONE, FAILED), once
     runs.note_result(context, once.scope_id)
+    if context.feature_level >= 3:
+        changes["ended_at_ms"] = context.wall_now_ms
     return context.rows(ONCE).put(_extend_retention(context, msgspec.structs.replace(once, state=state, **changes)))
 
 
@@ -220,7 +286,11 @@ def _reopen(context: Context, once: Once, **changes: Any) -> Once:
 
 
 def _extend_retention(context: Context, once: Once) -> Once:
-    forget_at_ms = None if once.forget_at_ms is None else context.wall_now_ms + key_retention_ms(context)
+    forget_at_ms = once.forget_at_ms
+    if once.ttl_ms is not UNSET:
+        forget_at_ms = max(forget_at_ms or 0, context.wall_now_ms + _retention_ms(context, once.ttl_ms))
+    elif forget_at_ms is not None:
+        forget_at_ms = context.wall_now_ms + key_retention_ms(context)
     return msgspec.structs.replace(once, used_ms=context.wall_now_ms, forget_at_ms=forget_at_ms)
 
 
@@ -230,9 +300,13 @@ def _on_lease_expired(context: Context, once: Once) -> None:
 
 def _purge(context: Context, once: Once) -> None:
     keep_until_ms = once.used_ms + key_retention_ms(context)
-    if keep_until_ms > context.wall_now_ms:  # the space's retention period has been extended
+    if once.ttl_ms is UNSET and keep_until_ms > context.wall_now_ms:  # the space's retention period has been extended
         context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=keep_until_ms))
-        return
+    else:
+        _delete(context, once)
+
+
+def _delete(context: Context, once: Once) -> None:
     runs.raise_generation_floor(context, once.scope_id, once.lease.generation)
     context.rows(ONCE).delete((once.scope_id, once.key))
 
@@ -258,6 +332,11 @@ def effective_record(view: View, once: Once) -> Once:
     if lapses < _expiries_max(view):
         return msgspec.structs.replace(once, state=OPEN, lapses=lapses)
     return msgspec.structs.replace(once, state=FAILED, lapses=lapses, last_error=expiry_error_text(lapses))
+
+
+def has_expired(view: View, once: Once) -> bool:
+    """Return whether the TTL of the key's outcome has passed. A query does not wait for an entry to say so."""
+    return once.expires_at_ms is not None and once.expires_at_ms <= view.read_now_ms
 
 
 def expiry_error_text(lapses: int) -> str:
@@ -289,6 +368,13 @@ HELD_IN_SPACE: Ordered[Once] = Ordered(
     group=lambda o: o.space, order=lambda o: (o.lease.acquired_at_ms, o.scope_id, o.key), states=(HELD,)
 )
 HELD_BY: AgentLeases[Once] = AgentLeases(by=lambda o: (o.space, o.lease.holder, o.lease.session), states=(HELD,))
+# By top-level run and function name, with which the SDKs start their keys.
+USAGE: Breakdown[Once] = Breakdown(
+    group=lambda o: o.space,
+    part=lambda o: (o.root_id or o.scope_id, o.key[: o.key.find(":") + 1]),
+    weight=_weight,
+    states=(OPEN, DONE, FAILED),
+)
 
 ONCE = Table(
     "once",
@@ -298,7 +384,7 @@ ONCE = Table(
     weight=_weight,
     size=lambda o: len(o.result or b"") + len(o.last_error or ""),
     settled=lambda o: o.state in (DONE, FAILED),
-    indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY),
+    indexes=(IN_RUN, HELD_IN_RUN, HELD_IN_SPACE, HELD_BY, USAGE),
     due=(
         Due("once.lapse", "lease", at=lambda o: o.lease.deadline_ms, run=_on_lease_expired, states=(HELD,), lazy=True),
         Due("once.forget", "wall", at=lambda o: o.forget_at_ms, run=_purge, states=(OPEN, DONE, FAILED)),
@@ -306,6 +392,12 @@ ONCE = Table(
 )
 
 
+def _purge_if_older(context: Context, once: Once, ended_by_ms: int) -> None:
+    if once.state != HELD and (once.used_ms if once.state == OPEN else once.outcome_at_ms) <= ended_by_ms:
+        _delete(context, once)
+
+
+cleanup_hooks.register_results("once", ONCE, IN_RUN, _purge_if_older)
 cleanup_hooks.register_run(
     "once", remove=cleanup_hooks.delete_step(ONCE, IN_RUN), in_use=cleanup_hooks.has_any(ONCE, HELD_IN_RUN)
 )

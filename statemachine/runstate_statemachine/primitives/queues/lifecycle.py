@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -69,9 +69,10 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS, Run
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.store.tables import Due, Table, Topic
-from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, key_retention_ms
+from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, effective_retention_ms, key_retention_ms
 
 RETENTION_MS = 5 * 60_000  # wall time for which an ended message without a key is retained
+EXPIRED_RETENTION_MS = 15 * 60_000  # wall time for which a task can still be read by its ID after its TTL
 PURGE_GRANULARITY_MS = 10_000  # purge times are rounded up to this, so that many share a deadline index slot
 
 # Declared here and not with the groups, because the queue operations that can emit them are declared first.
@@ -144,7 +145,7 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
             grants=(),
             reservations=(),
             ended_at_ms=context.wall_now_ms,
-            forget_at_ms=_retained_until_ms(context, message, dead=True),
+            forget_at_ms=_retained_until_ms(context, message, DEAD),
             **changes,
         )
     )
@@ -211,7 +212,7 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
             reservations=(),
             slot=False,
             ended_at_ms=context.wall_now_ms,
-            forget_at_ms=_retained_until_ms(context, message),
+            forget_at_ms=_retained_until_ms(context, message, state),
             **changes,
         )
     )
@@ -232,24 +233,36 @@ def _end_delivery(context: Context, message: Message, *, succeeded: bool = False
         queue_activity.record_activity(context, message.mailbox_id, length_ms)
 
 
-def _retained_until_ms(context: Context, message: Message, dead: bool = False) -> int | None:
+def _retained_until_ms(context: Context, message: Message, state: str) -> int | None:
     """Return the wall time at which to purge a message that ends now, or None to purge it with its run.
 
     A keyed message is kept as long as its run, because the key deduplicates for that long. So is a dead letter, which
     an operator needs to inspect. If no run on the path has a deadline, the space's result retention applies instead.
+    A TTL overrides this, except that a failed task is kept for the operator too.
     """
-    if not message.key and not dead:
+    if not message.key and state != DEAD:
         return context.wall_now_ms + RETENTION_MS
+    if message.ttl_ms is not UNSET and state != FAILED:
+        return after_ttl_ms(context, context.wall_now_ms, message.ttl_ms)
     for run in map(context.rows(RUNS).get, message.path):
         if run is not None and run.deadline_ms is not None:
             return None
-    return -(-(context.wall_now_ms + key_retention_ms(context)) // PURGE_GRANULARITY_MS) * PURGE_GRANULARITY_MS
+    return _round_up(context.wall_now_ms + key_retention_ms(context))
+
+
+def after_ttl_ms(view: View, ended_at_ms: int, ttl_ms: int) -> int:
+    """Return the wall time at which to purge results that have a TTL."""
+    return _round_up(ended_at_ms + effective_retention_ms(view, ttl_ms + EXPIRED_RETENTION_MS))
+
+
+def _round_up(purge_at_ms: int) -> int:
+    return -(-purge_at_ms // PURGE_GRANULARITY_MS) * PURGE_GRANULARITY_MS
 
 
 def extend_retention(context: Context, message: Message) -> None:
     """Extend the retention of an ended message whose key was used again. Writes at most once an hour."""
-    if message.key and message.forget_at_ms is not None:
-        forget_at_ms = _retained_until_ms(context, message)
+    if message.key and message.forget_at_ms is not None and message.ttl_ms is UNSET:
+        forget_at_ms = _retained_until_ms(context, message, message.state)
         if forget_at_ms is None or forget_at_ms - message.forget_at_ms >= USES_NOTED_MS:
             context.rows(MESSAGES).put(msgspec.structs.replace(message, forget_at_ms=forget_at_ms))
             context.unmetered_changes += 1
@@ -270,7 +283,14 @@ def _on_wall_deadline(context: Context, message: Message) -> None:
     if message.state in UNSETTLED:
         catch_up(context, message)
     else:
-        context.rows(MESSAGES).delete(message.id)
+        _delete(context, message)
+
+
+def _delete(context: Context, message: Message) -> None:
+    """Delete an ended message from a run that continues, in which its key can be used again."""
+    if message.task and not message.key_released and context.feature_level >= 3:
+        runs.raise_generation_floor(context, message.scope_id, message.last_lease_generation)
+    context.rows(MESSAGES).delete(message.id)
 
 
 # ---------------------------------------------------------------------- lookups
@@ -353,6 +373,14 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return spent
 
 
+def _purge_if_older(context: Context, message: Message, ended_by_ms: int) -> None:
+    """Delete an old result. Failed tasks and dead letters stay, because their work has not been done."""
+    awaits_retry = message.state in (FAILED, DEAD) and message.retried_as is UNSET
+    if message.ended_at_ms is not None and message.ended_at_ms <= ended_by_ms and not awaits_retry:
+        _delete(context, message)
+
+
+cleanup_hooks.register_results("messages", MESSAGES, IN_RUN, _purge_if_older)
 cleanup_hooks.register_run(
     "messages", end=_cancel_pending, remove=_remove, in_use=cleanup_hooks.has_any(MESSAGES, HELD_IN_RUN)
 )
@@ -374,9 +402,9 @@ def build(
     deadline_ms: int | None = None,
     wanted: ResourceRequirements | None = None,
     limit_id: str = "",
-    label: str | UnsetType = UNSET,
+    **fields: Any,
 ) -> Message:
-    """Return the record of a new message or task, with a new ID. `add` stores it."""
+    """Return the record of a new message or task, with a new ID and further `fields`. `add` stores it."""
     number = context.number()
     ready_ms = context.lease_now_ms + delay_ms
     return Message(
@@ -397,7 +425,7 @@ def build(
         needs=wanted,
         limit_id=limit_id,
         due_ms=ready_ms,
-        label=label,
+        **fields,
     )
 
 

@@ -24,7 +24,7 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import NEVER_MS, RUNS
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
 from runstate_statemachine.store.dispatch_index import Placement
-from runstate_statemachine.store.tables import AgentLeases, Counts, Dispatch, Ordered, Sum, Unique
+from runstate_statemachine.store.tables import AgentLeases, Breakdown, Counts, Dispatch, Ordered, Sum, Unique
 
 READY = "READY"  # can be delivered
 DELAYED = "DELAYED"  # becomes ready at `due_ms`
@@ -84,10 +84,14 @@ class Message(Record, frozen=True):
         traceback: Traceback of the last failed attempt. Cleared with the payload.
         generation: For a task that a retry created, its number among the tasks with this key. The first has none.
         retry_of: For such a task, the message ID of the failed task.
-        lease_floor: For such a task, the last lease generation of the tasks that it replaces.
+        lease_floor: The last lease generation of the tasks that had this key before.
         retried_as: Message ID of the task that replaces this one.
-        key_released: Whether that task took over the key, because it is in the same run.
-        suspect: Whether the message may be what kills its workers (see `suspects`). Set only from feature level 3.
+        key_released: Whether another task took over the key: that one if it is in the same run, or any after the TTL.
+        suspect: Whether the message may be what kills its workers (see `suspects`). This and the following fields are
+            set only from feature level 3.
+        ttl_ms: For how long the task keeps its key after it has ended.
+        submission_id: Identifies the request that created a task with a TTL, so that a retry does not run it again.
+        use_run: Whether the handler works in the task's run instead of the worker's.
     """
 
     id: str
@@ -128,6 +132,9 @@ class Message(Record, frozen=True):
     retried_as: str | UnsetType = UNSET
     key_released: bool | UnsetType = UNSET
     suspect: bool | UnsetType = UNSET
+    ttl_ms: int | UnsetType = UNSET
+    submission_id: str | UnsetType = UNSET
+    use_run: bool | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -274,6 +281,15 @@ def bucket_key(message: Message) -> str | tuple[ResourceRequirements | None, str
     return message.needs, "" if message.slot else message.limit_id
 
 
+def weight(message: Message) -> int:
+    """Return the approximate size in bytes that counts against the space's storage limit."""
+    size = 1_024 + len(message.key) + len(message.payload) + len(message.error or "")
+    size += (
+        len(message.outcome or b"") + 24 * len(message.path) + len(message.label or "") + len(message.traceback or "")
+    )
+    return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
+
+
 ready_order = _order
 DISPATCH: Dispatch[Message] = Dispatch(
     lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, states=UNSETTLED
@@ -347,6 +363,17 @@ RETRY_CANDIDATES: Ordered[Message] = Ordered(
     order=lambda m: (m.path[-1], NEVER_MS if m.deadline_ms is None else m.deadline_ms, m.number),
     states=(FAILED,),
 )
+# Storage by top-level run and queue. An unsettled message is counted as it was sent, which saves updates.
+UNSETTLED_USAGE: Breakdown[Message] = Breakdown(
+    group=lambda m: m.space,
+    part=lambda m: (m.path[0], m.mailbox_id),
+    weight=lambda m: 1_024 + len(m.payload) + RESULT_BYTES * m.task,
+    states=UNSETTLED,
+    fixed=True,
+)
+ENDED_USAGE: Breakdown[Message] = Breakdown(
+    UNSETTLED_USAGE.group, UNSETTLED_USAGE.part, weight, states=TASK_FINAL_STATES | MESSAGE_FINAL_STATES | {DEAD}
+)
 
 INDEXES = (
     DISPATCH,
@@ -373,16 +400,9 @@ INDEXES = (
     FAILED_IN_TREE,
     FAILURE_COUNTS,
     RETRY_CANDIDATES,
+    UNSETTLED_USAGE,
+    ENDED_USAGE,
 )
-
-
-def weight(message: Message) -> int:
-    """Return the approximate size in bytes that counts against the space's storage limit."""
-    size = 1_024 + len(message.key) + len(message.payload) + len(message.error or "")
-    size += (
-        len(message.outcome or b"") + 24 * len(message.path) + len(message.label or "") + len(message.traceback or "")
-    )
-    return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
 def size(message: Message) -> int:

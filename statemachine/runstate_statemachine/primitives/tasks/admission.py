@@ -1,8 +1,8 @@
 """Task admission: deliver the first task whose resource requirements can be met.
 
 One operation acquires the lease, pool and quota units, budget reservations and the work limit slot, or none of them.
-Grants and reservations belong to the run that the worker named. Long polls wait on their node, outside the replicated
-state.
+Grants and reservations belong to the run in which the handler works: the one that the worker named, unless the task was
+submitted with `useRun`. Long polls wait on their node, outside the replicated state.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from runstate_statemachine.primitives.queues.receive_handlers import RollBackDel
 from runstate_statemachine.primitives.queues.records import Message, task_id_of
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.state import Queue
-from runstate_statemachine.primitives.tasks import bulk
+from runstate_statemachine.primitives.tasks import bulk, retries
+from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
@@ -67,13 +68,22 @@ class AdmitTasks(AdmitTask, frozen=True, kw_only=True):
     max_tasks: Annotated[int, Meta(ge=1, le=TASKS_MAX)]
 
 
+class HandlerRun(Response, frozen=True):
+    """The run in which a task's handler works: the task's own run or, for a member of a group, the group's parent."""
+
+    id: str
+    name: str | None
+    key: str | None
+    tags: dict[str, str]
+
+
 class TaskAdmitted(Response, frozen=True):
     """An admitted task and its lease.
 
     `scopeId` and `deadline` are those of the task. `grants`, `consumptions` and `reservations` are the IDs of the pool
     grants, quota consumptions and budget reservations acquired with it. `label` names the task for people, and
     `retryOf` is the failed task that it replaces. In a bulk admission, a task with `reservations` also has the
-    `requirements` that were applied.
+    `requirements` that were applied. `run` is present if the task was submitted with `useRun`.
     """
 
     task_id: str
@@ -91,6 +101,7 @@ class TaskAdmitted(Response, frozen=True):
     label: str | UnsetType = UNSET
     retry_of: str | UnsetType = UNSET
     requirements: RequirementsView | UnsetType = UNSET
+    run: HandlerRun | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -188,7 +199,9 @@ def _admit(
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
     wanted, _ = dispatch.bucket_requirements(queue, (task.needs, task.limit_id))
     run_id, holder, session = request.scope_id, request.holder, request.holder_session
-    taken = queue_resources.take(context, wanted, scope_id=run_id, holder=holder, session=session, seconds=seconds)
+    run = _handler_run(context, task) if task.use_run else UNSET
+    owner = run_id if run is UNSET else run.id
+    taken = queue_resources.take(context, wanted, scope_id=owner, holder=holder, session=session, seconds=seconds)
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
@@ -213,4 +226,10 @@ def _admit(
         requirements=requirements.requirements_view(context, wanted)
         if with_requirements and taken.reservations
         else UNSET,
+        run=run,
     )
+
+
+def _handler_run(view: View, task: Message) -> HandlerRun:
+    run = retries.destination(view, task.scope_id) or view.rows(runs.RUNS)[task.scope_id]
+    return HandlerRun(run.id, run.name, run.key or None, runs.tags_of(view, run))

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import UNSET, Meta
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
@@ -58,18 +58,26 @@ from runstate_statemachine.schema.types import (
     Request,
     Response,
     Text,
+    TtlMs,
     WaitMs,
 )
 from runstate_statemachine.store.pagination import page
 from runstate_statemachine.store.tables import Topic
 
+MERGED_RUNS_MAX = 1_000
 RESERVED_REASONS = (runs.ENDED_REASON, GROUP_FINALIZED)  # set only by the cluster; clients act on them
 
 
 class NewRunTask(NewTask, frozen=True, kw_only=True):
-    """A task to submit, with the fields of `POST /tasks`. `subscriberId` also subscribes to the task."""
+    """A task to submit, with the fields of `POST /tasks`. `subscriberId` also subscribes to the task.
+
+    `ttlMs` is how long the key refers to the task after it has ended. It also applies to an existing task with a longer
+    TTL or none. With it, send a random `submissionId`, so that a retry of the request cannot run the task again.
+    """
 
     subscriber_id: Key | None = None
+    ttl_ms: TtlMs | None = None
+    submission_id: Id | None = None
 
 
 class SubmitTask(NewRunTask, frozen=True):
@@ -95,6 +103,8 @@ class ListTasks(Request, frozen=True):
     state: State | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
     cursor: Cursor | None = None
+    order: Literal["oldest", "newest"] = "oldest"
+    include_descendants: bool = False
 
 
 class CancelTask(Request, frozen=True):
@@ -145,19 +155,20 @@ SUBMIT_EVENTS = ("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS)
     idempotent=True,
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
-    later_fields=task_submission.LATER_SUBMIT_FIELDS,
+    later_fields={**task_submission.LATER_SUBMIT_FIELDS, "ttl_ms": 3, "submission_id": 3},
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     """Submit a task, or return the existing task with the same key.
 
-    A `taskKey` identifies one task in its run, whatever that task's state, until a retry replaces it. `requirements`
-    default to those of the queue. `workLimit` names a work limit of the run or an ancestor. `subscriberId` also
-    subscribes to the task. `label` names the task for people, and defaults to a short preview of the input.
+    A `taskKey` identifies one task in its run, whatever that task's state, until a retry replaces it or its TTL passes.
+    A child run that has a key still returns its tasks after it has ended. `requirements` default to those of the queue.
+    `workLimit` names a work limit of the run or an ancestor. `subscriberId` also subscribes to the task. `label` names
+    the task for people, and defaults to a short preview of the input.
 
     Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
     required resource or the work limit does not exist.
     """
-    run = runs.require_active(context, request.scope_id)
+    run = _find_run(context, request.scope_id)
     submitted = _submit(run, queues.find(context, request.mailbox_id), context, request)
     if submitted.created:
         context.mark_created()
@@ -172,6 +183,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
+    later_fields={"tasks.ttlMs": 3, "tasks.submissionId": 3, "tasks.useRun": 3},
 )
 def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
     """Submit up to 256 tasks to one run and queue, each as `POST /tasks` does.
@@ -179,16 +191,24 @@ def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
     The response can cover only the first tasks. Send the others again: they were not submitted. The operation stops
     before a task that is rejected, and fails with that task's error if it is the first.
     """
-    run = runs.require_active(context, request.scope_id)
+    run = _find_run(context, request.scope_id)
     submit_one = partial(_submit, run, queues.find(context, request.mailbox_id))
     return TasksSubmitted(list(bulk.run_until_rejected(context, submit_one, request.tasks)))
 
 
+def _find_run(view: View, scope_id: str) -> Run:
+    """Return an active run, or one with a key, from which a repeated request can get its results."""
+    run = runs.find(view, scope_id)
+    return runs.require_active(view, scope_id) if run.key is UNSET else run
+
+
 def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSubmitted:
-    task = task_submission.find_existing(context, run, queue, new.task_key)
+    task = task_submission.find_existing(context, run, queue, new.task_key, new.ttl_ms, new.submission_id)
     created = task is None
+    if run.key is not UNSET and (created or new.subscriber_id is not None):
+        runs.require_active(context, run.id)
     if task is None:
-        task = task_submission.submit(context, run, queue, new)
+        task = task_submission.submit(context, run, queue, new, new.ttl_ms, new.submission_id)
     if new.subscriber_id is not None:
         subscriptions.subscribe(context, task, new.subscriber_id, run, submitted=created)
     state: State = "PENDING" if created and task.deadline_ms is None else state_of(context, task)
@@ -289,17 +309,19 @@ def get(view: View, request: GetTask) -> TaskView:
 
 @query("tasks.list", "GET /tasks", errors=(NOT_FOUND,))
 def list_tasks(view: View, request: ListTasks) -> Tasks:
-    """List tasks, oldest first.
+    """List tasks, oldest first unless `order` is `newest`.
 
-    Filter by run (`scopeId`, without its descendants), by queue (`mailboxId`) and by `state`. A page has fewer than
-    `limit` tasks if their inputs or results are large.
+    Filter by run (`scopeId`, and its descendants with `includeDescendants`), by queue (`mailboxId`) and by `state`. A
+    page has fewer than `limit` tasks if their inputs or results are large, or if few tasks match.
     """
     mailbox_id = request.mailbox_id
     if mailbox_id is not None:
         queues.find(view, mailbox_id)
     index, group = TASKS_IN_SPACE, view.space
-    if request.scope_id is not None:
-        index, group = TASKS_IN_RUN, runs.find(view, request.scope_id).id
+    root = None if request.scope_id is None else runs.find(view, request.scope_id).id
+    below = _descendants(view, root) if root is not None and request.include_descendants else []
+    if root is not None and below is not None:
+        index, group = TASKS_IN_RUN, root
     elif mailbox_id is not None:
         index, group = TASKS_IN_QUEUE, mailbox_id
     rows, state = view.rows(MESSAGES), request.state
@@ -312,10 +334,25 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         return _final_state(view, key) == state if rows.is_settled(key) else state != SUCCEEDED
 
     def matches(task: Message) -> bool:
-        return runs.is_visible(view, task) and (state is None or state_of(view, task) == state)
+        in_run = root is None or root in task.path
+        return in_run and runs.is_visible(view, task) and (state is None or state_of(view, task) == state)
 
-    found, cursor = page(rows, index, group, request.limit, request.cursor, matches, may_match=may_match)
+    limit, after, newest = request.limit, request.cursor, request.order == "newest"
+    found, cursor = page(
+        rows, index, group, limit, after, matches, may_match=may_match, reverse=newest, more_groups=below or ()
+    )
     return Tasks([task_view(view, task) for task in found], cursor)
+
+
+def _descendants(view: View, scope_id: str) -> list[str] | None:
+    """Return the IDs of a run's descendants, or None if there are so many that a scan of all tasks is cheaper."""
+    found, path = list[str](), [scope_id]
+    while len(found) <= MERGED_RUNS_MAX:
+        runs.walk_on(view.rows(runs.RUNS), path, descend=True)
+        if not path:
+            return found
+        found.append(path[-1])
+    return None
 
 
 def _final_state(view: View, message_id: str) -> str:

@@ -6,10 +6,11 @@ of the failed task, so a fencing check outside the cluster also rejects its work
 
 The new task goes into the failed task's run and takes over the key. A group's run ends when the group is finalized,
 which the failure itself may cause, so its tasks are retried in the nearest ancestor that is not a group's run. The
-group keeps its member and its outcome. That ancestor may already use the key:
+group keeps its member and its outcome. That ancestor may already use the key, as may the task's run after a TTL:
 
 - A task that is unsettled or has succeeded becomes the successor, and nothing is created.
 - A task that ended in any other way is replaced as well.
+- A task whose TTL has passed gives up the key.
 
 Subscriptions stay with the generation that was subscribed to.
 """
@@ -35,6 +36,7 @@ from runstate_statemachine.primitives.queues.records import (
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.primitives.tasks import submission
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as runs
@@ -61,15 +63,18 @@ def retry(context: Context, task: Message) -> tuple[Message, bool]:
     if (cause := obstacle(context, task)) is not None:
         raise ApiError(CONFLICT, f"failed to retry task {task.task_id}: {cause}", state=state_of(context, task))
     assert run is not None, task
+    if holder is not None and submission.has_expired(context, holder):
+        return _create(context, run, task, [task], submission.release_key(context, run, task.key)), True
     if holder is not None and (holder.state in UNSETTLED or holder.state == SUCCEEDED):
         lifecycle.extend_retention(context, holder)
         _link(context, task, holder.id, run, holder.generation or 1)
         return holder, False
-    return _create(context, run, task, [task] if holder is None else [holder, task]), True
+    floor = run.generation_floor if context.feature_level >= 3 else 0
+    return _create(context, run, task, [task] if holder is None else [holder, task], floor), True
 
 
-def _create(context: Context, run: Run, task: Message, replaced: list[Message]) -> Message:
-    """Add the next generation of a task to an active run, in place of the `replaced` tasks."""
+def _create(context: Context, run: Run, task: Message, replaced: list[Message], floor: int) -> Message:
+    """Add a task's next generation to an active run, in place of the `replaced` tasks. Its leases exceed `floor`."""
     queue = context.rows(QUEUES)[task.mailbox_id]
     backlog.require_capacity(context, queue, task.priority)
     runs.require_active(context, run.id)  # a task that ended in this operation may have finalized a group above it
@@ -87,10 +92,12 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message]) 
             wanted=requirements_of(context, task),
             limit_id=work_limit_in(context, task, run),
             label=task.label,
+            ttl_ms=task.ttl_ms,
+            use_run=task.use_run,
         ),
         generation=generation,
         retry_of=task.id,
-        lease_floor=max(old.last_lease_generation for old in replaced),
+        lease_floor=max(floor, *[old.last_lease_generation for old in replaced]),
     )
     for old in replaced:  # first, because one of them holds the key
         _link(context, old, successor.id, run, generation)
@@ -172,10 +179,11 @@ def obstacle(view: View, task: Message) -> str | None:
 def key_is_taken(view: View, task: Message) -> bool:
     """Return whether the run in which the task would be retried uses its key in another queue."""
     rows, run = view.rows(MESSAGES), destination(view, task.scope_id)
-    holder_id = None if run is None or run.id == task.scope_id else rows.find_key(BY_KEY, (run.id, task.key))
+    holder_id = None if run is None else rows.find_key(BY_KEY, (run.id, task.key))
     return holder_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, task.mailbox_id, holder_id)
 
 
 def _key_holder(view: View, run: Run, task: Message) -> Message | None:
     """Return the other task that has this task's key in the run, if there is one."""
-    return None if run.id == task.scope_id else view.rows(MESSAGES).find(BY_KEY, (run.id, task.key))
+    holder = view.rows(MESSAGES).find(BY_KEY, (run.id, task.key))
+    return None if holder is None or holder.id == task.id else holder

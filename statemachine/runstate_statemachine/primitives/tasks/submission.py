@@ -1,17 +1,19 @@
 """Idempotent task submission, shared by the task and group handlers.
 
 A key identifies one task in its run. Submitting an existing key returns that task in any state, and skips the checks
-that apply only to new tasks.
+that apply only to new tasks. A task with a TTL gives up its key to the first submission after that time. The new task
+has its own ID, and its lease generations continue from those of the key.
 """
 
 from __future__ import annotations
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
-from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
-from runstate_statemachine.primitives.queues.records import BY_KEY, Message
+from runstate_statemachine.primitives.queues.records import BY_KEY, FAILED, Message
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import labels
@@ -32,7 +34,7 @@ from runstate_statemachine.schema.types import (
     time_ms,
 )
 
-LATER_SUBMIT_FIELDS = {**LATER_FIELDS, "label": 2, "delay_ms": 2}
+LATER_SUBMIT_FIELDS = {**LATER_FIELDS, "label": 2, "delay_ms": 2, "use_run": 3}
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
     "task.cancelled",
@@ -47,7 +49,10 @@ ENDED_EVENTS = (  # events that a request can emit when it ends a task
 
 
 class NewTask(Request, frozen=True, kw_only=True):
-    """A task to submit. `input` defaults to null, and `requirements` to those of the queue."""
+    """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
+
+    With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
+    """
 
     task_key: Key
     input: Payload | UnsetType = UNSET
@@ -58,12 +63,22 @@ class NewTask(Request, frozen=True, kw_only=True):
     delay_seconds: DelaySeconds = 0
     delay_ms: DelayMs | None = None
     label: Label | None = None
+    use_run: bool = False
 
 
-def find_existing(context: Context, run: Run, queue: Queue, key: str) -> Message | None:
-    """Return the run's task with this key, and extend its retention. Raises CONFLICT if it is in another queue."""
+def find_existing(
+    context: Context, run: Run, queue: Queue, key: str, ttl_ms: int | None = None, submission_id: str | None = None
+) -> Message | None:
+    """Return the run's task with this key, and extend its retention. Raises CONFLICT if it is in another queue.
+
+    Returns None if the task's TTL has passed, or the caller's shorter one, unless `submission_id` created the task.
+    """
     found = context.rows(MESSAGES).find(BY_KEY, (run.id, key))
     if found is None:
+        return None
+    if found.mailbox_id == queue.id and ttl_ms is not None:
+        found = _shorten_ttl(context, found, ttl_ms)
+    if has_expired(context, found) and found.submission_id != submission_id:
         return None
     if found.mailbox_id != queue.id:
         text = f"taskKey {key!r} is already used in this run by a task in another queue; use a different key"
@@ -72,8 +87,38 @@ def find_existing(context: Context, run: Run, queue: Queue, key: str) -> Message
     return found
 
 
-def submit(context: Context, run: Run, queue: Queue, new: NewTask) -> Message:
-    """Create a task in an active run that does not have its key yet.
+def has_expired(view: View, task: Message) -> bool:
+    """Return whether the task has ended, and its TTL has passed since."""
+    ttl_ms = task.ttl_ms
+    return ttl_ms is not UNSET and task.ended_at_ms is not None and task.ended_at_ms + ttl_ms <= view.wall_now_ms
+
+
+def release_key(context: Context, run: Run, key: str) -> int:
+    """Take the key from the expired task that may have it. Return the key's highest lease generation so far."""
+    old = context.rows(MESSAGES).find(BY_KEY, (run.id, key))
+    if old is None:
+        return run.generation_floor
+    assert has_expired(context, old), old
+    context.rows(MESSAGES).put(replace(old, key_released=True))
+    return max(run.generation_floor, old.last_lease_generation)
+
+
+def _shorten_ttl(context: Context, task: Message, ttl_ms: int) -> Message:
+    """Apply a caller's TTL to an existing task, so that adding `ttl=` to a program also expires its old results."""
+    if task.ttl_ms is not UNSET and task.ttl_ms <= ttl_ms:
+        return task
+    task = replace(task, ttl_ms=ttl_ms)
+    if task.ended_at_ms is not None and task.state != FAILED:
+        ended_at_ms = max(task.ended_at_ms, context.wall_now_ms - ttl_ms)  # an earlier caller may still read it
+        task = replace(task, forget_at_ms=lifecycle.after_ttl_ms(context, ended_at_ms, ttl_ms))
+    context.unmetered_changes += 1
+    return context.rows(MESSAGES).put(task)
+
+
+def submit(
+    context: Context, run: Run, queue: Queue, new: NewTask, ttl_ms: int | None = None, submission_id: str | None = None
+) -> Message:
+    """Create a task in an active run, after `find_existing` has returned None.
 
     Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
     """
@@ -94,6 +139,10 @@ def submit(context: Context, run: Run, queue: Queue, new: NewTask) -> Message:
         wanted=required,
         limit_id=limit_id,
         label=labels.choose(new.label, payload) if context.feature_level >= 2 else UNSET,
+        lease_floor=(context.feature_level >= 3 and release_key(context, run, new.task_key)) or UNSET,
+        ttl_ms=UNSET if ttl_ms is None else ttl_ms,
+        submission_id=submission_id or UNSET,
+        use_run=new.use_run or UNSET,
     )
     lifecycle.add(context, task)
     dispatch.check_bucket_limit(context, queue, task.path[0])

@@ -49,6 +49,9 @@ class TaskView(Response, frozen=True):
     `retriedAs` is the task that replaces this one.
     `traceback` is that of the last failed attempt, and `input` is that of a FAILED task. Only `GET /tasks/{taskId}`
     returns these two.
+
+    From feature level 3:
+    `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs` and `useRun` are as submitted.
     """
 
     id: str
@@ -77,6 +80,10 @@ class TaskView(Response, frozen=True):
     retried_as: str | UnsetType = UNSET
     traceback: str | UnsetType = UNSET
     input: Raw | UnsetType = UNSET
+    started_at: str | UnsetType = UNSET
+    last_holder: str | UnsetType = UNSET
+    ttl_ms: int | UnsetType = UNSET
+    use_run: bool | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -105,6 +112,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
     current = view.feature_level >= 2
     status = effective_status(view, task)
     running = task.lease if status.state == LEASED else None
+    last = task.lease if task.attempt and view.feature_level >= 3 else None
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
     ended = status.state in TASK_FINAL_STATES
     succeeded = NULL if task.outcome is None else Raw(task.outcome)
@@ -135,4 +143,8 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         retried_as=UNSET if task.retried_as is UNSET else task_id_of(task.retried_as),
         traceback=task.traceback if detailed else UNSET,
         input=Raw(task.payload) if detailed and task.state == FAILED and task.payload else UNSET,
+        started_at=UNSET if last is None else time_text(last.since_ms),
+        last_holder=UNSET if last is None else last.holder,
+        ttl_ms=task.ttl_ms,
+        use_run=task.use_run,
     )

@@ -1,0 +1,226 @@
+"""Forecast when a space will be full, and name what fills it: the query, and the STORAGE alert.
+
+The forecast extends the growth of the last day in a straight line. It does not foresee the expiry of results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from heapq import nlargest
+from typing import Literal, TypeAlias
+
+from msgspec import UNSET
+
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import query
+from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, format_duration
+from runstate_statemachine.primitives.once import state as once
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import ENDED_USAGE, UNSETTLED_USAGE
+from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.types import Request, Response, time_text
+from runstate_statemachine.store.tables import Usage
+from runstate_statemachine.tenancy import spaces, usage_history
+from runstate_statemachine.tenancy.spaces import DAY_MS, SPACES
+
+CONSUMERS_MAX = 5
+MEASURED_MIN_MS = 60_000  # a forecast needs this much history, and an alert needs `usage_history.INTERVAL_MS`
+FORECAST_MAX_MS = 365 * DAY_MS
+ALERT_MS = 7 * DAY_MS  # before the space is full
+
+Unit: TypeAlias = Literal["records", "bytes"]
+ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS"]
+
+_DESCRIPTIONS = {
+    "QUEUE": "the finished jobs of queue {name!r} in run {run!r}",
+    "BACKLOG": "the unfinished jobs of queue {name!r} in run {run!r}",
+    "FUNCTION": "the results of function {name!r} in run {run!r}",
+    "RUNS": "the active child runs of run {run!r}",
+}
+_EXPIRE = "set `ttl=` on it, or run `runstate purge {id} --results-older-than 2d`"
+_REMEDIES = {
+    "QUEUE": _EXPIRE,
+    "BACKLOG": "add workers, or set a backlog limit",
+    "FUNCTION": _EXPIRE,
+    "RUNS": "finish each child run, or give it a deadline",
+}
+
+
+class GetStorage(Request, frozen=True):
+    pass
+
+
+class Consumer(Response, frozen=True):
+    """What uses a part of the storage.
+
+    QUEUE: the ended tasks and messages of the queue `name`, in the top-level run `scopeId` and its descendants.
+    BACKLOG: the same for those that have not ended.
+    FUNCTION: the `once` keys there that start with `name` and a colon. `name` is empty for keys without a colon.
+    RUNS: the active children of the run `scopeId`, without their contents.
+
+    `run` is the run's name, or else its ID. `description` and `remedy` are for people.
+    """
+
+    kind: ConsumerKind
+    scope_id: str
+    run: str
+    run_active: bool
+    name: str
+    records: int
+    bytes: int
+    description: str
+    remedy: str
+
+
+class Storage(Response, frozen=True):
+    """A space's storage, its growth and its largest consumers.
+
+    `recordsPerDay` and `bytesPerDay` are the growth since `measuredSince`, which is at most 25 hours ago. They are null
+    without a minute of history, and below feature level 3. `fullAt` is when the limit `limitedBy` is reached at that
+    rate. It is null if that takes over a year, or while the automatic purge holds the space at 90%. `forecast` says
+    this for people. `consumers` are the largest by `limitedBy`.
+    """
+
+    now: str
+    records: int
+    max_records: int
+    bytes: int
+    max_bytes: int
+    measured_since: str | None
+    records_per_day: int | None
+    bytes_per_day: int | None
+    limited_by: Unit
+    full_at: str | None
+    forecast: str
+    consumers: list[Consumer]
+
+
+@dataclass(frozen=True, slots=True)
+class _Trend:
+    """The usage of one limit. `per_day` is None if it is unknown."""
+
+    unit: Unit
+    used: int
+    most: int
+    per_day: int | None
+
+    @property
+    def permille(self) -> int:
+        return 1000 * self.used // self.most
+
+    @property
+    def full_in_ms(self) -> int:
+        """The time until the limit is reached, at most FORECAST_MAX_MS."""
+        if self.used >= self.most:
+            return 0
+        if self.per_day is None or self.per_day <= 0:
+            return FORECAST_MAX_MS
+        return min((self.most - self.used) * DAY_MS // self.per_day, FORECAST_MAX_MS)
+
+
+class _Forecast:
+    """The forecast of the request's space. `full_in_ms` is None if the space is not expected to fill."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        settings, (records, size) = view.rows(SPACES)[view.space].settings, spaces.usage_of(view, view.space)
+        since_ms, records_then, size_then = next(iter(usage_history.recent(view)), (view.read_now_ms, 0, 0))
+        self.measured_ms = view.read_now_ms - since_ms
+        self.records = _Trend("records", records, settings.max_records, self._per_day(records - records_then))
+        self.bytes = _Trend("bytes", size, settings.max_bytes, self._per_day(size - size_then))
+        self.limit = min(self.records, self.bytes, key=lambda trend: (trend.full_in_ms, -trend.permille))
+        self._purges = settings.purges_automatically and view.rows(RUNS).count(runs.PURGEABLE, view.space) > 0
+        self._held = self._purges and abs(self.limit.permille - 10 * spaces.PURGE_PERCENT) <= 10
+        self.full_in_ms = None if self._held or self.limit.full_in_ms == FORECAST_MAX_MS else self.limit.full_in_ms
+
+    def _per_day(self, growth: int) -> int | None:
+        return None if self.measured_ms < MEASURED_MIN_MS else growth * DAY_MS // self.measured_ms
+
+    def text(self) -> str:
+        if self.full_in_ms == 0:
+            return f"the space is full, with {self.limit.used:,} {self.limit.unit}"
+        if self._held:
+            return f"the space stays at {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
+        if self.limit.per_day is None:
+            return "there is no recent growth to make a forecast from"
+        rate = f"at the rate of the last {format_duration(self.measured_ms)}"
+        if self.full_in_ms is None:
+            return f"{rate}, the space will not be full within a year"
+        unless = f", unless purging ended runs at {spaces.PURGE_PERCENT}% makes room" if self._purges else ""
+        return f"{rate}, the space will be full in {format_duration(self.full_in_ms)}{unless}"
+
+    def consumers(self) -> list[Consumer]:
+        """Return the largest consumers of the limit that is reached first."""
+        view, unit, found = self._view, self.limit.unit, []
+        for kind, scope_id, name, usage in nlargest(
+            CONSUMERS_MAX, _parts(view), lambda p: (getattr(p[3], unit), p[:3])
+        ):
+            run = view.rows(RUNS).get(scope_id)
+            if run is None or runs.is_purged(view, run):
+                continue
+            queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
+            label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
+            words = {"name": label, "run": run.name or run.id, "id": run.id}
+            remedy = (_REMEDIES[kind] if active else "run `runstate purge {id}`").format(**words)
+            texts = _DESCRIPTIONS[kind].format(**words), remedy
+            found.append(Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, *texts))
+        return found
+
+
+def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
+    """Yield every consumer's kind, run ID, queue ID or key prefix, and usage."""
+    for (root_id, queue_id), usage in view.rows(MESSAGES).breakdown(ENDED_USAGE, view.space).items():
+        yield "QUEUE", root_id, queue_id, usage
+    for (root_id, queue_id), usage in view.rows(MESSAGES).breakdown(UNSETTLED_USAGE, view.space).items():
+        yield "BACKLOG", root_id, queue_id, usage
+    for (root_id, prefix), usage in view.rows(once.ONCE).breakdown(once.USAGE, view.space).items():
+        yield "FUNCTION", root_id, prefix, usage
+    for parent_id, usage in view.rows(RUNS).breakdown(runs.ACTIVE_USAGE, view.space).items():
+        if parent_id is not None:
+            yield "RUNS", parent_id, "", usage
+
+
+@query("ops.storage", "GET /ops/storage")
+def get(view: View, request: GetStorage) -> Storage:
+    """Get the space's storage, a forecast of when it will be full, and the queues and functions that use the most."""
+    forecast, now_ms = _Forecast(view), view.read_now_ms
+    records, size = forecast.records, forecast.bytes
+    return Storage(
+        now=time_text(now_ms),
+        records=records.used,
+        max_records=records.most,
+        bytes=size.used,
+        max_bytes=size.most,
+        measured_since=None if records.per_day is None else time_text(now_ms - forecast.measured_ms),
+        records_per_day=records.per_day,
+        bytes_per_day=size.per_day,
+        limited_by=forecast.limit.unit,
+        full_at=None if forecast.full_in_ms is None else time_text(now_ms + forecast.full_in_ms),
+        forecast=forecast.text(),
+        consumers=forecast.consumers(),
+    )
+
+
+def scan(view: View) -> Iterator[Finding]:
+    """Yield an alert if the space is full, or an active run is about to fill it."""
+    forecast = _Forecast(view)
+    left_ms = forecast.full_in_ms
+    if left_ms is None or left_ms > ALERT_MS or (left_ms and forecast.measured_ms < usage_history.INTERVAL_MS):
+        return
+    largest = next(iter(forecast.consumers()), None)
+    if left_ms and largest is not None and not largest.run_active:
+        return
+    cause = "" if largest is None else f"; the largest part is {largest.description}: {largest.remedy}"
+    alert = Trouble(
+        kind="STORAGE",
+        severity="warn" if left_ms else "bad",
+        id=view.space,
+        name=view.rows(SPACES)[view.space].name,
+        message=forecast.text() + cause,
+        scope_id=UNSET if largest is None else largest.scope_id,
+        until=time_text(view.read_now_ms + left_ms) if left_ms else UNSET,
+    )
+    yield Finding("STORAGE", None, view.space, lambda: alert)
