@@ -125,7 +125,10 @@ def limits() -> str:
             ),
             "Retention of responses for idempotent retries": f"{idempotency.RETENTION_MS // minute} minutes",
             "Retention of finished plain messages (without a key)": f"{lifecycle.RETENTION_MS // minute} minutes",
-            "Retention of settled and voided reservations": f"{reservations.ENDED_RETENTION_MS // day} days",
+            "Retention of settled and voided reservations": (
+                f"{reservations.ENDED_RETENTION_MS // day} days; "
+                f"{reservations.RETRY_RETENTION_MS // minute} minutes for those of decorators and meters"
+            ),
             "Retention of unacknowledged timer firings": f"{timers.ACK_TIMEOUT_MS // day} days",
             "Retention of the audit log": f"{audit.RETENTION_MS // day} days",
         },

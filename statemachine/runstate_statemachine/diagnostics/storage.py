@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias
 from msgspec import UNSET
 
 from runstate_statemachine.core.context import View
-from runstate_statemachine.core.declarations import query
+from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, format_duration
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -29,6 +29,7 @@ from runstate_statemachine.tenancy.spaces import DAY_MS, SPACES
 CONSUMERS_MAX = 5
 MEASURED_MIN_MS = 60_000  # a forecast needs this much history, and an alert needs `usage_history.INTERVAL_MS`
 FORECAST_MAX_MS = 365 * DAY_MS
+HELD_PERMILLE = range(850, 911)  # where the automatic purge holds the usage; it deletes whole runs
 ALERT_MS = 7 * DAY_MS  # before the space is full
 
 Unit: TypeAlias = Literal["records", "bytes"]
@@ -80,7 +81,7 @@ class Storage(Response, frozen=True):
 
     `recordsPerDay` and `bytesPerDay` are the growth since `measuredSince`, which is at most 25 hours ago. They are null
     without a minute of history, and below feature level 3. `fullAt` is when the limit `limitedBy` is reached at that
-    rate. It is null if that takes over a year, or while the automatic purge holds the space at 90%. `forecast` says
+    rate. It is null if that takes over a year, or while the automatic purge holds the space near 90%. `forecast` says
     this for people. `consumers` are the largest by `limitedBy`.
     """
 
@@ -133,7 +134,7 @@ class _Forecast:
         self.bytes = _Trend("bytes", size, settings.max_bytes, self._per_day(size - size_then))
         self.limit = min(self.records, self.bytes, key=lambda trend: (trend.full_in_ms, -trend.permille))
         self._purges = settings.purges_automatically and view.rows(RUNS).count(runs.PURGEABLE, view.space) > 0
-        self._held = self._purges and abs(self.limit.permille - 10 * spaces.PURGE_PERCENT) <= 10
+        self._held = self._purges and self.limit.permille in HELD_PERMILLE
         self.full_in_ms = None if self._held or self.limit.full_in_ms == FORECAST_MAX_MS else self.limit.full_in_ms
 
     def _per_day(self, growth: int) -> int | None:
@@ -143,7 +144,7 @@ class _Forecast:
         if self.full_in_ms == 0:
             return f"the space is full, with {self.limit.used:,} {self.limit.unit}"
         if self._held:
-            return f"the space stays at {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
+            return f"the space stays near {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
         if self.limit.per_day is None:
             return "there is no recent growth to make a forecast from"
         rate = f"at the rate of the last {format_duration(self.measured_ms)}"
@@ -183,7 +184,7 @@ def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
             yield "RUNS", parent_id, "", usage
 
 
-@query("ops.storage", "GET /ops/storage")
+@query("ops.storage", "GET /ops/storage", permissions=READ)
 def get(view: View, request: GetStorage) -> Storage:
     """Get the space's storage, a forecast of when it will be full, and the queues and functions that use the most."""
     forecast, now_ms = _Forecast(view), view.read_now_ms

@@ -139,17 +139,11 @@ def full_error(view: View) -> ApiError | None:
 
 
 def _full(view: View, space: Space, limit: int, unit: str) -> ApiError:
-    if view.feature_level >= 3:
-        remedy = (
-            "`runstate usage` shows what fills it; delete old results with `runstate purge RUN --results-older-than 2d`"
-        )
-    else:
-        remedy = "upgrade all nodes and run `runstate cluster feature-level 3`, to be able to delete old results"
-    if view.feature_level >= 2:
-        remedy += ", purge ended runs with `runstate purge --all`"
+    needs = "" if view.feature_level >= 3 else " (after `runstate cluster feature-level 3`)"
     return ApiError(
         RESOURCE_EXHAUSTED,
-        f"the space holds its maximum of {limit} {unit}; {remedy}, "
+        f"the space holds its maximum of {limit} {unit}; see what fills it with `runstate usage`, then delete old "
+        f"results with `runstate purge RUN --results-older-than 2d`{needs} or ended runs with `runstate purge --all`; "
         f"or ask the operator to run `runstate space change {space.id} --max-{unit} NUMBER`",
         spaceFull=True,
     )

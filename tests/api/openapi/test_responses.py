@@ -27,6 +27,7 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
 
     run = (await twice("PUT", "/runs/research", {}))["id"]
     in_run = {"scopeId": run}
+    await twice("POST", "/scopes", {"parentId": run, "key": "request-1"})
     await twice("PUT", "/barriers/by-name/drafts", {**in_run, "target": 3})
     await twice("PUT", "/timers/by-name/digest", {**in_run, "afterSeconds": 3600})
     await twice("POST", "/work-limits", {**in_run, "name": "pages", "maxOutstanding": 10})

@@ -291,3 +291,12 @@ def test_paging_reader_sees_every_event_once(steps: list[tuple[int, int, bool]])
     seen += [event["eventId"] for event in rest["events"]]
     assert seen == [event["eventId"] for event in driver.ask("events.list", limit=1000)["events"]]
     assert seen == sorted(set(seen))
+
+
+def test_newest_events_of_an_older_run_skip_other_runs_and_end_at_its_creation(driver, monkeypatch):
+    monkeypatch.setattr("runstate_statemachine.diagnostics.watch.EXAMINED_MAX", 6)
+    *_, older, busy = runs(driver, 8)
+    queue = driver.do("mailboxes.create", name="jobs")["id"]
+    driver.do("tasks.submit-many", scope_id=busy, mailbox_id=queue, tasks=[{"taskKey": str(n)} for n in range(12)])
+    page = driver.ask("events.list", scope_id=older, order="newest")
+    assert (subjects(page), "more" in page) == ([older], False)

@@ -388,10 +388,30 @@ def test_a_space_that_filled_at_level_1_recovers_once_the_level_is_raised() -> N
     run = ended_run(driver, "old")
     configure(driver, maxRecords=2)
     wait(driver, 3_600_000)
-    assert "`runstate cluster feature-level 2`" in driver.do("runs.join", name="new").body["error"]["message"]
+    assert "`runstate cluster feature-level 3`" in driver.do("runs.join", name="new").body["error"]["message"]
     assert driver.do("purges.create", scope_id=run).code == "NOT_FOUND"
     assert driver.do("spaces.change", space_id=driver.space, settings={"autoPurge": False}).code == "VALIDATION_FAILED"
     driver.raise_feature_level(2)
     assert driver.do("runs.join", name="new").code == "RESOURCE_EXHAUSTED"
     driver.settle_due()
     ok(driver.do("runs.join", name="new"))
+
+
+def test_purge_of_results_continues_past_more_recent_results_than_one_step_examines(monkeypatch) -> None:
+    monkeypatch.setattr("runstate_statemachine.runs.purging.STEP_RECORDS", 3)
+    driver = Driver(reload_every=7, checked=False)
+    run = driver.do("runs.join", name="service")["id"]
+    queue = driver.do("mailboxes.create", name="jobs")["id"]
+    for age in ("old", "new"):  # new keys sort first
+        wait(driver, 60_000)
+        for number in range(4):
+            store_result(driver, run, f"{age}:{number}")
+            task = driver.do("tasks.submit", scope_id=run, mailbox_id=queue, task_key=f"{age}:{number}")
+            driver.do("tasks.cancel", task_id=task["taskId"])
+    started = driver.do("purges.create", scope_id=run, results_older_than_seconds=30)
+    for _ in range(10):
+        wait(driver, 1)
+    done = driver.ask("purges.get", purge_id=started["id"])
+    assert (done["state"], done["freedRecords"]) == ("DONE", 8)
+    assert driver.ask("ops.run", scope_id=run)["onceKeys"] == 4
+    assert {task["taskKey"][:3] for task in driver.ask("tasks.list")["tasks"]} == {"new"}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import astuple
 from typing import Any
 
 from runstate_statemachine.store.agent_index import AgentLeasesIndex, SpaceOwnerIndex
@@ -151,7 +152,7 @@ def _index(index: Any) -> dict[Any, Any]:
     if isinstance(index, OrderedIndex):
         return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
     if isinstance(index, BreakdownIndex):
-        return dict(index.groups)
+        return {(group, part): astuple(one) for group, parts in index.groups.items() for part, one in parts.items()}
     if isinstance(index, AgentLeasesIndex | SpaceOwnerIndex):  # their counters belong to the store
         return {}
     found = index.keys if isinstance(index, UniqueIndex) else index.sums

@@ -29,7 +29,6 @@ class Kind(Enum):
 _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|at|ms|seconds|minor)")
 
 _PUBLIC_NAMES = """
-results_after results_path samples transient under use_run
 accept_earlier accepted action address after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at
 attempt attempts auto_purge available backlog_limit bounds budget budgets bytes calls cancels_as changed
 charge_on_expiry charged checkpoint child_limit claim_key complete_once condition consumptions cooldown_until count
@@ -44,16 +43,17 @@ operations_per_month output_tokens outstanding overall part parts path payload_b
 permissions place plan pool pools position previous_end previous_holder previous_max_outstanding previous_units priority
 probed provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once
 released remaining renew_once replaces requirements reservations reserve reserved reset_every resets result_days
-retention_days retried_as retry retry_of revoked scale seconds session settings settle_by settle_hold settle_reservation
-since skipped slot soft_limit spaces spent spread status steps stored_state suspect suspected suspended target task
-task_key task_state tasks terms threshold through time_zone type uncharged undelivered unheard units units_limit
-units_total used verdict void_reservation waiter waiter_ids waits window_start work_key work_limit
+results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
+settle_by settle_hold settle_reservation since skipped slot soft_limit spaces spent spread status steps stored_state
+suspect suspected suspended target task task_key task_state tasks terms threshold through time_zone transient type
+uncharged undelivered under unheard units units_limit units_total use_run used verdict void_reservation waiter
+waiter_ids waits window_start work_key work_limit
 """
 
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
-    **dict.fromkeys(("label", "traceback"), Kind.PAYLOAD),
+    **dict.fromkeys(("label", "tags", "traceback"), Kind.PAYLOAD),
     **dict.fromkeys(("members", "awaited", "spoken", "connected", "peers"), Kind.BY_NODE),
 }
 
@@ -78,6 +78,7 @@ _KINDS_BY_SOURCE = {
     "once": {"key": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
     "reservations": {"charge_key": Kind.PUBLIC},
+    "scopes": {"key": Kind.PUBLIC},
     "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},
     "waits": {"key": Kind.PUBLIC},

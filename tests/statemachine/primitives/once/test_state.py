@@ -11,6 +11,7 @@ from runstate_statemachine import machine
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.once import state as once_state
+from runstate_statemachine.primitives.once.handlers import AcquireOnce, known_outcome
 from runstate_statemachine.primitives.once.state import ONCE
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, time_text
@@ -279,3 +280,18 @@ def test_purged_run_deletes_its_keys_in_bounded_steps(driver: Driver, run: str) 
     context = Context(store, driver.space, driver.actor, 99, 0, driver.wall_ms, position=0, entropy=bytes(16))
     assert [cleanup_hooks.purge_run(context, run, 2) for _ in range(4)] == [2, 2, 1, 0]
     store.undo(0, 0)
+
+
+def test_result_expires_for_readers_of_an_idle_cluster(driver):
+    key = {"scope_id": driver.do("scopes.create")["id"], "key": KEY}
+    request = {**key, "holder": "ann", "holder_session": "s", "ttl_ms": 2_000}
+    driver.do("once.complete", **key, token=driver.do("once.acquire", **request)["token"], result=1)
+
+    def shortcut():
+        return known_outcome(driver.first.view(driver.space, driver.actor), AcquireOnce(**request))
+
+    assert shortcut().state == "DONE"
+    for replica in (driver.first, driver.second):
+        replica.read_wall_ms = lambda: driver.wall_ms + 2_000
+    assert shortcut() is None
+    assert driver.ask("once.get", **key)["state"] == "OPEN"
