@@ -34,6 +34,10 @@ class Space:
         """Create or join a run and return its ID."""
         return str(self.do("PUT", f"/runs/{name}", {})["id"])
 
+    def child(self, parent_id: str, key: str | None = None, name: str = "research", **tags: str) -> str:
+        """Create a child run and return its ID."""
+        return str(self.do("POST", "/scopes", {"parentId": parent_id, "name": name, "key": key, "tags": tags})["id"])
+
     def queue(self, name: str = "q", **settings: object) -> str:
         """Create or find a queue and return its ID."""
         return str(self.do("PUT", f"/mailboxes/by-name/{name}", settings)["id"])

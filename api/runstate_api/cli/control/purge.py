@@ -1,21 +1,22 @@
-"""`runstate purge`: delete ended runs to free storage. `runstate space purge` shares its flags and output."""
+"""`runstate purge`: delete ended runs or old results. `runstate space purge` shares its flags and output."""
 
 import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
 from runstate_api.cli.core.durations import format_duration, whole_seconds
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.listing import NoSuchRunError
+from runstate_api.cli.observe.run_lookup import candidates, choose_run, describe_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 WAIT_MS = 3_000  # per long poll; shorter than the timeout of a request
 IN_USE = "a client still holds a lease or a budget reservation"
+SEE_USAGE = "`runstate usage` shows what uses the storage, and how to free it"
 DETAILS = (
     "Their results, tasks, messages and dead letters are deleted, and budgets keep their spending. This is "
     "irreversible. It works in a full space, and while the cluster rejects new work for lack of disk space or memory. "
@@ -26,17 +27,26 @@ DETAILS = (
 def register(commands: "Commands") -> None:
     purge = commands.add_parser(
         "purge",
-        help="delete ended runs to free storage",
-        description=f"Delete completed, cancelled and expired runs with their descendants. {DETAILS}",
+        help="delete ended runs or old results to free storage",
+        description=f"Delete completed, cancelled and expired runs with their descendants. {DETAILS} To free storage "
+        "in a run that stays active, use --results-older-than.",
     )
     purge.add_argument(
         "of_run",
         nargs="?",
         metavar="RUN",
-        help="ID of an ended run, or a name for the latest ended run with it, from `runstate runs --state all`",
+        help="name, key or ID of the run, from `runstate runs --state all`; without --results-older-than, the name of "
+        "a top-level run means the latest ended run with it",
     )
     purge.add_argument("--all", action="store_true", help="purge all ended runs of the space")
     add_age_option(purge)
+    purge.add_argument(
+        "--results-older-than",
+        type=_age,
+        metavar="DURATION",
+        help="keep RUN, and delete its once results, finished jobs and ended child runs of this age, such as 2d; their "
+        "inputs run again if they are repeated (requires feature level 3)",
+    )
     add_confirmation_option(purge)
     configure_command(purge, _run)
 
@@ -66,15 +76,19 @@ def wait_until_done(purge: dict[str, Any], get: Callable[[str], dict[str, Any]])
 
 def report_purge(arguments: argparse.Namespace, purge: dict[str, Any]) -> int:
     """Print what a finished purge has done, and return the exit status."""
-    summary = f"purged {_runs(purge['purged'])}; freed {purge['freedRecords']:,} records, {purge['freedBytes']:,} bytes"
-    if purge["skipped"]:
-        summary += f"; skipped {_runs(purge['skipped'])} in which {IN_USE}"
-    elif not purge["purged"]:
-        summary = "no ended run to purge; list the active runs with `runstate runs`, and end one with `runstate stop`"
-    return report(arguments, purge, summary)
+    if purge["purged"] or purge["skipped"]:
+        return report(arguments, purge, f"purged {_runs(purge['purged'])}; {_freed(purge)}")
+    return report(arguments, purge, f"no ended run to purge; {SEE_USAGE}")
+
+
+def _freed(purge: dict[str, Any]) -> str:
+    skipped = f"; skipped {_runs(purge['skipped'])} in which {IN_USE}" if purge["skipped"] else ""
+    return f"freed {purge['freedRecords']:,} records, {purge['freedBytes']:,} bytes{skipped}"
 
 
 def _run(arguments: argparse.Namespace) -> int:
+    if arguments.results_older_than is not None:
+        return _purge_results(arguments)
     if (arguments.of_run is not None) == (arguments.all or arguments.older_than is not None):
         raise CommandError("pass either RUN to purge one run, or --all or --older-than to purge many", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
@@ -84,9 +98,9 @@ def _run(arguments: argparse.Namespace) -> int:
         confirm_all(arguments, repr(space.name))
         body = {"olderThanSeconds": arguments.older_than or 0}
     else:
-        run_id = _find_ended_run(space, arguments.of_run)
-        confirm(arguments, f"This permanently deletes run {run_id} in space {space.name!r}, with its results.")
-        body = {"scopeId": run_id}
+        run = _find_ended_run(space, arguments.of_run)
+        confirm(arguments, f"This permanently deletes {describe_run(run)} in space {space.name!r}, with its results.")
+        body = {"scopeId": run["id"]}
     purge = wait_until_done(space.change("POST", "/purges", body), space.get)
     if purge["skipped"] and arguments.of_run is not None:
         raise CommandError(
@@ -96,18 +110,39 @@ def _run(arguments: argparse.Namespace) -> int:
     return report_purge(arguments, purge)
 
 
-def _find_ended_run(space: SpaceReader, text: str) -> str:
-    """Resolve a name to the latest ended run that has it, preferring top-level runs. An ID is returned unchanged."""
-    if text.startswith("scp_"):
-        return text
-    named = [run for run in space.rows("/scopes", "scopes") if run["name"] == text]
-    if not named:
-        raise NoSuchRunError(f"run {text!r} not found; list the runs with `runstate runs --state all`")
-    named = [run for run in named if run["parentId"] is None] or named
-    ended = [run for run in named if run["effective"] != "ACTIVE"]
+def _purge_results(arguments: argparse.Namespace) -> int:
+    if arguments.of_run is None or arguments.all or arguments.older_than is not None:
+        raise CommandError(
+            "--results-older-than needs RUN, and excludes --all and --older-than; for example: "
+            "`runstate purge default --results-older-than 2d`",
+            EXIT_USAGE,
+        )
+    space, seconds = SpaceWriter.from_arguments(arguments), arguments.results_older_than
+    space.require_feature_level(3, "`runstate purge --results-older-than`")
+    run = space.get(f"/scopes/{segment(choose_run(space, arguments.of_run, exact=True))}")
+    which = f"results older than {format_duration(seconds)} in {describe_run(run)}"
+    confirm(
+        arguments,
+        f"This permanently deletes the {which} of space {space.name!r}: once results, finished jobs, task groups and "
+        "ended child runs. These inputs and keys will run again if they are repeated. Unfinished jobs stay, and so do "
+        "the failed jobs and dead letters of active runs.",
+    )
+    started = space.change("POST", "/purges", {"scopeId": run["id"], "resultsOlderThanSeconds": seconds})
+    purge = wait_until_done(started, space.get)
+    children = f", including {_runs(purge['purged'])}" if purge["purged"] else ""
+    summary = f"purged the {which}{children}; {_freed(purge)}. Task groups are deleted in the background"
+    return report(arguments, purge, summary)
+
+
+def _find_ended_run(space: SpaceReader, text: str) -> dict[str, Any]:
+    """Return the latest ended run that `text` can mean. Raises CommandError."""
+    found = [space.get(f"/scopes/{segment(text)}")] if text.startswith("scp_") else candidates(space, text, exact=True)
+    ended = [run for run in found if run["effective"] != "ACTIVE"]
     if not ended:
-        raise CommandError(f"failed to purge run {text!r}: it is active; end it first with `runstate stop`")
-    return str(ended[-1]["id"])
+        raise CommandError(
+            f"failed to purge run {text!r}: it is active; to delete its old results, add `--results-older-than 2d`"
+        )
+    return ended[-1]
 
 
 def _age(text: str) -> int:

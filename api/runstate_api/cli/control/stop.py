@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
-from runstate_api.cli.observe.listing import find_run
+from runstate_api.cli.observe.run_lookup import choose_run, describe_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -20,16 +20,16 @@ def register(commands: "Commands") -> None:
         "and their failed tasks can no longer be retried. This is irreversible. A program that later joins the same "
         "name starts a new, empty run. To hold work back for a while, use `runstate pause`.",
     )
-    stop.add_argument("of_run", metavar="RUN", help="name or ID of the run, from `runstate runs`")
+    stop.add_argument("of_run", metavar="RUN", help="name, key or ID of the run, from `runstate runs`")
     add_confirmation_option(stop)
     configure_command(stop, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    run_id = segment(str(find_run(space, arguments.of_run)))
+    run_id = segment(choose_run(space, arguments.of_run, exact=True))
     run = space.get(f"/scopes/{run_id}")
-    name = f"run {run['name']!r} ({run['id']})" if run["name"] else f"run {run['id']}"
+    name = describe_run(run)
     if run["effective"] != "ACTIVE":
         return report(arguments, run, f"{name} has already ended ({run['effective'].lower()}); nothing was changed")
     confirm(

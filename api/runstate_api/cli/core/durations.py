@@ -7,10 +7,11 @@ import math
 import re
 from argparse import ArgumentTypeError
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 
 _TIME = re.compile(r"(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")
 
+_AGE_SECONDS_MAX = 50 * 365 * 86_400
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
@@ -38,6 +39,18 @@ def whole_seconds(text: str) -> int:
     if abs(seconds - round(seconds)) > 1e-9:
         raise ArgumentTypeError(f"{text!r} is not a whole number of seconds")
     return round(seconds)
+
+
+def time_or_age(text: str) -> datetime | timedelta:
+    """An argparse `type` for an ISO 8601 time, which is local without an offset, or a duration before now."""
+    with suppress(ValueError, OverflowError, ArgumentTypeError):
+        if re.match(r"\d{4}-", text):
+            return datetime.fromisoformat(text).astimezone(UTC)
+        if re.search("[a-zA-Z]", text) and 0 <= (seconds := duration(text)) <= _AGE_SECONDS_MAX:  # 20260131 is no age
+            return timedelta(seconds=seconds)
+    raise ArgumentTypeError(
+        f"{text!r} is neither a duration with a unit, such as 2h, nor a time, such as 2026-01-31 or 2026-01-31T14:30Z"
+    )
 
 
 def format_duration(seconds: float) -> str:

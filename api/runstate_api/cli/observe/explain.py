@@ -17,8 +17,10 @@ from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
-from runstate_api.cli.observe.listing import NoSuchRunError, Row, find_run, first_line
+from runstate_api.cli.observe.listing import Row, first_line
 from runstate_api.cli.observe.queues import blocked_by
+from runstate_api.cli.observe.run_lookup import NoSuchRunError, find_run
+from runstate_api.cli.observe.runs import format_tags
 from runstate_api.cli.observe.task_details import detail_lines, fetch_attempts, reported_error
 
 if TYPE_CHECKING:
@@ -111,6 +113,10 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     tasks = ", ".join(f"{count} {state.lower()}" for state, count in counts.items() if count)
     name = f"The run {run['name'] or run['id']!r}"
     lines = [f"{name} is {run['effective'].lower()}, {age(run['createdAt'], now)} old; tasks: {tasks or 'none'}"]
+    if "key" in run:
+        lines.append(f"Key: {run['key']}")
+    if "tags" in run:
+        lines.append(f"Tags: {format_tags(run)}")
     if run["deadline"] is not None and run["effective"] == "ACTIVE":
         lines.append(f"Its deadline is {relative(run['deadline'], now)}")
     fields = ("waiting", "waitingAllowances", "waitingClaims", "waitingBudgets")
@@ -123,7 +129,9 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
 
 
 def _next_task(space: SpaceReader, run_id: str) -> Row | None:
-    """Return the run's oldest pending task, or else that of one of its first active children, as `gather` creates."""
+    """Return the subtree's oldest pending task. Below feature level 3, only the first active children are searched."""
+    if space.feature_level >= 3:
+        return next(space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=run_id, includeDescendants="true"), None)
     children = space.rows("/scopes", "scopes", CHILDREN_SEARCHED, state="ACTIVE", parentId=run_id)
     for scope_id in chain([run_id], (child["id"] for child in children)):
         for task in space.rows("/tasks", "tasks", 1, state="PENDING", scopeId=scope_id):
@@ -176,7 +184,8 @@ def register(commands: "Commands") -> None:
     explain.add_argument(
         "what",
         metavar="ID",
-        help="ID of a task, message, waiter or hold, ID or name of a run or queue, or label of a failed task",
+        help="ID of a task, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
+        "failed task",
     )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)

@@ -13,10 +13,10 @@ from runstate_api.cli.observe.listing import (
     add_list_options,
     add_run_option,
     find_queue,
-    find_run,
     first_line,
     show,
 )
+from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

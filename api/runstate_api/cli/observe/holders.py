@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, find_run, show
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands

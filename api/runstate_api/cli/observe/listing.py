@@ -1,4 +1,4 @@
-"""Flags, name lookup and output shared by the list commands.
+"""Flags, queue lookup and output shared by the list commands.
 
 Tables have relative times and are truncated to the terminal's width. `--json` prints the API's rows with absolute
 timestamps. Notices go to standard error, so a pipe receives only the rows.
@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from runstate_api.cli.client.settings import add_connection_options
-from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 
@@ -19,10 +18,6 @@ LIMIT_DEFAULT = 100
 SHOWN_NAMES_MAX = 10
 
 Row = dict[str, Any]
-
-
-class NoSuchRunError(CommandError):
-    """No run has the given name."""
 
 
 def add_list_options(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], int], what: str) -> None:
@@ -39,27 +34,9 @@ def add_list_options(parser: argparse.ArgumentParser, run: Callable[[argparse.Na
     parser.set_defaults(run=run)
 
 
-def add_run_option(parser: argparse.ArgumentParser, help_text: str) -> None:
+def add_run_option(parser: argparse.ArgumentParser, help_text: str, *aliases: str) -> None:
     """Add the `--run` flag, whose value `find_run` resolves."""
-    parser.add_argument("--run", dest="of_run", metavar="RUN", help=f"{help_text} (name or ID)")
-
-
-def find_run(space: SpaceReader, text: str | None) -> str | None:
-    """Resolve a run name to its ID, preferring active runs and top-level runs. An ID is returned unchanged.
-
-    Raises CommandError if no run has the name, or if it is ambiguous among active runs.
-    """
-    if text is None or text.startswith("scp_"):
-        return text
-    for state in ("ACTIVE", None):
-        found = [run for run in space.rows("/scopes", "scopes", state=state) if run["name"] == text]
-        found = [run for run in found if run["parentId"] is None] or found
-        if state is not None and len(found) > 1:
-            ids = ", ".join(run["id"] for run in found[:SHOWN_NAMES_MAX])
-            raise CommandError(f"{len(found)} active runs are named {text!r}; pass one of their IDs: {ids}")
-        if found:
-            return str(found[-1]["id"])
-    raise NoSuchRunError(f"run {text!r} not found; list the active runs with `runstate runs`")
+    parser.add_argument("--run", *aliases, dest="of_run", metavar="RUN", help=f"{help_text} (name, key or ID)")
 
 
 def find_queue(queues: Sequence[Row], text: str) -> str:
@@ -82,6 +59,7 @@ def show(
     cut: Collection[str],
     empty: str,
     which: str = "first",
+    more: str | None = None,
 ) -> int:
     """Print the rows as a table or as JSON, and return the exit status.
 
@@ -90,15 +68,19 @@ def show(
         cut: The headings of the columns that may be truncated.
         empty: The notice to print if there are no rows.
         which: "first" or "latest", for the notice that the limit was reached.
+        more: Replaces that notice, also for JSON, if the caller knows whether rows were left out. It is "" if not.
     """
     if arguments.json:
         print(json.dumps(rows, indent=2))
     elif rows:
         print(table(headings, list(cells), width=terminal_width(), cut=cut))
-        if len(rows) == arguments.limit:
+        if more is None and len(rows) == arguments.limit:
             print(f"showing the {which} {len(rows)}; raise --limit to see more", file=sys.stderr)
     else:
         print(sanitize(empty), file=sys.stderr)
+    if more:
+        sys.stdout.flush()
+        print(more, file=sys.stderr)
     return 0
 
 

@@ -1,58 +1,122 @@
 """`runstate runs`: list a space's runs."""
 
 import argparse
+from collections.abc import Iterator
+from datetime import datetime, timedelta
 from itertools import islice
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.durations import age, relative
-from runstate_api.cli.observe.listing import add_list_options, add_run_option, find_run, show
+from runstate_api.cli.core.durations import age, relative, time_or_age
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 STATES = ("ACTIVE", "COMPLETED", "CANCELLED", "EXPIRED", "ALL")
+HEADINGS = ("ID", "NAME", "KEY", "STATE", "AGE", "DEADLINE", "PARENT", "TAGS")
 
 
 def register(commands: "Commands") -> None:
     runs = commands.add_parser(
         "runs",
         help="list runs",
-        description="List a space's runs, oldest first. Use `runstate explain RUN` for the details of one run.",
+        description="List a space's runs, oldest first. Use `runstate explain RUN` for the details of one run. WHEN is "
+        "a duration before now, such as 2h, or a time, such as 2026-01-31T14:30, which is local unless it has an "
+        "offset. --key, --tag, --since, --until and --newest require feature level 3.",
     )
     runs.add_argument(
         "--state",
         type=str.upper,
         choices=STATES,
-        default="ACTIVE",
-        help="show only runs in this state (default: %(default)s)",
+        help="show only runs in this state (default: ACTIVE, or ALL with --key)",
     )
-    add_run_option(runs, "show only the direct children of this run")
+    add_run_option(runs, "show only the direct children of this run", "--parent")
+    runs.add_argument("--key", type=_key, metavar="KEY", help="show only child runs with this key")
+    runs.add_argument(
+        "--tag",
+        type=_tag,
+        action="append",
+        metavar="NAME=VALUE",
+        help="show only runs that have or inherit this tag; repeat it to require several",
+    )
+    runs.add_argument("--since", type=time_or_age, metavar="WHEN", help="show only runs created at or after this time")
+    runs.add_argument("--until", type=time_or_age, metavar="WHEN", help="show only runs created before this time")
+    runs.add_argument("--newest", action="store_true", help="list the newest runs first")
     add_list_options(runs, _run, "runs")
+
+
+def format_tags(run: Row) -> str:
+    """Format a run's tags as `name=value` pairs."""
+    return " ".join(f"{name}={value}" for name, value in run.get("tags", {}).items())
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    state = None if arguments.state == "ALL" else arguments.state
+    for flag in ("key", "tag", "since", "until", "newest"):
+        if getattr(arguments, flag) not in (None, False):
+            space.require_feature_level(3, f"`runstate runs --{flag}`")
+    state = arguments.state or ("ALL" if arguments.key else "ACTIVE")
     parent_id = find_run(space, arguments.of_run)
-    # The cluster filters by stored state, which stays ACTIVE when a run ends with its parent or at its deadline.
-    listed = space.rows("/scopes", "scopes", state=state if state == "ACTIVE" else None, parentId=parent_id)
-    rows = list(islice((run for run in listed if state in (None, run["effective"])), arguments.limit))
-    cells = (
-        (
-            run["id"],
-            run["name"],
-            run["effective"],
-            age(run["createdAt"], space.now),
-            relative(run["deadline"], space.now),
-            run["parentId"],
-        )
-        for run in rows
-    )
-    which = "runs" if state is None else f"{state.lower()} runs"
-    empty = f"no {which} found " + (f"in space {space.name}" if parent_id is None else f"under {parent_id}")
-    if state is not None:
+    found = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
+    rows, more = found[: arguments.limit], ""
+    if len(found) > len(rows):
+        order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
+        narrow = f"{hint}; to narrow the list, use --since, --until, --tag or --key" * (space.feature_level >= 3)
+        more = f"showing the {order} {len(rows)}; raise --limit to see more{narrow}"
+    shown = [_cells(run, space.now) for run in rows]
+    headings = [name for name in HEADINGS if name not in ("KEY", "TAGS") or any(cells[name] for cells in shown)]
+    which = "runs" if state == "ALL" else f"{state.lower()} runs"
+    filtered = "matching " * any(getattr(arguments, flag) is not None for flag in ("key", "tag", "since", "until"))
+    empty = f"no {filtered}{which} found " + (f"in space {space.name}" if parent_id is None else f"under {parent_id}")
+    if state != "ALL":
         empty += "; use --state all to include every state"
-    return show(
-        arguments, rows, ("ID", "NAME", "STATE", "AGE", "DEADLINE", "PARENT"), cells, cut=("NAME",), empty=empty
+    cells = ([cells[name] for name in headings] for cells in shown)
+    return show(arguments, rows, headings, cells, cut=("NAME", "KEY", "TAGS"), empty=empty, more=more)
+
+
+def _matches(
+    space: SpaceReader, arguments: argparse.Namespace, state: str | None, parent_id: str | None
+) -> Iterator[Row]:
+    if space.feature_level < 3:
+        # The cluster filters by stored state, which stays ACTIVE when a run ends with its parent or at its deadline.
+        listed = space.rows("/scopes", "scopes", state=state if state == "ACTIVE" else None, parentId=parent_id)
+        return (run for run in listed if state in (None, run["effective"]))
+    since, until = (space.now - at if isinstance(at, timedelta) else at for at in (arguments.since, arguments.until))
+    if since and until and since >= until:
+        raise CommandError("--since must be earlier than --until, as in `--since 2h --until 1h`", EXIT_USAGE)
+    tags = arguments.tag or []
+    listed = space.rows(
+        "/scopes",
+        "scopes",
+        None if len(tags) > 1 else arguments.limit + 1,
+        parentId=parent_id,
+        effective=state,
+        key=arguments.key,
+        tag="=".join(tags[0]) if tags else None,  # the cluster filters by one tag
+        createdAfter=since and since.isoformat(),
+        createdBefore=until and until.isoformat(),
+        order="newest" if arguments.newest else None,
     )
+    return (run for run in listed if all(tag in run["tags"].items() for tag in tags))
+
+
+def _cells(run: Row, now: datetime) -> Row:
+    times = age(run["createdAt"], now), relative(run["deadline"], now)
+    cells = run["id"], run["name"], run.get("key"), run["effective"], *times, run["parentId"], format_tags(run) or None
+    return dict(zip(HEADINGS, cells, strict=True))
+
+
+def _key(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError("the key is empty")
+    return text
+
+
+def _tag(text: str) -> tuple[str, str]:
+    name, _, value = text.partition("=")
+    if not (name and value):
+        raise argparse.ArgumentTypeError(f"{text!r} is not of the form NAME=VALUE, such as customer=acme")
+    return name, value

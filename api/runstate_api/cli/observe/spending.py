@@ -1,4 +1,4 @@
-"""`runstate spending`: list what budgets were charged, by run or by model."""
+"""`runstate spending`: list what budgets were charged, by run, model or tag."""
 
 import argparse
 import sys
@@ -9,9 +9,10 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
-from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options, add_run_option, find_run, show
+from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -21,6 +22,8 @@ LABELS = {
     "PURGED_RUNS": "(purged runs)",
     "NO_MODEL": "(no model)",
     "OTHER_MODELS": "(other models)",
+    "NO_TAG": "(no tag)",
+    "IDLE_TAGS": "(idle values)",
     "UNTRACKED": "(before feature level 2)",
 }
 EXACT = Context(prec=60)  # amounts have more digits than the default context keeps
@@ -29,12 +32,17 @@ EXACT = Context(prec=60)  # amounts have more digits than the default context ke
 def register(commands: "Commands") -> None:
     spending = commands.add_parser(
         "spending",
-        help="list spending by run or by model",
+        help="list spending by run, model or tag",
         description="List the money, calls and tokens that each budget was charged, largest amount first. A run's row "
-        "includes its task groups and unnamed child runs. A named child run has its own row.",
+        "includes its task groups and unnamed child runs. A child run with a name, a key or tags has its own row. "
+        "Spending by tag covers the whole space, includes purged runs, and requires feature level 3.",
     )
     spending.add_argument(
-        "--by", type=str.lower, choices=("run", "model"), default="run", help="what a row is (default: %(default)s)"
+        "--by",
+        type=_grouping,
+        default="run",
+        metavar="{run,model,tag:NAME}",
+        help="what a row is; tag:customer gives a row for each value of the tag `customer` (default: %(default)s)",
     )
     spending.add_argument("--budget", metavar="BUDGET", help="show only this budget (name or ID)")
     add_run_option(spending, "count only this run and its descendants")
@@ -50,26 +58,41 @@ def register(commands: "Commands") -> None:
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     space.require_feature_level(2, "`runstate spending`")
+    by, tag = arguments.by
+    if tag is not None:
+        space.require_feature_level(3, "`runstate spending --by tag:NAME`")
+        if arguments.of_run is not None:
+            raise CommandError("spending by tag is kept only for the whole space; omit --run", EXIT_USAGE)
     period = arguments.period or ("current" if arguments.of_run is None else "all")
     filters = {"budgetId": _find_budget(space, arguments.budget), "scopeId": find_run(space, arguments.of_run)}
-    found = _merge(space.rows("/spending", "spending", None, by=arguments.by, period=period, **filters))
+    found = _merge(space.rows("/spending", "spending", None, by=by, tag=tag, period=period, **filters))
     found.sort(key=lambda row: (row["budget"], Decimal(row["amount"]).copy_negate(), -row["calls"]))
     rows = found[: arguments.limit]
-    by_run = arguments.by == "run"
-    headings = ["BUDGET", arguments.by.upper(), "SPENT", "CALLS", "INPUT TOKENS", "OUTPUT TOKENS"] + ["ID"] * by_run
+    by_run, has_keys, subject = by == "run", any("key" in row for row in rows), (tag or by).upper()
+    headings = ["BUDGET", subject, *["KEY"] * has_keys, "SPENT", "CALLS", "INPUT TOKENS", "OUTPUT TOKENS"]
+    headings += ["ID"] * by_run
     cells = (
-        [row["budget"], _subject(row), f"{row['amount']} {row['currency']}", *(row[name] or None for name in COUNTS)]
+        [row["budget"], _subject(row), *[row.get("key")] * has_keys, f"{row['amount']} {row['currency']}"]
+        + [row[name] or None for name in COUNTS]
         + [row.get("scopeId")] * by_run
         for row in rows
     )
     empty = "no spending found" + (" in the current period; use --period all for earlier ones" * (period == "current"))
-    status = show(arguments, rows, headings, cells, cut=("BUDGET", "RUN", "MODEL"), empty=empty)
+    status = show(arguments, rows, headings, cells, cut=("BUDGET", subject, "KEY"), empty=empty)
     if not arguments.json:
         sys.stdout.flush()
         for (budget, currency), of_budget in groupby(found, itemgetter("budget", "currency")):
             total = _add(row["amount"] for row in of_budget)
             print(sanitize(f"total of budget {budget!r}: {total} {currency}"), file=sys.stderr)
     return status
+
+
+def _grouping(text: str) -> tuple[str, str | None]:
+    """An argparse `type` that returns the API's `by` and `tag`."""
+    by, colon, tag = text.partition(":")
+    if (by.lower() in ("run", "model") and not colon) or (by.lower() == "tag" and tag):
+        return by.lower(), tag or None
+    raise argparse.ArgumentTypeError(f"{text!r} is not run, model or tag:NAME, such as tag:customer")
 
 
 def _find_budget(space: SpaceReader, text: str | None) -> str | None:

@@ -12,10 +12,10 @@ from runstate_api.cli.observe.listing import (
     add_list_options,
     add_run_option,
     find_queue,
-    find_run,
     first_line,
     show,
 )
+from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -41,11 +41,18 @@ def register(commands: "Commands") -> None:
     )
     tasks.add_argument("--queue", metavar="QUEUE", help="show only tasks in this queue (name or ID)")
     add_run_option(tasks, "show only tasks in this run")
+    tasks.add_argument(
+        "--descendants",
+        action="store_true",
+        help="with --run, include the tasks of its child runs and task groups (requires feature level 3)",
+    )
     add_list_options(tasks, _run, "tasks")
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
+    if arguments.descendants:
+        space.require_feature_level(3, "`runstate tasks --descendants`")
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
     rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit))
@@ -71,8 +78,10 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None, queue_id: str | None) -> Iterator[Row]:
     states = {"UNFINISHED": UNFINISHED, "ALL": (None,)}.get(arguments.state, (arguments.state,))
+    below = "true" if arguments.descendants else None
+    filters = {"scopeId": run_id, "mailboxId": queue_id, "includeDescendants": below}
     for state in states:
-        yield from space.rows("/tasks", "tasks", arguments.limit, state=state, scopeId=run_id, mailboxId=queue_id)
+        yield from space.rows("/tasks", "tasks", arguments.limit, state=state, **filters)
 
 
 def _details(task: Row, space: SpaceReader) -> str:

@@ -47,6 +47,28 @@ def test_an_active_run_is_not_purged(space):
     assert space.run("purge", "--all", "--yes").out.startswith("no ended run to purge")
 
 
-@pytest.mark.parametrize("arguments", [(), ("nightly", "--all"), ("nightly", "--older-than", "1h")])
+def test_old_results_are_purged_from_an_active_run_after_a_warning(space):
+    run, queue = space.scope("service"), space.queue()
+    space.do("POST", f"/tasks/{space.submit(run, queue, 'old')}/cancel", {})
+    space.do("POST", f"/scopes/{space.child(run, 'req-1')}/complete", {})
+    space.server.advance("3d")
+    space.do("POST", f"/tasks/{space.submit(run, queue, 'young')}/cancel", {})
+    asked = space.run("purge", "service", "--results-older-than", "2d")
+    assert (asked.status, "will run again" in asked.err, len(remaining(space))) == (64, True, 2)
+    assert "including 1 run; freed 2 records" in space.run("purge", "service", "--results-older-than", "2d", "-y").out
+    assert [task["taskKey"] for task in space.do("GET", "/tasks")["tasks"]] == ["young"]
+    assert remaining(space) == [run]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        (),
+        ("nightly", "--all"),
+        ("nightly", "--older-than", "1h"),
+        ("--results-older-than", "1h"),
+        ("nightly", "--all", "--results-older-than", "1h"),
+    ],
+)
 def test_the_command_needs_either_a_run_or_a_selection(space, arguments):
     assert space.run("purge", *arguments, "--yes").status == 64

@@ -2,6 +2,7 @@
 
 import pytest
 
+from runstate_api.cli.observe import run_lookup
 from tests.api.support.cli_space import Space
 
 
@@ -21,9 +22,49 @@ def test_ambiguous_name_error_lists_the_ids(space: Space) -> None:
     assert refused.err == f"runstate: 2 active runs are named 'part'; pass one of their IDs: {', '.join(ids)}\n"
 
 
+def test_a_key_means_its_child_unless_another_run_has_that_key_or_name(space: Space) -> None:
+    root = space.scope("root")
+    first = space.child(root, "req-1", customer="acme")
+    assert "Key: req-1\nTags: customer=acme\n" in space.run("explain", "req-1").out
+    second = space.child(space.scope("other"), "req-1")
+    assert space.run("explain", "req-1").err.endswith(f"pass one of their IDs: {first}, {second}\n")
+    impostor = space.child(root, "root")
+    assert space.run("stop", "root", "--yes").err.endswith(f"pass one of their IDs: {impostor}, {root}\n")
+
+
+@pytest.mark.parametrize("command", [("stop",), ("purge",), ("purge", "--results-older-than", "0")])
+def test_destructive_commands_reject_a_name_that_children_share(space: Space, command: tuple[str, ...]) -> None:
+    root = space.scope("root")
+    space.do("POST", f"/scopes/{space.child(root)}/complete", {})
+    space.child(root)
+    before = space.do("GET", "/scopes")
+    assert "2 child runs are named 'research'; pass the key or ID" in space.run(*command, "research", "--yes").err
+    assert space.do("GET", "/scopes") == before
+    assert "is active" in space.run("explain", "research").out
+
+
+def test_a_name_of_many_children_is_rejected_unless_their_root_has_it(
+    space: Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_lookup, "PAGE_ROWS", 2)
+    root = space.scope("research")
+    for number in range(3):
+        space.child(root, f"a{number}")
+        space.child(root, f"b{number}", name="step")
+    assert "2 or more child runs are named 'step'" in space.run("explain", "step").err
+    assert root in space.run("stop", "research", "--yes").out
+
+
+def test_the_tasks_of_a_request_are_found_from_its_root(space: Space) -> None:
+    task = space.submit(space.child(space.child(space.scope("root"), "req-1")), space.queue())
+    assert task not in space.run("tasks", "--run", "root").out
+    assert task in space.run("tasks", "--run", "root", "--descendants").out
+    assert f"Its next task, {task}" in space.run("explain", "root").out
+
+
 def test_unknown_name_error_suggests_alternatives(space: Space) -> None:
     assert space.run("tasks", "--run", "x").err == (
-        "runstate: run 'x' not found; list the active runs with `runstate runs`\n"
+        "runstate: run 'x' not found; list the runs with `runstate runs --state all --newest`\n"
     )
     assert space.run("tasks", "--queue", "x").err == "runstate: queue 'x' not found; this space has no queues\n"
     space.queue("review")

@@ -2,6 +2,9 @@
 
 import json
 
+import pytest
+
+import runstate.testing
 from tests.api.support.cli_space import Space
 
 
@@ -42,7 +45,45 @@ def test_reports_when_the_limit_truncates_the_list(space: Space) -> None:
         space.scope(f"r{number}")
     shown = space.run("runs", "--limit", "2")
     assert len(shown.out.splitlines()) == 3
-    assert shown.err == "showing the first 2; raise --limit to see more\n"
+    assert shown.err.startswith("showing the oldest 2; raise --limit to see more, or use --newest")
+    assert space.run("runs", "--limit", "2", "--json").err == shown.err
+    assert space.run("runs", "--limit", "3").err == ""
+
+
+def test_filters_requests_by_key_tag_and_time(space: Space) -> None:
+    root = space.scope("root")
+    old = space.child(root, "a", customer="acme", plan="pro")
+    space.do("POST", f"/scopes/{old}/complete", {})
+    space.server.advance("3h1m")
+    space.child(root, "b", customer="acme", plan="free")
+    space.child(root, "c", customer="initech", plan="pro")
+
+    def keys(*flags: str) -> str:
+        shown = space.run("runs", "--parent", "root", "--state", "all", "--json", *flags)
+        return "".join(run["key"] for run in json.loads(shown.out))
+
+    assert keys("--newest") == "cba"
+    assert keys("--tag", "customer=acme") == "ab"
+    assert keys("--tag", "plan=pro", "--tag", "customer=initech", "--limit", "1") == "c"
+    assert (keys("--since", "2h"), keys("--until", "2h")) == ("bc", "a")
+    assert keys("--since", space.do("GET", f"/scopes/{old}")["createdAt"], "--until", "1h") == "a"
+    assert space.run("runs", "--since", "1h", "--until", "2h").status == 64
+    heading, row = space.run("runs", "--key", "a").out.splitlines()
+    assert heading.split() == ["ID", "NAME", "KEY", "STATE", "AGE", "DEADLINE", "PARENT", "TAGS"]
+    assert row.split() == [old, "research", "a", "COMPLETED", "3h", "-", root, "customer=acme", "plan=pro"]
+
+
+@pytest.mark.parametrize("flag", ["--since=20260131", "--since=01/02/2026", "--until=9999999d", "--tag=acme", "--key="])
+def test_rejects_an_unclear_filter(space: Space, flag: str) -> None:
+    with pytest.raises(SystemExit, match="64"):
+        space.run("runs", flag)
+
+
+def test_below_level_3_runs_are_listed_and_new_filters_are_rejected(space: Space) -> None:
+    with runstate.testing.server(feature_level=2) as space.server:
+        child = space.do("POST", "/scopes", {"parentId": space.scope("root")})["id"]
+        assert child in space.run("runs", "--run", "root").out
+        assert "`runstate runs --key` requires feature level 3" in space.run("runs", "--key", "a").err
 
 
 def test_a_child_of_a_stopped_run_is_listed_as_cancelled(space):

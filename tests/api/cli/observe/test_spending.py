@@ -53,3 +53,17 @@ def test_filters_by_budget(space, runs):
 
 def test_says_when_nothing_was_spent(space):
     assert space.run("spending", "--period", "all").err == "no spending found\n"
+
+
+def test_groups_by_tag_and_shows_the_keys_of_requests(space, runs):
+    for key, customer, amount in (("a", "acme", "2"), ("b", "acme", "3"), ("c", "initech", "30")):
+        charge(space, space.child(runs["adhoc"], key, Customer=customer), amount)
+    by_tag = space.run("spending", "--by", "tag:Customer", "--budget", "openai").out
+    assert [" ".join(line.split()) for line in by_tag.splitlines()] == [
+        "BUDGET CUSTOMER SPENT CALLS INPUT TOKENS OUTPUT TOKENS",
+        "openai initech 30.00 USD 1 - -",
+        "openai (no tag) 19.5004 USD 3 1000 42",
+        "openai acme 5.00 USD 2 - -",
+    ]
+    assert "adhoc / research  c    30.00 USD" in space.run("spending").out
+    assert "omit --run" in space.run("spending", "--by", "tag:Customer", "--run", "adhoc").err
