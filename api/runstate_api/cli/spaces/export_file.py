@@ -3,7 +3,8 @@
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. An export without such lines has format 1.
+Format 2 adds lines that an earlier importer would turn into new work. Format 3 adds the fields of feature level
+3, which it would drop. An export has the lowest format that its lines need.
 """
 
 import codecs
@@ -16,7 +17,7 @@ import msgspec
 
 from runstate_api.cli.core.errors import CommandError
 
-FORMATS = (1, 2)
+FORMATS = (1, 2, 3)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -26,6 +27,7 @@ LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "back
 OWN_RUN = "import-of-a-space"
 PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
+LEVEL_3_FIELDS = {"run": {"key", "tags"}, "task": {"ttlMs", "useRun"}, "once": {"ttlMs"}}  # by line type
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
@@ -33,6 +35,8 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
+    if line.keys() & LEVEL_3_FIELDS.get(line["type"], ()):
+        return 3
     in_format_1 = {"once": ("DONE", "FAILED"), "message": ("WAITING", "DEAD"), "timer": (None,)}.get(line["type"])
     return 1 if in_format_1 is None or line.get("state") in in_format_1 else 2
 
@@ -97,8 +101,7 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         if line.get("type") not in types:
             raise CommandError(f"failed to import line {number}: unknown type {line.get('type')!r}. {COPY_AGAIN}")
         _check_references(number, line, ids)
-        if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line):
-            level = 2
+        level = max(level, _feature_level(line))
         type_, name = line["type"], line.get("name", "")
         if type_ in REMEMBERED:
             ids.add(line.get("id"))
@@ -116,6 +119,12 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         raise CommandError(f"{file} is truncated: it ends before the settings of the queue {queue!r}. {COPY_AGAIN}")
     candidates = (OWN_RUN, *(f"{OWN_RUN}-{number + 2}" for number in range(len(similar_names))))
     return Export(head, count, level, limits, next(name for name in candidates if name not in similar_names))
+
+
+def _feature_level(line: Line) -> int:
+    if format_of(line) == 3:
+        return 3
+    return 2 if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line) else 1
 
 
 def _check_references(number: int, line: Line, ids: set[object]) -> None:

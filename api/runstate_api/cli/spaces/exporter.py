@@ -8,16 +8,27 @@ Order matters. An object's dependencies come before it. Finished tasks and messa
 then pending ones in queue order, so the importer can replay finished work through empty, unrestricted queues.
 
 Exported: the space's settings, queues, quotas, pools, and budgets with their spending and earlier settings; active runs
-with their once results, tasks and outcomes, messages, timers and work limits. Of a key that was retried, only the
-current generation is exported. A failed task has its input and traceback. If it belongs to a finished group, it is
-exported in the run in which it would be retried.
+with their keys, tags, once results, tasks and outcomes, messages, timers and work limits. Of a key that was retried,
+only the current generation is exported. A failed task has its input and traceback. If it belongs to a finished group,
+it is exported in the run in which it would be retried. The run of an unfinished group becomes an ordinary child run, so
+the handlers of its `useRun` tasks work there, and not in its parent.
 
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
-their name, and the fingerprint of a `once` key without a result, which directs other work to its own key.
+their name, and the fingerprint of a `once` key without a result, which directs other work to its own key. So are the
+ended children of active runs that have a key, but without their contents: a repeated request finds that its run has
+ended, and gets no result. Their retention starts again at the import.
 
-Not exported: finished runs and their contents, holders, waiters, subscribers, groups, barriers, holds,
-reservations, quota usage and debt, the keys of quotas and pools, spending by run and by model, events, the audit log
-and API keys.
+An unfinished task keeps its `ttlMs`. An outcome with a TTL has `expiresAt`, and as `ttlMs` the time that was left.
+Expired outcomes are omitted, except for failed tasks, which can still be retried. The API cannot backdate an outcome,
+so the importer records it anew with the time that is left by then, or with 0. This has three limits:
+
+- An outcome expires late by the time that its line takes to import, and by any lag of the new cluster's clock.
+- The retry of a failed task inherits the shortened TTL.
+- An outcome without a TTL counts as recorded at the import, for its retention and for a TTL that a caller adds later.
+
+Not exported: other finished runs, the contents of finished runs, holders, waiters, subscribers, groups, barriers,
+holds, reservations, quota usage and debt, the keys of quotas and pools, spending by run, model and tag, events, the
+audit log and API keys.
 """
 
 from __future__ import annotations
@@ -45,7 +56,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts
-from runstate_statemachine.primitives.once.state import DONE, FAILED, IN_RUN, ONCE, OPEN, effective_record
+from runstate_statemachine.primitives.once.state import DONE, FAILED, IN_RUN, ONCE, OPEN, effective_record, has_expired
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
@@ -58,12 +69,12 @@ from runstate_statemachine.primitives.queues.records import (
     effective_status,
     id_of,
 )
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import retries, submission
 from runstate_statemachine.primitives.tasks.views import failure_text, task_view
 from runstate_statemachine.primitives.timers.handlers import timer_view
 from runstate_statemachine.primitives.timers.state import ARMED, FIRED, TIMERS, find_by_name
 from runstate_statemachine.runs import state as run_state
-from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.runs.state import RUNS, Run
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.store.tables import Table
@@ -165,18 +176,10 @@ def _contents(view: View) -> Iterator[Line]:
 
 
 def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
-    active = [scope for scope in _space_records(view, RUNS) if run_state.ended(view, scope) is None]
-    runs = {scope.id for scope in active}
-    for scope in sorted(active, key=attrgetter("depth", "id")):
-        yield _without_none(
-            type="run",
-            id=scope.id,
-            name=scope.name,
-            shared=scope.named,
-            parentId=scope.parent_id,
-            deadline=_time(scope.deadline_ms),
-            childLimit=scope.child_limit,
-        )
+    runs = {scope.id for scope in _space_records(view, RUNS) if run_state.ended(view, scope) is None}
+    for scope in sorted(_space_records(view, RUNS), key=attrgetter("depth", "id")):
+        if scope.id in runs or (scope.key and scope.parent_id in runs and not scope.purged):
+            yield _run_line(view, scope)
     for row in _plain(QUERIES["work-limits.list"].handle(view, QUERIES["work-limits.list"].request()))["workLimits"]:
         if row["scopeId"] in runs:
             yield {"type": "workLimit", **{name: row[name] for name in ("name", "scopeId", "maxOutstanding")}}
@@ -189,15 +192,35 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     yield from _timer_lines(view, runs)
 
 
+def _run_line(view: View, run: Run) -> Line:
+    state = run_state.own_state(view, run)
+    return _without_none(
+        type="run",
+        id=run.id,
+        name=run.name,
+        shared=run.named,
+        parentId=run.parent_id,
+        deadline=_time(run.deadline_ms),
+        childLimit=run.child_limit,
+        key=run.key or None,
+        tags=dict(run.tags) if run.tags else None,
+        state=None if state == run_state.ACTIVE else state,
+    )
+
+
+def _expiry(view: View, at_ms: int | None) -> Line:
+    """Return the fields of an outcome that expires at a wall time, if it does."""
+    return {} if at_ms is None else {"expiresAt": time_text(at_ms), "ttlMs": max(at_ms - view.wall_now_ms, 0)}
+
+
 def _once_lines(view: View, scope_id: str) -> Iterator[Line]:
     for stored in view.rows(ONCE).ordered(IN_RUN, scope_id):
         once = effective_record(view, stored)
         line = {"type": "once", "scopeId": scope_id, "key": once.key, "state": once.state}
         line |= _without_none(fingerprint=once.fingerprint or None)
-        if once.state == DONE:
-            yield line | {"result": Raw(once.result or b"null")}
-        elif once.state == FAILED:
-            yield line | {"error": once.last_error}
+        if once.state in (DONE, FAILED) and not has_expired(view, once):
+            outcome = {"result": Raw(once.result or b"null")} if once.state == DONE else {"error": once.last_error}
+            yield line | outcome | _expiry(view, once.expires_at_ms)
         elif once.fingerprint:
             yield line | {"state": OPEN}
 
@@ -228,19 +251,23 @@ def _select_messages(view: View, runs: set[str]) -> tuple[list[int], list[int]]:
                 group_failures.append(message.number)
         elif (state := effective_status(view, message).state) in UNSETTLED:
             pending.append((0 if message.inbox else message.ready_ms, message.place or message.number, message.number))
-        elif message.key or state == DEAD:
+        elif state in (FAILED, DEAD) or (message.key and not submission.has_expired(view, message)):
             finished.add(message.number)
     rows, taken = view.rows(MESSAGES), set()
     for number in sorted(group_failures):
         task = _in_retry_run(view, rows[id_of(number)])
         key = task.scope_id, task.key
         holder = rows.find(BY_KEY, key)
-        if key not in taken and (holder is None or effective_status(view, holder).state in (CANCELLED, EXPIRED)):
+        if key not in taken and (holder is None or _yields_key(view, holder)):
             taken.add(key)
             finished.add(number)
             if holder is not None:
                 finished.discard(holder.number)  # a retry would replace it too
     return sorted(finished), [number for _, _, number in sorted(pending)]
+
+
+def _yields_key(view: View, task: Message) -> bool:
+    return effective_status(view, task).state in (CANCELLED, EXPIRED) or submission.has_expired(view, task)
 
 
 def _is_retryable(view: View, task: Message) -> bool:
@@ -283,7 +310,10 @@ def _message_line(view: View, number: int, runs: set[str]) -> Line:
 def _task_fields(view: View, task: Message, state: str) -> Line:
     task = msgspec.structs.replace(task, needs=retries.requirements_of(view, task))
     shown = task_view(view, task)
-    fields: Line = {"taskKey": task.key, **_without_none(label=task.label or None)}
+    fields: Line = {"taskKey": task.key, **_without_none(label=task.label or None, useRun=task.use_run or None)}
+    if task.ttl_ms is not msgspec.UNSET:
+        expires_at_ms = (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms
+        fields |= {"ttlMs": task.ttl_ms} if state in UNSETTLED else _expiry(view, expires_at_ms)
     exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
     if isinstance(shown.outcome, Raw):
         fields["outcome"] = shown.outcome

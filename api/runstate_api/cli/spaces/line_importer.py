@@ -64,6 +64,7 @@ POLL_INTERVAL_SECONDS = 0.2
 POLL_TIMEOUT_SECONDS = 60.0
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
+RUN_ENDINGS = {None: None, "EXPIRED": None, "COMPLETED": "complete", "CANCELLED": "cancel"}  # state -> action
 ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
 DELAY_SECONDS_MAX = 31_536_000
 CHANGEABLE = ("unitsLimit", "windowSeconds", "mode", "units", "limitMinor", "softLimitMinor", "resetEvery")
@@ -158,12 +159,28 @@ class LineImporter:
         if line["shared"]:
             body = {"deadline": line["deadline"]} if "deadline" in line else {}
             return str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", body)["id"])
-        return self._unrecorded.take("run") or self._create("/scopes", line, shared=None)
+        state, changes = line.get("state"), dict[str, object](shared=None, state=None)
+        if state is not None:  # a deadline that has passed since must not change how the run ended
+            changes["deadline"] = self._in_past(line["deadline"]) if state == "EXPIRED" else None
+        ending = RUN_ENDINGS[state]
+        id_ = self._unrecorded.take("run") or self._create("/scopes", line, **changes)
+        if ending is not None:
+            self._call("POST", f"/scopes/{id_}/{ending}", {})
+        return id_
+
+    def _ttl(self, line: Line) -> Line:
+        """Return the TTL of a task or a `once` outcome, as a request field.
+
+        An outcome that has expired since the export gets 0. Skipping it could leave an interrupted replay unfinished.
+        """
+        if "expiresAt" not in line:
+            return _pick(line, "ttlMs")
+        return {"ttlMs": max(min(line["ttlMs"], math.floor(1000 * self._seconds_until(line["expiresAt"]))), 0)}
 
     def _once(self, line: Line) -> None:
         key = {"scopeId": line["scopeId"], "key": line["key"]}
         acquire = key | HOLDER | _pick(line, "fingerprint")
-        held = _poll(lambda: _unless_held(self._call("POST", "/once/acquire", acquire)))
+        held = _poll(lambda: _unless_held(self._call("POST", "/once/acquire", acquire | self._ttl(line))))
         if held["state"] == "ACQUIRED":
             key["token"] = held["token"]
             if line["state"] == "DONE":
@@ -176,7 +193,9 @@ class LineImporter:
     # ------------------------------------------------------------------ tasks and messages
 
     def _task(self, line: Line) -> str:
-        submit, state = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label"), line["state"]
+        submit, state = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label", "useRun"), line["state"]
+        if "ttlMs" in line:
+            submit |= self._ttl(line) | {"submissionId": line["id"]}
         runnable = state not in FINISHED or ("payload" in line and not self._expires_during_replay(line))
         if runnable:
             submit |= _pick(line, "requirements", "workLimit") | {"input": line["payload"]}

@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.primitives.budgets import state as budgets
-from runstate_statemachine.primitives.once.state import ONCE, effective_record
+from runstate_statemachine.primitives.once.state import ONCE, cleared, effective_record, has_expired
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import UNSETTLED, effective_status, ready_order
@@ -59,7 +59,7 @@ class Promised:
             },
             "queues": {one.name: self.queue(one) for one in self.records(QUEUES)},
             "runs": {
-                self.runs[one.id]: (one.name, one.named, one.deadline_ms, one.child_limit)
+                self.runs[one.id]: (one.name, one.named, one.deadline_ms, one.child_limit, one.key, one.tags)
                 for one in self.records(RUNS)
                 if one.id in self.runs
             },
@@ -96,6 +96,7 @@ class Promised:
     def once_keys(self):
         for run, stored in self.in_active_runs(ONCE):
             once = effective_record(self.view, stored)
+            once = cleared(once) if has_expired(self.view, once) else once
             outcome = {"DONE": once.result, "FAILED": once.last_error}.get(once.state)
             if outcome is not None or once.fingerprint:
                 yield (run, once.key), (once.state.replace("HELD", "OPEN"), outcome, once.fingerprint)
@@ -128,17 +129,22 @@ class Promised:
         needs = self.requirements(retries.requirements_of(self.view, message))
         deadline_ms = message.deadline_ms if message.state in UNSETTLED or self.has_time(message) else None
         error = message.error if message.state == "DEAD" else None
-        details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error
+        details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
         return self.identity(message, run_id), *details
 
     def has_time(self, message):
         return message.deadline_ms is None or message.deadline_ms > self.view.wall_now_ms + RETRY_MARGIN_MS
 
+    def has_expired(self, message):
+        ended_at_ms = message.ended_at_ms or self.view.wall_now_ms
+        ended = effective_status(self.view, message).state not in UNSETTLED
+        return ended and message.ttl_ms is not UNSET and ended_at_ms + message.ttl_ms <= self.view.wall_now_ms
+
     def finished(self):
         """Yield the keys that a second submission finds, with their outcomes."""
         replaced = {identity for identity, _ in self.failures()}
         for one in self.messages("SUCCEEDED", "CANCELLED", "EXPIRED", "COMPLETED", "DISCARDED", "DEAD"):
-            if (identity := self.identity(one))[-1] and identity not in replaced:
+            if (identity := self.identity(one))[-1] and identity not in replaced and not self.has_expired(one):
                 yield identity, (effective_status(self.view, one).state, one.outcome or b"null")
         yield from ((identity, ("FAILED", None)) for identity in replaced)
 
@@ -147,7 +153,7 @@ class Promised:
         states = {
             self.identity(one): effective_status(self.view, one).state
             for _, one in self.in_active_runs(MESSAGES)
-            if one.retried_as is UNSET
+            if one.retried_as is UNSET and not self.has_expired(one)
         }
         taken = {(run, key) for (run, _, task, key), state in states.items() if task and state not in REPLACEABLE}
         for task in self.records(MESSAGES):

@@ -1,0 +1,123 @@
+"""Export and import of a service's space: keyed runs, tags, `useRun` and TTLs."""
+
+import asyncio
+import json
+from contextlib import suppress
+from functools import partialmethod
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from runstate_api.cli.client.http import RetryingClient
+from runstate_api.cli.client.settings import Connection
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.spaces.importer import Importer
+from runstate_api.testing.replica import MemoryReplica
+from runstate_statemachine.tenancy.spaces import SPACES
+from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted, exported
+from tests.api.support.server import OPERATOR_KEY, Api, served, serving
+
+HOUR_MS = 3_600_000
+Line = dict[str, Any]
+
+
+async def fill(api: Api) -> None:
+    """Create a service's requests, and outcomes that are 61 minutes old and have TTLs of 1, 2 and 9 hours."""
+    root, queue = await api.run("service"), (await api.call("POST", "/mailboxes", {"name": "q"}))["id"]
+    for key, end in (("done", "complete"), ("stopped", "cancel"), ("late", None), ("open", None)):
+        deadline = "2001-01-01T00:00:00Z" if key == "late" else None
+        child = {"parentId": root, "key": key, "tags": {"customer": "acme"}, "deadline": deadline}
+        run = (await api.call("POST", "/scopes", child))["id"]
+        if end:
+            await api.call("POST", f"/scopes/{run}/{end}")
+
+    async def submit(key: str, hours: int) -> None:
+        task = {"scopeId": run, "mailboxId": queue, "taskKey": key, "input": key, "useRun": True}
+        assert (await api.call("POST", "/tasks", task | {"ttlMs": hours * HOUR_MS, "submissionId": key}))["created"]
+
+    for key, hours in (("1h", 1), ("2h", 2), ("9h", 9), ("failed", 1)):
+        await submit(key, hours)
+        taken = await api.call("POST", "/tasks/admit", {"scopeId": run, "mailboxId": queue} | HOLDER)
+        action, body = ("nack", {"retry": False, "error": "no"}) if key == "failed" else ("complete", {})
+        await api.call("POST", f"/messages/{taken['messageId']}/{action}", {"token": taken["token"], **body})
+        if key != "failed":
+            once = {"scopeId": run, "key": key}
+            held = await api.call("POST", "/once/acquire", once | HOLDER | {"ttlMs": hours * HOUR_MS})
+            await api.call("POST", "/once/complete", once | {"token": held["token"], "result": 1})
+    api.replica.advance(HOUR_MS + 60_000)
+    again = {"scopeId": run, "mailboxId": queue, "taskKey": "failed", "ttlMs": HOUR_MS, "submissionId": "again"}
+    assert (await api.call("POST", "/tasks", again | {"useRun": True}))["created"]
+
+
+def summary(lines: list[Line]) -> list[tuple[object, ...]]:
+    """Return each keyed line's type, key, state, tags or `useRun`, and TTL in whole hours, rounded up."""
+    return [
+        (
+            line["type"],
+            key,
+            line.get("state"),
+            line.get("tags", line.get("useRun")),
+            -(-line.get("ttlMs", 0) // HOUR_MS),
+        )
+        for line in lines
+        if (key := line.get("key", line.get("taskKey")))
+    ]
+
+
+async def export(api: Api, folder: Path) -> tuple[Path, list[Line]]:
+    await fill(api)
+    file, lines = folder / "space.jsonl", exported(api, api.space)
+    file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    return file, lines
+
+
+@served
+async def test_keys_and_tags_move_and_outcomes_keep_their_expiry(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, before = await export(api, tmp_path)
+    runs = [
+        ("run", key, state, {"customer": "acme"}, 0)
+        for key, state in (("done", "COMPLETED"), ("stopped", "CANCELLED"), ("late", "EXPIRED"), ("open", None))
+    ]
+    unfinished = [("task", "failed", "FAILED", True, 0), ("task", "failed", "WAITING", True, 1)]
+    assert before[0]["format"] == 3
+    assert summary(before) == [
+        *runs,
+        *(("once", "2h", "DONE", None, 1), ("once", "9h", "DONE", None, 8)),
+        *(("task", "2h", "SUCCEEDED", True, 1), ("task", "9h", "SUCCEEDED", True, 8)),
+        *unfinished,
+    ]
+    call, seen = RetryingClient.call, set()
+
+    def interrupted(self: RetryingClient, method: str, path: str, body: Any = None, of: object = None) -> Any:
+        """Interrupt after the first creation of each run and task."""
+        response = call(self, method, path, body, of)
+        if path in ("/scopes", "/tasks") and (made := response.get("id", response.get("taskId"))) not in seen:
+            seen.add(made)
+            raise Interrupted
+        return response
+
+    monkeypatch.setattr(RetryingClient, "call", interrupted)
+    async with serving() as other:
+        other.replica.clocks.wall_ms = api.replica.clocks.wall_ms + 2 * HOUR_MS
+        space = None
+        while space is None:
+            with suppress(Interrupted):
+                space = await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
+        after = exported(other, space)
+    assert summary(after) == [*runs, ("once", "9h", "DONE", None, 6), ("task", "9h", "SUCCEEDED", True, 6), *unfinished]
+
+
+@served
+async def test_import_below_level_3_fails_before_it_creates_anything(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file, _ = await export(api, tmp_path)
+    monkeypatch.setattr(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=2))
+    async with serving() as other:
+        spaces = len(other.replica.machine.store.rows(SPACES))
+        with pytest.raises(CommandError, match="requires feature level 3, but the cluster uses level 2"):
+            await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
+        assert len(other.replica.machine.store.rows(SPACES)) == spaces
