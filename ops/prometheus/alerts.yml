@@ -195,6 +195,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.space "a space" }} has used {{ $value | humanizePercentage }} of its storage limit'
+      # One series for each space, so that its history survives a change of leader.
+      - record: runstate:space_full_ratio
+        expr: max by (job, namespace, app_kubernetes_io_instance, space) (runstate_space_full_ratio)
+      - alert: RunstateSpaceFills
+        # The short range ignores a burst that is over. The automatic purge holds a space at 90%.
+        expr: |
+          runstate:space_full_ratio
+            and predict_linear(runstate:space_full_ratio[6h], 3 * 86400) > 1
+            and predict_linear(runstate:space_full_ratio[1h], 3 * 86400) > 1
+            unless abs(runstate:space_full_ratio - 0.9) < 0.01
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.space "a space" }} is {{ $value | humanizePercentage }} full and will reach its storage limit within 3 days; `runstate usage` shows what fills it'
       - alert: RunstatePlanNearlyUsedUp
         expr: runstate_organization_operations_used_ratio > 0.8
         labels: {severity: warning}

@@ -304,3 +304,19 @@ tests:
           - exp_labels: {job: runstate, queue: new, severity: warning}
             exp_annotations: {summary: "3 more failed jobs in new within an hour"}
       - {eval_time: 75m, alertname: RunstateJobsFailed}
+
+  - name: a space that keeps growing raises an alert across a leader change, unlike a burst or one that is held at 90%
+    interval: 5m
+    input_series:
+      - {series: 'runstate_space_full_ratio{job="runstate", instance="a", space="grows"}', values: "0.2+0.002x29 stale"}
+      - {series: 'runstate_space_full_ratio{job="runstate", instance="b", space="grows"}', values: "_x30 0.26+0.002x6"}
+      - {series: 'runstate_space_full_ratio{job="runstate", instance="a", space="slow"}', values: "0.2+0.0005x36"}
+      - {series: 'runstate_space_full_ratio{job="runstate", instance="a", space="burst"}', values: "0.1x15 0.6x20"}
+      - {series: 'runstate_space_full_ratio{job="runstate", instance="a", space="held"}', values: "0.6+0.01x29 0.899 0.9 0.899 0.901 0.9 0.899 0.9"}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: RunstateSpaceFills}
+      - eval_time: 3h
+        alertname: RunstateSpaceFills
+        exp_alerts:
+          - exp_labels: {job: runstate, space: grows, severity: warning}
+            exp_annotations: {summary: "grows is 27.2% full and will reach its storage limit within 3 days; `runstate usage` shows what fills it"}
