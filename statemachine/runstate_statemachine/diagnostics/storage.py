@@ -33,20 +33,23 @@ HELD_PERMILLE = range(850, 911)  # where the automatic purge holds the usage; it
 ALERT_MS = 7 * DAY_MS  # before the space is full
 
 Unit: TypeAlias = Literal["records", "bytes"]
-ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS"]
+ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS", "ENDED_RUNS"]
 
 _DESCRIPTIONS = {
     "QUEUE": "the finished jobs of queue {name!r} in run {run!r}",
     "BACKLOG": "the unfinished jobs of queue {name!r} in run {run!r}",
     "FUNCTION": "the results of function {name!r} in run {run!r}",
     "RUNS": "the active child runs of run {run!r}",
+    "ENDED_RUNS": "the ended child runs of run {run!r}",
 }
-_EXPIRE = "set `ttl=` on it, or run `runstate purge {id} --results-older-than 2d`"
+_PURGE = "run `runstate purge {id} --results-older-than 2d`"
+_EXPIRE = f"set `ttl=` on it, or {_PURGE}"
 _REMEDIES = {
     "QUEUE": _EXPIRE,
     "BACKLOG": "add workers, or set a backlog limit",
     "FUNCTION": _EXPIRE,
     "RUNS": "finish each child run, or give it a deadline",
+    "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
 }
 
 
@@ -60,7 +63,7 @@ class Consumer(Response, frozen=True):
     QUEUE: the ended tasks and messages of the queue `name`, in the top-level run `scopeId` and its descendants.
     BACKLOG: the same for those that have not ended.
     FUNCTION: the `once` keys there that start with `name` and a colon. `name` is empty for keys without a colon.
-    RUNS: the active children of the run `scopeId`, without their contents.
+    RUNS, ENDED_RUNS: the active or ended children of the run `scopeId`, without their contents.
 
     `run` is the run's name, or else its ID. `description` and `remedy` are for people.
     """
@@ -182,6 +185,9 @@ def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
     for parent_id, usage in view.rows(RUNS).breakdown(runs.ACTIVE_USAGE, view.space).items():
         if parent_id is not None:
             yield "RUNS", parent_id, "", usage
+    for parent_id, usage in view.rows(RUNS).breakdown(runs.ENDED_USAGE, view.space).items():
+        if parent_id is not None:
+            yield "ENDED_RUNS", parent_id, "", usage
 
 
 @query("ops.storage", "GET /ops/storage", permissions=READ)

@@ -259,6 +259,7 @@ BEING_PURGED: Ordered[Run] = Ordered(group=lambda s: s.space if s.purged is True
 ACTIVE_USAGE: Breakdown[Run] = Breakdown(
     group=lambda s: s.space, part=lambda s: s.parent_id, weight=_weight, states=(ACTIVE,), fixed=True
 )
+ENDED_USAGE: Breakdown[Run] = Breakdown(ACTIVE_USAGE.group, ACTIVE_USAGE.part, _weight, tuple(END_EVENTS), fixed=True)
 
 RUNS = Table(
     "scopes",
@@ -266,7 +267,18 @@ RUNS = Table(
     key=lambda s: s.id,
     space=lambda s: s.space,
     weight=_weight,
-    indexes=(BY_NAME, BY_KEY, IN_SPACE, IN_STATE, CHILDREN, ACTIVE_CHILDREN, PURGEABLE, BEING_PURGED, ACTIVE_USAGE),
+    indexes=(
+        BY_NAME,
+        BY_KEY,
+        IN_SPACE,
+        IN_STATE,
+        CHILDREN,
+        ACTIVE_CHILDREN,
+        PURGEABLE,
+        BEING_PURGED,
+        ACTIVE_USAGE,
+        ENDED_USAGE,
+    ),
     due=(
         Due("scopes.expire", "wall", at=lambda s: s.deadline_ms, run=_expire, states=(ACTIVE,)),
         Due("scopes.forget", "wall", at=lambda s: s.forget_at_ms, run=_purge),

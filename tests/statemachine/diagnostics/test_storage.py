@@ -85,6 +85,7 @@ def test_no_alert_while_purging_ended_runs_holds_the_usage(driver):
         driver.do("scopes.complete", scope_id=request)
     driver.settle_due()
     assert driver.ask("ops.storage")["forecast"] == "the space stays near 90% by purging its oldest ended runs early"
+    assert driver.ask("ops.storage")["consumers"][0]["kind"] == "ENDED_RUNS"
     assert not alerts(driver)
 
 
