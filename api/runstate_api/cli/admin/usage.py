@@ -57,7 +57,3 @@ def _storage_lines(storage: dict[str, Any]) -> Iterator[str]:
     for consumer in storage["consumers"]:
         yield f"  {consumer['description']}: {consumer['records']:,} records, {consumer['bytes']:,} bytes"
         yield f"    remedy: {consumer['remedy']}"
-    unit = storage["limitedBy"]
-    if 2 * (rest := storage[unit] - sum(one[unit] for one in storage["consumers"])) > storage[unit]:
-        yield f"  everything else, such as ended child runs, reservations and events: {rest:,} {unit}"
-        yield "    remedy: to delete ended runs before their retention is over, run `runstate purge --older-than 2d`"

@@ -119,7 +119,7 @@ def _purge_results(arguments: argparse.Namespace) -> int:
         )
     space, seconds = SpaceWriter.from_arguments(arguments), arguments.results_older_than
     space.require_feature_level(3, "`runstate purge --results-older-than`")
-    run = space.get(f"/scopes/{segment(choose_run(space, arguments.of_run, exact=True))}")
+    run = space.get(f"/scopes/{segment(choose_run(space, arguments.of_run))}")
     which = f"results older than {format_duration(seconds)} in {describe_run(run)}"
     confirm(
         arguments,
@@ -136,7 +136,7 @@ def _purge_results(arguments: argparse.Namespace) -> int:
 
 def _find_ended_run(space: SpaceReader, text: str) -> dict[str, Any]:
     """Return the latest ended run that `text` can mean. Raises CommandError."""
-    found = [space.get(f"/scopes/{segment(text)}")] if text.startswith("scp_") else candidates(space, text, exact=True)
+    found = [space.get(f"/scopes/{segment(text)}")] if text.startswith("scp_") else candidates(space, text)
     ended = [run for run in found if run["effective"] != "ACTIVE"]
     if not ended:
         raise CommandError(

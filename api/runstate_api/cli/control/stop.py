@@ -27,7 +27,7 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
-    run_id = segment(choose_run(space, arguments.of_run, exact=True))
+    run_id = segment(choose_run(space, arguments.of_run))
     run = space.get(f"/scopes/{run_id}")
     name = describe_run(run)
     if run["effective"] != "ACTIVE":

@@ -20,32 +20,28 @@ class NoSuchRunError(CommandError):
 
 
 def find_run(space: SpaceReader, text: str | None) -> str | None:
-    """Resolve the argument of a command that reads. Like `choose_run`, but None is returned unchanged."""
-    return None if text is None else choose_run(space, text, exact=False)
+    """Like `choose_run`, but None is returned unchanged."""
+    return None if text is None else choose_run(space, text)
 
 
-def choose_run(space: SpaceReader, text: str, *, exact: bool) -> str:
+def choose_run(space: SpaceReader, text: str) -> str:
     """Return the ID of the run that `text` means: the active candidate, or else the latest. An ID is returned as is.
 
     Raises CommandError if `candidates` does, or if several are active.
     """
     if text.startswith("scp_"):
         return text
-    found = candidates(space, text, exact=exact)
+    found = candidates(space, text)
     active = [run for run in found if run["effective"] == "ACTIVE"]
     if len(active) > 1:
         raise CommandError(f"{len(active)} active runs are named {text!r}; pass one of their IDs: {_ids(active)}")
     return str((active or found)[-1]["id"])
 
 
-def candidates(space: SpaceReader, text: str, *, exact: bool) -> list[Row]:
+def candidates(space: SpaceReader, text: str) -> list[Row]:
     """Return the child with this key, or the runs with this name, oldest first. Top-level runs hide children.
 
-    Args:
-        exact: Reject a name that several children share. Otherwise it is rejected only if they have keys, or are many.
-
-    Raises:
-        CommandError: No run matches, or `text` is ambiguous.
+    Raises CommandError if no run matches, or if `text` is ambiguous. The name of several children with keys always is.
     """
     named, keyed = _named(space, text), _keyed(space, text)
     if keyed:
@@ -55,8 +51,7 @@ def candidates(space: SpaceReader, text: str, *, exact: bool) -> list[Row]:
         return keyed
     if not named:
         raise NoSuchRunError(f"run {text!r} not found; list the runs with `runstate runs --state all --newest`")
-    several_children = len(named) > 1 and named[0]["parentId"] is not None
-    if several_children and (exact or len(named) == PAGE_ROWS or any("key" in run for run in named)):
+    if len(named) > 1 and _have_keys(named):
         count = f"{len(named):,}" + " or more" * (len(named) == PAGE_ROWS)
         raise CommandError(
             f"{count} child runs are named {text!r}; pass the key or ID of one, from "
@@ -75,14 +70,19 @@ def describe_run(run: Row) -> str:
 
 
 def _named(space: SpaceReader, text: str) -> list[Row]:
-    """Return the top-level runs with this name or, if none is among the first page of matches, that page."""
+    """Return the top-level runs with this name or else the children. Of children with keys, only one page is read."""
     if not 0 < len(text) <= NAME_CHARACTERS_MAX:
         return []
     listed = space.rows("/scopes", "scopes", name=text if space.feature_level >= 3 else None)
     matches: Iterator[Row] = (run for run in listed if run["name"] == text)
-    first = list(islice(matches, PAGE_ROWS))
-    top_level = [run for run in first if run["parentId"] is None]
-    return top_level + [run for run in matches if run["parentId"] is None] if top_level else first
+    found = list(islice(matches, PAGE_ROWS))
+    if not _have_keys(found) or any(run["parentId"] is None for run in found):
+        found += matches
+    return [run for run in found if run["parentId"] is None] or found
+
+
+def _have_keys(runs: Sequence[Row]) -> bool:
+    return any("key" in run for run in runs)
 
 
 def _keyed(space: SpaceReader, text: str) -> list[Row]:

@@ -32,15 +32,13 @@ def test_a_key_means_its_child_unless_another_run_has_that_key_or_name(space: Sp
     assert space.run("stop", "root", "--yes").err.endswith(f"pass one of their IDs: {impostor}, {root}\n")
 
 
-@pytest.mark.parametrize("command", [("stop",), ("purge",), ("purge", "--results-older-than", "0")])
-def test_destructive_commands_reject_a_name_that_children_share(space: Space, command: tuple[str, ...]) -> None:
+def test_stop_picks_the_only_active_child_of_a_name_unless_the_children_have_keys(space: Space) -> None:
     root = space.scope("root")
-    space.do("POST", f"/scopes/{space.child(root)}/complete", {})
-    space.child(root)
-    before = space.do("GET", "/scopes")
-    assert "2 child runs are named 'research'; pass the key or ID" in space.run(*command, "research", "--yes").err
-    assert space.do("GET", "/scopes") == before
-    assert "is active" in space.run("explain", "research").out
+    for key, name in ((None, "batch"), ("req-1", "research")):
+        space.do("POST", f"/scopes/{space.child(root, key, name=name)}/complete", {})
+    batch, _ = space.child(root, name="batch"), space.child(root, "req-2")
+    assert batch in space.run("stop", "batch", "--yes").out
+    assert "2 child runs are named 'research'; pass the key or ID" in space.run("stop", "research", "--yes").err
 
 
 def test_a_name_of_many_children_is_rejected_unless_their_root_has_it(
