@@ -27,8 +27,10 @@ def faults(monkeypatch):
             return await send(space, method, path, *arguments, **options)
         if not fault.startswith("lost"):
             raise map_error(fault, 0, "rejected")
-        if fault == "lost response":
+        if fault.startswith("lost response"):
             await send(space, method, path, *arguments, **options)
+        if ", then " in fault:  # the error of the transport's own retry
+            raise map_error(fault.rpartition(" ")[2], 0, "rejected")
         error = UnavailableError(fault, status=503)
         error.outcome_unknown = True
         raise error
@@ -138,3 +140,36 @@ def test_permanent_rejection_is_logged_and_not_retried(faults, caplog):
             faults["/settle"] = "UNAUTHENTICATED"
         retry(faults)
         assert (spent(rs), caplog.messages) == ("0.00", ["budget 'x': failed to charge 1 USD: rejected"])
+
+
+@HOLD
+@pytest.mark.parametrize("reported", [True, False], ids=["doubt reported", "retried by the transport"])
+def test_retry_after_a_transient_reservation_is_deleted_charges_once(faults, advance_client, options, reported):
+    with server() as memory:
+        rs = memory.client()
+        with rs.budget("x", reserve=1, limit=9, **options) as call:
+            call.report_cost(3)
+            faults["/settle"] = "lost response" if reported else "lost response, then RATE_LIMITED"
+        memory.advance("2h")
+        advance_client(7200)
+        retry(faults)
+        assert spent(rs) == "3.00"
+
+
+@HOLD
+@pytest.mark.parametrize(
+    ("level", "seconds", "cost", "transient"), [(3, 0, 1, True), (3, 0, 0, True), (3, 3600, 1, False), (2, 0, 1, False)]
+)
+def test_only_recent_reservations_are_transient(monkeypatch, advance_client, options, level, seconds, cost, transient):
+    bodies, send = [], Space.request
+
+    def request(space, method, path, body=None, **more):
+        if path.endswith(("/settle", "/void")):
+            bodies.append(body)
+        return send(space, method, path, body, **more)
+
+    monkeypatch.setattr(Space, "request", request)
+    with server(feature_level=level) as memory, memory.client().budget("x", reserve=1, limit=9, **options) as call:
+        call.report_cost(cost)
+        advance_client(seconds)
+    assert ["transient" in body for body in bodies] == [transient]

@@ -5,6 +5,9 @@ is still charged. At feature level 1, amounts are rounded up to minor units and 
 
 A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so waits
 while the cluster rejects new work.
+
+From that level, the cluster deletes a recent reservation 15 minutes after its settlement (`transient`). A retry that
+finds it gone takes it as settled, because an unsettled one is kept for a day.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from runstate.errors import ConflictError, NotFoundError, StoppedError
 
 SETTLE_SECONDS = 3600.0  # an unsettled reservation expires after this time
 KEPT_SECONDS = 86_400.0  # from feature level 3, an expired reservation is kept for this long
+TRANSIENT_SECONDS = 3600.0  # an older reservation is not made transient, which leaves 23 hours for retries
+RETRIES_KEPT_SECONDS = 600.0  # a settled, transient reservation is kept for longer than this
 MINOR_MAX = 2**63 - 1
 UPGRADE = "Upgrade all nodes, then run `runstate cluster feature-level 2`."
 
@@ -51,6 +56,20 @@ async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, s
     return {"amountMinor": str(minor + 1)}
 
 
+async def transient_field(space: Space, reserved_at: float) -> dict[str, bool]:
+    """Return the request field that lets the cluster delete a reservation soon after it ends, if that is safe."""
+    recent = clock.now() - reserved_at < TRANSIENT_SECONDS
+    return {"transient": True} if recent and await space.feature_level() >= 3 else {}
+
+
+def may_be_deleted(first_sent_at: float) -> bool:
+    """Return whether a settlement is so old that its own first attempt may have had the reservation deleted.
+
+    That attempt is in doubt even if no error said so: the transport, and a merged request, retry by themselves.
+    """
+    return clock.now() - first_sent_at > RETRIES_KEPT_SECONDS
+
+
 async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, settle_by: str | None) -> Mapping[str, Any]:
     """Reserve money for work in a run. The reservation expires at `settle_by` (RFC 3339), or never if that is None.
 
@@ -71,9 +90,9 @@ async def void(space: Space, budget: Budget, reservation_id: str) -> None:
     await send_with_retries(lambda: _void(space, budget, reservation_id), failure)
 
 
-async def _void(space: Space, budget: Budget, reservation_id: str) -> bool:
+async def _void(space: Space, budget: Budget, reservation_id: str, **fields: bool) -> bool:
     """Void a reservation, and return whether the budget has it."""
-    body = {"reservationId": reservation_id, "workKey": f"void:{reservation_id}"}
+    body = {"reservationId": reservation_id, "workKey": f"void:{reservation_id}", **fields}
     try:
         await send_end(space, "voidReservation", f"/budgets/{budget['id']}/void", body, budgetId=budget["id"])
     except (ConflictError, NotFoundError) as error:
@@ -89,10 +108,12 @@ class _Payment:
     Attributes:
         held: The reservations to try.
         work_key: Set from the first attempt at a direct charge on.
+        first_sent_at: When the first attempt began, by `clock.now`.
     """
 
     amount: int
     held: list[str]
+    first_sent_at: float
     work_key: str | None = None
 
 
@@ -134,20 +155,22 @@ class Charge:
             return
         self._charged += amount
         failure = f"budget {self.budget['name']!r}: failed to charge {money.text(amount)} {self.budget['currency']}"
-        payment = _Payment(amount, held)
+        payment = _Payment(amount, held, clock.now())
         await send_charge(lambda in_doubt: self._pay(payment, in_doubt), failure)
 
-    async def settle_expired(self, reservation_id: str, total: int, charged_at_expiry: int, in_doubt: bool) -> None:
+    async def settle_expired(
+        self, reservation_id: str, total: int, charged_at_expiry: int, in_doubt: bool, first_sent_at: float
+    ) -> None:
         """Settle the reservation of a hold that the cluster has purged. A step of a call under `send_charge`."""
         try:
             await self._charge(reservation_id, total)
         except ConflictError as error:
             logger.debug("the hold was settled by a request whose response was lost: %s", error)
         except NotFoundError:
-            if not (in_doubt and await self._is_kept_until_settled()):
+            if not ((in_doubt or may_be_deleted(first_sent_at)) and await self._is_kept_until_settled()):
                 await self.settle(total - charged_at_expiry)
             elif await self._follow_name():
-                await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt)
+                await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt, first_sent_at)
 
     def _chargeable(self, total: int) -> int:
         return min(total, MINOR_MAX * money.minor_unit(self.budget["scale"]))
@@ -176,11 +199,12 @@ class Charge:
         except NotFoundError:
             if not await self._follow_name():
                 raise
-            payment.work_key = None
+            payment.work_key, payment.first_sent_at = None, clock.now()
             await self._pay(payment, in_doubt=False)
 
     async def _pay_held(self, payment: _Payment, in_doubt: bool) -> bool:
         """Return whether one of the reservations has been charged, now or by an attempt whose response was lost."""
+        unsettled = False
         for reservation_id in payment.held:
             try:
                 await self._charge(reservation_id, payment.amount)
@@ -189,9 +213,10 @@ class Charge:
             except ConflictError as error:
                 if error.details.get("state") not in ("RELEASED", "VOIDED"):
                     raise
-                in_doubt = False
+                unsettled = True
             else:
                 return True
+        in_doubt = not unsettled and (in_doubt or may_be_deleted(payment.first_sent_at))
         if not (payment.held and in_doubt and await self._is_kept_until_settled()):
             return False
         return not await self._follow_name() or await self._pay_held(payment, in_doubt)
@@ -219,7 +244,8 @@ class Charge:
         return bool(self.budget["id"] != stale["id"])
 
     async def _release(self, held: list[str]) -> None:
-        found = [await _void(self._space, self.budget, reservation_id) for reservation_id in held]
+        transient = await transient_field(self._space, self._reserved_at)
+        found = [await _void(self._space, self.budget, reservation_id, **transient) for reservation_id in held]
         if not any(found) and await self._follow_name():
             await self._release(held)
 
@@ -234,6 +260,7 @@ class Charge:
             "workKey": f"settle:{reservation_id}",
             "final" if final else "allowOverrun": True,
             **await amount_field(space, budget, amount),
+            **await transient_field(space, self._reserved_at),
         }
         path = f"/budgets/{budget['id']}/settle"
         settled = await send_end(space, "settleReservation", path, body, budgetId=budget["id"])

@@ -12,7 +12,7 @@ from typing import Any
 
 from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire, record_grant
 from runstate._operations.background_retry import send_charge
-from runstate._operations.billing.budgets import Budget, Charge
+from runstate._operations.billing.budgets import Budget, Charge, transient_field
 from runstate._operations.endings import send_end
 from runstate._operations.lookup import get_by_name
 from runstate._runtime import clock, money
@@ -40,7 +40,7 @@ class Hold:
         self.lease = acquisition.lease
         self._acquisition = acquisition
         self._request = request
-        self._acquired_at = clock.now()
+        self._acquired_at = self._ended_at = clock.now()
         budgets = request["requirements"].get("budgets", ())
         self._reservations = list(zip(budgets, acquisition.response["reservations"], strict=True))
 
@@ -66,13 +66,14 @@ class Hold:
         if self.lease.ended:
             return None
         self._acquisition.space.leases.end(self.lease)
-        failure = f"failed to {action} {self.lease.label}"
+        failure, self._ended_at = f"failed to {action} {self.lease.label}", clock.now()
         sending = asyncio.create_task(send_charge(lambda in_doubt: self._send(action, fields, in_doubt), failure))
         private_loop().track(sending)
         return sending
 
     async def _send(self, action: str, fields: Mapping[str, Any], in_doubt: bool) -> None:
         space, body = self._acquisition.space, {**fields, "token": self._acquisition.response["token"]}
+        body |= await transient_field(space, self._acquired_at)
         path, hold_id = f"{self._acquisition.path}/{action}", self._acquisition.response["holdId"]
         try:
             await send_end(space, f"{action}Hold", path, body, holdId=hold_id)
@@ -88,7 +89,7 @@ class Hold:
                 budget = await get_by_name(space, "budgets", needed["name"])
                 charge = Charge(space, budget, self._request["scopeId"], [], self._acquired_at)
                 charged = reserved if "onExpiry" in self._request else 0
-                await charge.settle_expired(reservation_id, cost, charged, in_doubt)
+                await charge.settle_expired(reservation_id, cost, charged, in_doubt, self._ended_at)
                 self._reservations.pop()  # so that a retry does not charge it again
 
 
