@@ -12,14 +12,17 @@ Example:
 from __future__ import annotations
 
 import math
+import re
+from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
-from runstate._operations.lookup import ResourceRef
+from runstate._operations.lookup import Key, ResourceRef, parse_key
 from runstate._operations.purges import purge_ended, purge_run
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.timestamps import Moment, to_rfc3339
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
+from runstate.errors import ConfigError
 from runstate.handles.barriers import BarriersAPI, BlockingBarriersAPI
 from runstate.handles.budgets import BlockingBudgetRef, BudgetRef
 from runstate.handles.claims import BlockingClaimRef, ClaimRef
@@ -31,13 +34,26 @@ from runstate.handles.tasks import BlockingTaskTicket, TaskTicket
 from runstate.handles.timers import BlockingTimersAPI, TimersAPI
 from runstate.units import Duration, parse_duration
 
+TAGS_MAX = 8
+TAG_CHARACTERS = 128
+_TAG_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
-class ScopeStatus(TypedDict):
+
+class _LaterScopeFields(TypedDict, total=False):
+    key: str
+    tags: dict[str, str]
+    endedAt: str
+    group: bool
+
+
+class ScopeStatus(_LaterScopeFields):
     """The state of a run. Times are in RFC 3339 format.
 
     Attributes:
         storedState: The run's own state: `ACTIVE`, `CANCELLED`, `COMPLETED` or `EXPIRED`.
         effective: The state that applies: that of the run or of its nearest ancestor that has ended, or else `ACTIVE`.
+        key, tags: Present if the run has them. `tags` includes the inherited ones.
+        endedAt, group: When the run itself ended, and whether it belongs to a task group. From feature level 3.
     """
 
     id: str
@@ -71,11 +87,33 @@ async def _purge(space: Space, older_than: Duration) -> PurgeResult:
     return cast(PurgeResult, await purge_ended(space, math.ceil(parse_duration(older_than, "older_than"))))
 
 
+def key_and_tags(key: Key | None, tags: Mapping[str, str] | None) -> dict[str, Any]:
+    """Return the request fields for a new run's `key` and `tags`, which need feature level 3. Raises ConfigError."""
+    if tags is not None and (not isinstance(tags, Mapping) or len(tags) > TAGS_MAX):
+        raise ConfigError(f"tags: must be a dict of at most {TAGS_MAX} names and values, not {tags!r:.80}")
+    for name, value in (tags or {}).items():
+        if not isinstance(name, str) or not _TAG_NAME.fullmatch(name):
+            raise ConfigError(f"tags: a name must have 1 to 64 letters, digits, '_', '.' or '-', not {name!r:.80}")
+        if not isinstance(value, str) or not 1 <= len(value) <= TAG_CHARACTERS:
+            raise ConfigError(
+                f"tags[{name!r}]: must be a string of 1 to {TAG_CHARACTERS} characters, not {value!r:.80}"
+            )
+    return drop_none(key=None if key is None else parse_key(key), tags=dict(tags) if tags else None)
+
+
 async def _create(
-    space: Space, name: str | None, parent_id: str | None, deadline: Moment | None, child_limit: int | None
+    space: Space,
+    name: str | None,
+    parent_id: str | None,
+    deadline: Moment | None,
+    child_limit: int | None,
+    key: Key | None,
+    tags: Mapping[str, str] | None,
 ) -> str:
+    if later := key_and_tags(key, tags):
+        await space.require_feature_level(3, "a run with key= or tags=")
     body = drop_none(name=name, parentId=parent_id, deadline=to_rfc3339(deadline, "deadline"), childLimit=child_limit)
-    return str((await space.request("POST", "/scopes", body)).body["id"])
+    return str((await space.request("POST", "/scopes", body | later)).body["id"])
 
 
 async def _join(space: Space, name: str, deadline: Moment | None) -> str:
@@ -102,6 +140,8 @@ class ScopesAPI:
         parent_id: str | None = None,
         deadline: Moment | None = None,
         child_limit: int | None = None,
+        key: Key | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> ScopeHandle:
         """Create a new run.
 
@@ -110,11 +150,15 @@ class ScopesAPI:
             parent_id: The ID of the parent run. The new run ends when its parent ends.
             deadline: When the run expires, as an RFC 3339 string or a timezone-aware `datetime`.
             child_limit: The maximum number of active direct children.
+            key: Identifies the run among its parent's children. If one has this key, it is returned in any state.
+                Requires `parent_id` and feature level 3.
+            tags: Up to 8 names and values, which descendants inherit. Requires feature level 3.
 
         Raises:
             StoppedError: The parent run has ended.
+            ConflictError: The run with this key lacks one of the `tags`.
         """
-        call = _create(self._space, name, parent_id, deadline, child_limit)
+        call = _create(self._space, name, parent_id, deadline, child_limit, key, tags)
         return ScopeHandle(self._space, await run_async(call))
 
     async def join(self, name: str, *, deadline: Moment | None = None) -> ScopeHandle:
@@ -162,10 +206,16 @@ class ScopeHandle:
         return await run_async(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     async def child(
-        self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
+        self,
+        *,
+        name: str | None = None,
+        deadline: Moment | None = None,
+        child_limit: int | None = None,
+        key: Key | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> ScopeHandle:
         """Create a child run, which ends when this run ends. The arguments are those of `ScopesAPI.create`."""
-        call = _create(self._space, name, self.id, deadline, child_limit)
+        call = _create(self._space, name, self.id, deadline, child_limit, key, tags)
         return ScopeHandle(self._space, await run_async(call))
 
     async def cancel(self) -> ScopeStatus:
@@ -243,9 +293,11 @@ class BlockingScopesAPI:
         parent_id: str | None = None,
         deadline: Moment | None = None,
         child_limit: int | None = None,
+        key: Key | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> BlockingScopeHandle:
         """Create a new run. See `ScopesAPI.create`."""
-        call = _create(self._space, name, parent_id, deadline, child_limit)
+        call = _create(self._space, name, parent_id, deadline, child_limit, key, tags)
         return BlockingScopeHandle(self._space, run_sync(call))
 
     def join(self, name: str, *, deadline: Moment | None = None) -> BlockingScopeHandle:
@@ -272,10 +324,18 @@ class BlockingScopeHandle:
         return run_sync(_request_status(self._space, "GET", f"/scopes/{quote_segment(self.id)}"))
 
     def child(
-        self, *, name: str | None = None, deadline: Moment | None = None, child_limit: int | None = None
+        self,
+        *,
+        name: str | None = None,
+        deadline: Moment | None = None,
+        child_limit: int | None = None,
+        key: Key | None = None,
+        tags: Mapping[str, str] | None = None,
     ) -> BlockingScopeHandle:
         """Create a child run, which ends when this run ends. See `ScopeHandle.child`."""
-        return BlockingScopeHandle(self._space, run_sync(_create(self._space, name, self.id, deadline, child_limit)))
+        return BlockingScopeHandle(
+            self._space, run_sync(_create(self._space, name, self.id, deadline, child_limit, key, tags))
+        )
 
     def cancel(self) -> ScopeStatus:
         """End the run as `CANCELLED`. See `ScopeHandle.cancel`."""
