@@ -19,8 +19,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 # `Blocking*` classes are omitted because they mirror the async ones.
 SECTIONS = {
     "Context, jobs and status": (
-        "context RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff Job RunEvent RunState "
-        "WorkerStatus Waiting RunStatus"
+        "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff Job RunEvent "
+        "RunState WorkerStatus Waiting RunStatus"
     ),
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",

@@ -25,7 +25,7 @@ import logging as _logging
 import typing as _typing
 
 from runstate._operations.billing.charges import report_cost, report_units
-from runstate.client import Runstate
+from runstate.client import Runstate, use
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config
 from runstate.errors import (
@@ -264,4 +264,5 @@ __all__ = [
     "stop",
     "take",
     "together",
+    "use",
 ]

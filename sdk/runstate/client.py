@@ -7,14 +7,19 @@ Decorators accept both sync and async functions. Their blocking companion method
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, ParamSpec, TypedDict, TypeVar, overload
 
+from runstate._operations.lookup import Key
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.session import Space
 from runstate.config import Options
+from runstate.errors import ConfigError
 from runstate.handles.clients import BlockingHandles
+from runstate.handles.scopes import key_and_tags
+from runstate.keys import check_name
 from runstate.units import Duration
 from runstate.verbs import context as contexts
 from runstate.verbs.budget import BudgetVerbs
@@ -22,7 +27,7 @@ from runstate.verbs.capacity import CapacityVerbs
 from runstate.verbs.context import RunContext
 from runstate.verbs.once.decorator import OnceFunction, once
 from runstate.verbs.queues.decorators import QueueVerbs
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import Run, Use
 from runstate.verbs.setup import SetupVerbs
 from runstate.verbs.timing import TimingVerbs
 from runstate.verbs.watching import WatchVerbs
@@ -39,6 +44,7 @@ if TYPE_CHECKING:
         attempts: int | None
         lease: Duration | None
         ignore: str | Collection[str]
+        ttl: Duration | None
 
 
 class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, SetupVerbs, BlockingHandles):
@@ -93,7 +99,7 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
 
     def _bind(self, space: Space, *, owner: bool) -> None:
         super()._bind(space, owner=owner)
-        self._run = Run(space)
+        self._run = Run(space, follows_use=True)
 
     @classmethod
     def _in(cls, run: Run) -> Runstate:
@@ -108,65 +114,85 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
 
     # ------------------------------------------------------------------ runs
 
-    def run(self, name: str, *, deadline: Duration | datetime | None = None) -> Runstate:
-        """Return a client for the run with this name.
+    def run(
+        self, name: str | None = None, *, id: str | None = None, deadline: Duration | datetime | None = None
+    ) -> Runstate:
+        """Return a client for the run with this name or ID. It stays in that run under `use`.
 
-        The run is joined, or created, on first use. The new client shares this client's connections.
+        A named run is joined, or created, on first use. The new client shares this client's connections.
 
         Args:
             name: The name of the run, 1 to 256 characters.
+            id: The ID of an existing run, instead of `name`. The run may have ended.
             deadline: When the run ends: a duration from its creation such as `"2h"`, or a `datetime` or timestamp with
                 a time zone. It has no effect if the run already exists. By default, there is no deadline.
 
         Raises:
-            ConfigError: The name or deadline is invalid.
+            ConfigError: An argument is invalid, or not exactly one of `name` and `id` is given.
+            NotFoundError: On first use, no run has this `id`.
         """
-        return self._in(Run(self._space, name, deadline))
+        if (name is None) == (id is None):
+            raise ConfigError("run: pass exactly one of a name and id=")
+        if id is not None and deadline is not None:
+            raise ConfigError("run: id= opens an existing run, whose deadline cannot change; remove deadline=")
+        return self._in(Run(self._space, name, deadline, id=None if id is None else check_name(id, "id")))
 
-    def child(self, name: str | None = None, *, deadline: Duration | datetime | None = None) -> Runstate:
-        """Return a client for a new child of this client's run.
+    def child(
+        self,
+        name: str | None = None,
+        *,
+        key: Key | None = None,
+        tags: Mapping[str, str] | None = None,
+        deadline: Duration | datetime | None = None,
+    ) -> Runstate:
+        """Return a client for a child of the current run. It stays in that child under `use`.
 
         The child is created on first use, and ends when its parent ends.
 
         Args:
             name: A label for display. Other processes cannot join the child by this name.
+            key: A string, integer or UUID, such as a request's ID. The same parent and key give the same child in any
+                process, even after it has ended. By default, the child is new. Requires feature level 3.
+            tags: Up to 8 names and values that filter runs and group spending. They cannot change, and descendants
+                inherit them. Requires feature level 3.
             deadline: When the child ends, in the same forms as for `run`. By default, it has no deadline of its own.
 
         Raises:
-            ConfigError: The name or deadline is invalid.
+            ConfigError: An argument is invalid.
+            ConflictError: On first use, the child with this key lacks one of the `tags`.
         """
-        return self._in(Run(self._space, name, deadline, parent=self._run))
+        return self._in(Run(self._space, name, deadline, self._run.current(), key_and_tags=key_and_tags(key, tags)))
 
     def run_id(self) -> str:
         """Return the ID of the run, joining it first if necessary.
 
         Raises:
-            StoppedError: This client has seen the run end.
+            StoppedError: This client has seen the run end, and did not open it by its key or ID.
         """
-        return run_sync(self._run.join()).id
+        return run_sync(self._run.current().id())
 
     async def arun_id(self) -> str:
         """Async version of `run_id`."""
-        return (await run_async(self._run.join())).id
+        return await run_async(self._run.current().id())
 
     def stop(self) -> None:
         """Cancel the run, so that no new work starts in it or in its descendants.
 
         Running work is not interrupted, but its `context().signal` is set. Stopping a run again has no effect.
         """
-        run_sync(self._run.end("cancel"))
+        run_sync(self._run.current().end("cancel"))
 
     async def astop(self) -> None:
         """Async version of `stop`."""
-        await run_async(self._run.end("cancel"))
+        await run_async(self._run.current().end("cancel"))
 
     def finish(self) -> None:
         """End the run as `stop` does, but record it as completed instead of cancelled."""
-        run_sync(self._run.end("complete"))
+        run_sync(self._run.current().end("complete"))
 
     async def afinish(self) -> None:
         """Async version of `finish`."""
-        await run_async(self._run.end("complete"))
+        await run_async(self._run.current().end("complete"))
 
     def purge(self) -> None:
         """Permanently delete the ended run with its descendants and results, and return once the storage is free.
@@ -178,11 +204,11 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
             ConflictError: The run is active, a client still holds a lease or a reservation in it, or this client has
                 not used it.
         """
-        run_sync(self._run.purge())
+        run_sync(self._run.current().purge())
 
     async def apurge(self) -> None:
         """Async version of `purge`."""
-        await run_async(self._run.purge())
+        await run_async(self._run.current().purge())
 
     def context(self) -> RunContext | None:
         """Return the run, signal, attempt and key of the calling work, or None outside any such work."""
@@ -207,6 +233,7 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
         attempts: int | None = None,
         lease: Duration | None = None,
         ignore: str | Collection[str] = (),
+        ttl: Duration | None = None,
     ) -> Any:
         """Run a function once per run for the same arguments, and share its result with callers in all processes.
 
@@ -230,6 +257,9 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
             ignore: The names of parameters that do not identify the call, such as a database connection. The context
                 that the OpenAI Agents SDK, pydantic-ai or LangGraph passes to a tool is left out by default. If the
                 result depends on that context, such as on its user, pass `key` instead.
+            ttl: How long a result or final failure is kept, from when it was recorded, such as `"1d"`. The next call
+                then runs the function again. With 0, only concurrent calls share a result. At most 365 days. Requires
+                feature level 3.
 
         Returns:
             The wrapped function, which also has `forget` and `aforget`, or a decorator if `fn` is omitted.
@@ -246,5 +276,31 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
             def research(company: str) -> dict: ...
         """
         if fn is None:
-            return lambda function: once(self._run, function, name, key, attempts, lease, ignore)
-        return once(self._run, fn, name, key, attempts, lease, ignore)
+            return lambda function: once(self._run, function, name, key, attempts, lease, ignore, ttl)
+        return once(self._run, fn, name, key, attempts, lease, ignore, ttl)
+
+
+def use(run: Runstate) -> AbstractContextManager[Runstate]:
+    """Make a client's run the current run for a `with` block, also in async code. Blocks can nest.
+
+    Decorators, queues, meters and functions of the module or of a `Runstate(...)` then work in that run. Those of a
+    client from `run()` or `child()` stay in their own. The handler of a job that is sent in the block runs under the
+    same `use`, which requires feature level 3.
+
+    The current run is a context variable. New tasks inherit it, but a thread that you start needs its own `use`. An
+    async function or a generator takes the run that is current when it starts to execute.
+
+    Args:
+        run: A client, usually from `child()` or `run()`. The block yields it.
+
+    Raises:
+        ConfigError: `run` is not a `Runstate`. Also raised by a call in the block if its client has another space, or
+            no endpoint in common with `run`.
+
+    Example:
+        with runstate.use(runstate.child("research", key=request_id, tags={"customer": "acme"})):
+            job = research.send(question)
+    """
+    if not isinstance(run, Runstate):
+        raise ConfigError(f"use: expected a client from child(), run(name) or run(id=...), not {run!r:.80}")
+    return Use(run._run, run)

@@ -102,7 +102,7 @@ class Server:
         }
 
     def advance(self, seconds: Duration) -> None:
-        """Move the server's clock forward, so that leases expire, timers fire and deadlines pass, in order.
+        """Move the server's clock forward, so that leases and results expire, timers fire and deadlines pass, in order.
 
         No lease is renewed during the jump. When this returns, the clients in this process have detected the loss of
         their expired leases. The local clock does not move, so timestamps computed from it now lag behind the server's.

@@ -32,14 +32,19 @@ _ABANDONED = "the caller stopped before it started the work"
 
 
 async def acquire(
-    space: Space, target: Body, label: str, lease_seconds: int, fingerprint: str | None = None
+    space: Space,
+    target: Body,
+    label: str,
+    lease_seconds: int,
+    fingerprint: str | None = None,
+    ttl_ms: int | None = None,
 ) -> HeldKey | Body:
     """Try to acquire a key. Return it with its lease being renewed, or else the response that has its state.
 
     If this raises or is cancelled, a grant is released in the background, so that it does not block other callers.
     """
     holder = {"holder": space.session.holder, "holderSession": space.session.id}
-    body = {**target, **holder, **drop_none(leaseSeconds=lease_seconds, fingerprint=fingerprint)}
+    body = {**target, **holder, **drop_none(leaseSeconds=lease_seconds, fingerprint=fingerprint, ttlMs=ttl_ms)}
 
     async def undo(reply: Reply) -> None:
         if reply.body["state"] == "ACQUIRED":
@@ -61,9 +66,9 @@ async def acquire(
             raise
 
 
-async def wait_while_held(space: Space, target: Body, seconds: float = WAIT_SECONDS) -> Body:
-    """Long-poll a key one time, and return its state."""
-    query = {**target, "waitMs": math.ceil(seconds * 1000)}
+async def wait_while_held(space: Space, target: Body, seconds: float = WAIT_SECONDS, *, has_ttl: bool = False) -> Body:
+    """Long-poll a key one time, and return its state. With `has_ttl`, that includes an outcome that just expired."""
+    query = {**target, "waitMs": math.ceil(seconds * 1000), **drop_none(includeExpired="true" if has_ttl else None)}
     with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
         return (await space.request("GET", "/once", query=query, long_poll_seconds=seconds)).body
 

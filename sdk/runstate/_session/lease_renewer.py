@@ -22,7 +22,7 @@ from runstate._runtime.reporting import report
 from runstate._session.lease import VALID_SHARE, Lease, Renewal
 from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
-from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnsupportedError
+from runstate.errors import LeaseLostError, NotFoundError, RunstateError, StoppedError, UnsupportedError
 
 logger = logging.getLogger("runstate")
 
@@ -247,6 +247,8 @@ class LeaseRenewer:
                 self._watch(lease)
             if lease in self._renewing:
                 self._schedule_next(lease)
+        elif _is_final(outcome) and lease.outlives_run and lease in self._deadlines:
+            self.let_expire(lease)
         elif _is_final(outcome):
             self._lose(lease, outcome)
         elif lease in self._renewing:
@@ -257,9 +259,11 @@ class LeaseRenewer:
 
     def _lose(self, lease: Lease, reason: RunstateError) -> None:
         if lease in self._deadlines:
-            logger.log(
-                logging.WARNING if lease in self._renewing else logging.INFO, "%s was lost: %s", lease.label, reason
+            # The cluster has no code for a task whose own run has ended, only this text.
+            expected = (
+                lease not in self._renewing or isinstance(reason, StoppedError) or "no longer needed" in str(reason)
             )
+            logger.log(logging.INFO if expected else logging.WARNING, "%s was lost: %s", lease.label, reason)
             self.untrack(lease)
             lease.lose(reason)
 

@@ -65,6 +65,7 @@ class Ticket:
     def __init__(self, account: Account, demand: Demand, tokens: tuple[int, int] | None = None) -> None:
         """Compute what to acquire. `tokens` replaces the estimate. Raises ConfigError if the model has no price."""
         self.account = account
+        self._run = account.run.current()
         self.demand = demand
         self.outcome = UNKNOWN
         self.idle_since: float | None = None
@@ -80,12 +81,12 @@ class Ticket:
 
     def acquire(self) -> None:
         """Block until the call may start."""
-        with self.account.run.monitor():
+        with self._run.monitor():
             run_sync(self._acquire(), self._undelivered)
 
     async def aacquire(self) -> None:
         """Async version of `acquire`."""
-        with self.account.run.monitor():
+        with self._run.monitor():
             await run_async(self._acquire(), self._undelivered)
 
     def settle(self) -> None:
@@ -118,7 +119,7 @@ class Ticket:
     # The rest runs on the private loop.
 
     async def _acquire(self) -> None:
-        space = self.account.run.space
+        space = self._run.space
         resources = await self._declare()
         while True:
             try:
@@ -133,11 +134,11 @@ class Ticket:
         self._settle_if_idle()
 
     async def _declare(self) -> list[Resource]:
-        await self.account.run.space.require_feature_level(2, self.account.label)
+        await self._run.space.require_feature_level(2, self.account.label)
         return [await self._declare_limit(limit) for limit in self._limits]
 
     async def _declare_limit(self, limit: Limit) -> Resource:
-        space = self.account.run.space
+        space = self._run.space
         found = await declare(space, limit.kind, limit.name, limit.settings)
         if limit.kind != "allowances" or _units(limit, *self._tokens) <= found["unitsLimit"]:
             return found
@@ -157,8 +158,8 @@ class Ticket:
             "budgets": [{"name": limit.name, "reserve": money.text(self._reserve)} for limit in self._of("budgets")],
         }
         return await acquire_hold(
-            account.run.space,
-            (await account.run.join()).id,
+            self._run.space,
+            (await self._run.join()).id,
             {kind: needed for kind, needed in requirements.items() if needed},
             label=account.label,
             timeout_ms=account.timeout_ms,

@@ -53,7 +53,8 @@ class Meter:
             rejects it.
         timeout: The maximum wait for capacity, which the provider client's timeout does not include. Defaults to 10
             minutes.
-        runstate: The client whose cluster and run to use. Defaults to that of the module-level functions.
+        runstate: The client whose cluster and run to use. Defaults to that of the module-level functions, which
+            follows `use`.
 
     Raises:
         ConfigError: An argument is invalid, or there is a budget but neither `prices` nor genai-prices.

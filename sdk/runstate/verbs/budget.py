@@ -99,18 +99,18 @@ class Budget(BlockVerb[BudgetContext]):
         self._charge_on_expiry = on_expiry == "charge"
         self._uses_hold = timeout is not None or self._charge_on_expiry
 
-    async def open_bill(self, amount: int, progress: Progress) -> Bill:
+    async def open_bill(self, run: Run, amount: int, progress: Progress) -> Bill:
         """Reserve the amount for one call. Runs on the private loop."""
-        space = self._run.space.pin()
-        run = await self._run.join()
+        space = run.space.pin()
+        run_id = (await run.join()).id
 
         async def open_charge(budget: Mapping[str, Any]) -> Charge:
             if not amount:
                 raise ConfigError("reserve: must be more than 0; reserve the expected cost of the call")
             if self._uses_hold:
-                return HeldCharge(space, budget, run.id, await self._hold(space, run.id, amount))
-            held = await reserve(space, budget, run.id, amount, await space.timestamp_after(SETTLE_SECONDS))
-            return Charge(space, budget, run.id, [held["reservationId"]])
+                return HeldCharge(space, budget, run_id, await self._hold(space, run_id, amount))
+            held = await reserve(space, budget, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
+            return Charge(space, budget, run_id, [held["reservationId"]])
 
         return self.bill(await self.declaration.use(space, open_charge), amount, progress)
 
@@ -154,15 +154,15 @@ class Budget(BlockVerb[BudgetContext]):
         """Wrap a function so that each call is charged."""
         check_callable(function, "budget")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-            return _BudgetHooks(self._run, self, self._reserve.for_call(args, kwargs))
+        def make(run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+            return _BudgetHooks(run, self, self._reserve.for_call(args, kwargs))
 
         return wrap_function(self._run, function, Layer(make, self._reserve.is_callback))
 
-    def _block_hooks(self) -> CallHooks:
+    def _block_hooks(self, run: Run) -> CallHooks:
         if self._cost is not None:
             raise ConfigError("cost: a `with` block has no result to price; call report_cost() in the block instead")
-        return _BlockHooks(self._run, self, self._reserve.for_block())
+        return _BlockHooks(run, self, self._reserve.for_block())
 
 
 class _BudgetHooks(BillingHooks):
@@ -177,7 +177,7 @@ class _BudgetHooks(BillingHooks):
 
     async def begin(self) -> None:
         self.context = await self._run.context()
-        self.bills = [await self._budget.open_bill(self._amount, self.progress)]
+        self.bills = [await self._budget.open_bill(self._run, self._amount, self.progress)]
 
     async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
         if (found := self._budget.declaration.cached(space)) is None or not self._amount:

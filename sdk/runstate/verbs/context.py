@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from runstate._operations.call_tracking import call_variable
 from runstate._runtime import tracing
@@ -19,10 +19,14 @@ class RunInfo:
     Attributes:
         id: The run's ID.
         name: The name by which processes join the run. For a child run, only a label.
+        key: The `key` of a child run, or `None`.
+        tags: The run's tags, including those that it inherits.
     """
 
     id: str
     name: str
+    key: str | None = None
+    tags: Mapping[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True)

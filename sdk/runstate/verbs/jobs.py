@@ -20,7 +20,7 @@ from runstate._runtime.threads import run_in_thread
 from runstate._session.session import Space
 from runstate._values import payloads
 from runstate._values.codec import PLAIN, Codec
-from runstate.errors import RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
+from runstate.errors import NotFoundError, RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
 from runstate.signals import Signal
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunInfo
@@ -43,6 +43,7 @@ class Address:
         requirements: The request fields that give each job its resource requirements. Empty if it has none.
         has_retry_delay: Whether the queue has its own `retry_delay_seconds`.
         requirements_replaced: Whether an update of the queue has replaced the requirements that this program declares.
+        use_run: Whether the jobs are sent under `use`, so that their handlers work in `run`.
     """
 
     run: RunInfo
@@ -50,10 +51,13 @@ class Address:
     requirements: Mapping[str, Any]
     has_retry_delay: bool
     requirements_replaced: bool
+    use_run: bool
 
     async def fields_of(self, space: Space, task: Mapping[str, Any]) -> dict[str, Any]:
         """Return a job's request fields with its requirements. Feature level 1 has no labels."""
         fields = {**task, **self.requirements}
+        if self.use_run:
+            fields["useRun"] = True
         if "label" in fields and await space.feature_level() < 2:
             del fields["label"]
         return fields
@@ -100,6 +104,7 @@ class Job(Generic[R]):
             TaskFailedError: The job failed, expired or was cancelled.
             StoppedError: The run ended before the job did.
             TimeoutError: The job did not end within `timeout`. It is not cancelled.
+            NotFoundError: The job was deleted, after its queue's `ttl` or with its run.
         """
         task = run_sync(self._wait(parse_timeout(timeout)))
         if task["state"] != "SUCCEEDED":
@@ -138,7 +143,16 @@ class Job(Generic[R]):
         """Return the latest generation when it has ended, or at the loop time `until`."""
         while True:
             with deadlocks.waiting(self._space, {"taskId": self.id}, until - asyncio.get_running_loop().time()):
-                task = await poll_while(self._space, f"/tasks/{self.id}", _is_unfinished, until)
+                try:
+                    task = await poll_while(self._space, f"/tasks/{self.id}", _is_unfinished, until)
+                except NotFoundError as error:
+                    raise NotFoundError(
+                        f"job {self.id} no longer exists: its queue's ttl= or the retention period has passed, or it "
+                        "was purged. Send its input again, and read results sooner or raise ttl=.",
+                        status=error.status,
+                        request_id=error.request_id,
+                        details=error.details,
+                    ) from error
             if "retriedAs" not in task:
                 return task
             self.id = task["retriedAs"]

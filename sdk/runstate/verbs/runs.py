@@ -3,34 +3,87 @@
 Once a client has seen its run end, later calls raise StoppedError. Otherwise a stopped worker would silently continue
 in the next run of the same name. While calls are in progress, the client polls the run and sets its signal when it
 ends.
+
+`use` and workers set the current run in a context variable. Each call resolves it once, with `Run.current`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import re
+import warnings
 from collections import Counter
-from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import ContextVar
 from datetime import datetime
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from runstate import _native
+from runstate._operations.call_tracking import call_variable
+from runstate._operations.consuming.deliveries import HANDLING
 from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._runtime.timestamps import parse_deadline
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
-from runstate.errors import ConflictError, NotFoundError, RunstateError, StoppedError
+from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateError, StoppedError
 from runstate.keys import check_name
-from runstate.signals import Flag, Signal, call_in
+from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.units import Duration
 from runstate.verbs.context import RunContext, RunInfo, context
 
+T = TypeVar("T")
+
 POLL_INTERVAL_SECONDS = 5.0
+_ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
+
+USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
 
 logger = logging.getLogger("runstate")
+
+
+class Use(Generic[T]):
+    """Makes a run current for one `with` block, which yields `value`.
+
+    It is not a decorator, because that would end before an async function starts. A block that exits in another
+    `contextvars` context cannot reset the variable, so lookups skip it instead.
+    """
+
+    def __init__(self, run: Run, value: T) -> None:
+        self.run = run
+        self.outer: Use[Any] | None = None
+        self.exited_elsewhere = self._entered = False
+        self._value = value
+
+    def __enter__(self) -> T:
+        if self._entered:
+            raise ConfigError("use: its result covers one block; call use(run) again for each block")
+        self._entered, self.outer = True, USE.get()
+        self._token = USE.set(self)
+        return self._value
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            USE.reset(self._token)
+        except ValueError:  # such as in the task that closes a dropped generator
+            self.exited_elsewhere = True
+        del self._token  # it refers to the context
+
+
+def used_run() -> Run | None:
+    """Return the run of the innermost `use`, or None."""
+    use = USE.get()
+    while use is not None and use.exited_elsewhere:
+        use = use.outer
+    return None if use is None else use.run
+
+
+def run_info(fields: Mapping[str, Any]) -> RunInfo:
+    """Return the identity of a run in a response."""
+    return RunInfo(fields["id"], fields["name"] or "", fields.get("key"), fields.get("tags", {}))
 
 
 class _CachedRun:
@@ -40,6 +93,7 @@ class _CachedRun:
         self.joined = SingleFlightCache()
         self.info: RunInfo | None = None
         self.flag = Flag()
+        self.end_requested = False
 
 
 class Run:
@@ -52,6 +106,9 @@ class Run:
         deadline: Duration | datetime | None = None,
         parent: Run | None = None,
         existing: RunInfo | None = None,
+        id: str | None = None,
+        follows_use: bool = False,
+        key_and_tags: Mapping[str, Any] | None = None,
     ) -> None:
         """Validate the arguments without sending a request. Raises ConfigError.
 
@@ -60,18 +117,62 @@ class Run:
             name: The name of the run to join, or None for the configured one. With `parent`, only a label.
             deadline: The run's lifetime or end time, if this object creates it.
             parent: Create a new child of this run instead of joining by name.
-            existing: A child run that another process created. Used for unpickling.
+            existing: A child run that another process created. Used for unpickling and for jobs.
+            id: Open the run with this ID instead of joining by name.
+            follows_use: Whether `use` replaces this run, as it does for a constructed client.
+            key_and_tags: Further request fields of a new child.
         """
         self.space = space
         self.name = None if name is None else check_name(name, "run")
         self.deadline = None if deadline is None else parse_deadline(deadline, "deadline")
         self.parent = parent
-        self.end_requested = False  # a long poll can see the end of the run before `end` returns
+        self.follows_use = follows_use
+        self._id = id
+        self._key_and_tags = key_and_tags or {}
         self._existing = existing
         self._cache: dict[Hashable, _CachedRun] = {}
         self._lock = _native.Lock()
         self._active_calls = Counter[PrivateLoop]()  # per loop, so a fork ignores its parent's calls
         self._polling_loop: PrivateLoop | None = None
+
+    @classmethod
+    def entered(cls, space: Space, info: RunInfo) -> Run:
+        """Return a run that is known to exist, such as that of a job. Using it needs no request."""
+        run = cls(space, existing=info, id=info.id)
+        run._cached().info = info
+        return run
+
+    def current(self) -> Run:
+        """Return the run for a call that begins now. Raises ConfigError under a `use` of another space or cluster."""
+        used = used_run() if self.follows_use else None
+        if used is None:
+            return self
+        if used.space is self.space:
+            return used
+        own, other = self.space.session.config, used.space.session.config
+        if used.space.id != self.space.id or set(own.endpoints).isdisjoint(other.endpoints):
+            raise ConfigError(
+                f"the current run is in space {used.space.id} at {other.base_url}, but this client uses space "
+                f"{self.space.id} at {own.base_url}. Give both clients the same space and endpoints, or make this call "
+                "through `client.run(name)`, which ignores `use`."
+            )
+        return _Borrowed(used, self.space)
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a `use` decides the run of a call that begins now."""
+        return self.follows_use and used_run() is not None
+
+    @property
+    def is_used(self) -> bool:
+        """Whether this is the run of the innermost `use`."""
+        used = used_run()
+        return used is not None and used._cache is self._cache
+
+    @property
+    def _reopens(self) -> bool:
+        """Whether the client can open this run after it has ended."""
+        return self._id is not None or "key" in self._key_and_tags
 
     def _cached(self) -> _CachedRun:
         """Return the cache entry for the current settings. `configure` can change the cluster, space and run name."""
@@ -86,11 +187,15 @@ class Run:
 
     def raise_if_stopped(self) -> None:
         """Raise StoppedError if the client has seen the run end."""
-        reason = self._cached().flag.reason
-        if reason is not None:
+        cached = self._cached()
+        if (reason := cached.flag.reason) is None:
+            return
+        if self._reopens and (info := cached.info) is not None:
+            which = info.id if info.key is None else f"{info.id} (key {info.key!r})"
             raise StoppedError(
-                f"the run has ended: {reason}; use runstate.run(name) to start or join another"
+                f"run {which} has ended: {reason}; it accepts no new work, so start a child run with another key"
             ) from reason
+        raise StoppedError(f"the run has ended: {reason}; use runstate.run(name) to start or join another") from reason
 
     def mark_stopped(self, reason: StoppedError) -> None:
         """Record that the cluster reported the end of the run."""
@@ -98,54 +203,100 @@ class Run:
 
     async def join(self) -> RunInfo:
         """Join or create the run on first use, and return its identity. Raises StoppedError if it has ended."""
+        info = self._cached().info or await self.info()
         self.raise_if_stopped()
-        cached = self._cached()
-        cached.info = await cached.joined.get("which", self._join)
-        return cached.info
+        return info
 
     async def info(self) -> RunInfo:
         """Like `join`, but also return the identity of a joined run that has ended."""
-        return self._cached().info or await self.join()
+        cached = self._cached()
+        if cached.info is None:
+            self.raise_if_stopped()
+            cached.info = await cached.joined.get("which", self._join)
+        return cached.info
+
+    async def id(self) -> str:
+        """Return the run's ID. Raises StoppedError if it has ended, unless it was opened by its key or ID."""
+        return (await (self.info() if self._reopens else self.join())).id
 
     async def _join(self) -> RunInfo:
         if self._existing is not None:
             return self._existing
+        found = await (self._create() if self._id is None else self._open(self._id))
+        info = run_info(found)
+        if self._reopens:
+            self._cached().info = info  # before the signal, so that no caller sees an ended run without its identity
+            self._note_state(found)
+        return info
+
+    async def _open(self, id: str) -> Mapping[str, Any]:
+        try:
+            return (await self.space.request("GET", f"/scopes/{quote_segment(id)}")).body
+        except NotFoundError as error:
+            raise NotFoundError(
+                f"run {id} does not exist in space {self.space.id}, or has been purged. Check the ID and the space. "
+                "To create a run, call run(name) or child().",
+                status=error.status,
+                request_id=error.request_id,
+                details=error.details,
+            ) from error
+
+    async def _create(self) -> Mapping[str, Any]:
         if isinstance(self.deadline, datetime):
             deadline: str | None = self.deadline.isoformat()
         else:
             deadline = None if self.deadline is None else await self.space.timestamp_after(self.deadline)
         if self.parent is None:
             name = self.name or self.space.session.config.run
-            reply = await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))
-        else:
-            parent = (await self.parent.join()).id
-            reply = await self.space.request(
-                "POST", "/scopes", drop_none(name=self.name, parentId=parent, deadline=deadline)
+            if _ID_SHAPE.fullmatch(name):
+                await self.space.session.cache.get((self.space.id, "run name", name), lambda: self._warn_if_id(name))
+            return (await self.space.request("PUT", f"/runs/{quote_segment(name)}", drop_none(deadline=deadline))).body
+        if self._key_and_tags:
+            await self.space.require_feature_level(3, "child() with key= or tags=")
+        parent = await (self.parent.info() if self._reopens else self.parent.join())
+        body = drop_none(name=self.name, parentId=parent.id, deadline=deadline, **self._key_and_tags)
+        return (await self.space.request("POST", "/scopes", body)).body
+
+    async def _warn_if_id(self, name: str) -> None:
+        with suppress(RunstateError):
+            await self._open(name)
+            warnings.warn(
+                f"{name!r} is the ID of a run, but is used as a name, so this client joins a different run. To open "
+                f"the existing one, call run(id={name!r}).",
+                stacklevel=1,  # the caller's frames are in another thread
             )
-        return RunInfo(reply.body["id"], reply.body["name"] or "")
 
     async def end(self, action: str) -> None:
         """End the run, unless the client has already seen it end. `action` is "cancel" or "complete"."""
         cached = self._cached()
         if not cached.flag.is_set():
-            self.end_requested = True
+            cached.end_requested = True
             try:
-                await self.space.request("POST", f"/scopes/{(await self.join()).id}/{action}")
+                run_id = (await self.info()).id
+                if action == "complete" and (job := HANDLING.get()) is not None:
+                    job.lease.outlives_run |= job.message.get("run", {}).get("id") == run_id
+                await self.space.request("POST", f"/scopes/{run_id}/{action}")
             except NotFoundError as error:
                 if not self.note_if_purged(error):
                     raise
             else:
                 cached.flag.set(StoppedError("this client stopped or finished it"))
 
+    @property
+    def end_requested(self) -> bool:
+        """Whether `end` was called. A long poll can see the end of the run before that returns."""
+        return self._cached().end_requested
+
     async def purge(self) -> None:
         """Purge the ended run that this client has joined. Raises ConflictError."""
         info = self._cached().info or self._existing
-        if info is None:  # joining now would create a run
+        run_id = self._id if info is None else info.id
+        if run_id is None:  # joining now would create a run
             raise ConflictError(
                 "failed to purge the run: this client has not used it; purge it by ID with `scope(id).purge()`, or "
                 "purge all ended runs with `scopes.purge()`"
             )
-        await purge_run(self.space, info.id)
+        await purge_run(self.space, run_id)
         self.mark_stopped(StoppedError("this client purged it"))
 
     def note_if_purged(self, error: Exception) -> bool:
@@ -158,12 +309,26 @@ class Run:
 
     async def context(self) -> RunContext:
         """Return the context for a call that holds no lease: the enclosing context, or else a new one."""
-        return context() or RunContext(await self.join(), self.signal)
+        outer = context()
+        if outer is None:
+            return RunContext(await self.join(), self.signal)
+        if self.is_used and (info := await self.join()).id != outer.run.id:
+            return RunContext(info, AnyOf([outer.signal, self.signal]), outer.attempt, outer.key)
+        return outer
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Create a child run before pickling it, so that all processes share the same child."""
         existing = self._existing if self.parent is None else run_sync(self.info())
-        return Run, (self.space, self.name, self.deadline, None, existing)
+        return Run, (
+            self.space,
+            self.name,
+            self.deadline,
+            None,
+            existing,
+            self._id,
+            self.follows_use,
+            self._key_and_tags,
+        )
 
     @contextmanager
     def monitor(self) -> Iterator[None]:
@@ -209,8 +374,28 @@ class Run:
             if not self.note_if_purged(error):
                 logger.debug("failed to read the run's state: %s", error)
         else:
-            if found["effective"] != "ACTIVE":
-                self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))
+            self._note_state(found)
+
+    def _note_state(self, found: Mapping[str, Any]) -> None:
+        if found["effective"] != "ACTIVE":
+            self.mark_stopped(StoppedError(f"it is {found['effective'].lower()}"))
+
+
+class _Borrowed(Run):
+    """The run of another client of the same space. Calls share its state, but use their own client's settings."""
+
+    def __init__(self, run: Run, space: Space) -> None:
+        vars(self).update(vars(run))
+        self.space, self._origin = space, run
+
+    def _cached(self) -> _CachedRun:
+        return self._origin._cached()
+
+    async def _join(self) -> RunInfo:
+        return await self._origin._join()
+
+    def monitor(self) -> AbstractContextManager[None]:  # type: ignore[override]
+        return self._origin.monitor()
 
 
 class Verbs:

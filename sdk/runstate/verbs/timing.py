@@ -95,13 +95,13 @@ class TimingVerbs(Verbs):
             StoppedError: The run ended before the timer fired.
             ConflictError: The timer was cancelled during the sleep.
         """
-        with self._run.monitor():
-            run_sync(_sleep(self._run, name, duration, until))
+        with (run := self._run.current()).monitor():
+            run_sync(_sleep(run, name, duration, until))
 
     async def asleep(self, name: str, duration: Duration | None = None, *, until: datetime | str | None = None) -> None:
         """Async version of `sleep`."""
-        with self._run.monitor():
-            await run_async(_sleep(self._run, name, duration, until))
+        with (run := self._run.current()).monitor():
+            await run_async(_sleep(run, name, duration, until))
 
     def together(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
         """Wait at a barrier until `count` workers have arrived. After the release, calls return immediately.
@@ -119,10 +119,10 @@ class TimingVerbs(Verbs):
             StoppedError: The run ended before the release.
             ConflictError: The barrier exists with a different `count`.
         """
-        with self._run.monitor():
-            run_sync(_together(self._run, name, count, timeout))
+        with (run := self._run.current()).monitor():
+            run_sync(_together(run, name, count, timeout))
 
     async def atogether(self, name: str, count: int, *, timeout: Duration | None = None) -> None:
         """Async version of `together`."""
-        with self._run.monitor():
-            await run_async(_together(self._run, name, count, timeout))
+        with (run := self._run.current()).monitor():
+            await run_async(_together(run, name, count, timeout))

@@ -174,7 +174,7 @@ class RunEvents(BlockingEventsAPI):
             for event in runstate.events(types=["task.failed"]):
                 print(event.at, event.data)
         """
-        return BlockingEvents(_page_fetcher(self._run, types, signal), _event, None)
+        return BlockingEvents(_page_fetcher(self._run.current(), types, signal), _event, None)
 
 
 class WatchVerbs(Verbs):
@@ -189,12 +189,12 @@ class WatchVerbs(Verbs):
         self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
     ) -> AsyncEvents[RunEvent]:
         """Async version of `events()`, for `async for`. It starts at the first iteration step."""
-        return AsyncEvents(_page_fetcher(self._run, types, signal), _event, None)
+        return AsyncEvents(_page_fetcher(self._run.current(), types, signal), _event, None)
 
     def status(self) -> RunStatus:
         """Return the run's state, its workers and its waiters. This also works after the run has ended."""
-        return run_sync(_status(self._run))
+        return run_sync(_status(self._run.current()))
 
     async def astatus(self) -> RunStatus:
         """Async version of `status`."""
-        return await run_async(_status(self._run))
+        return await run_async(_status(self._run.current()))

@@ -22,7 +22,7 @@ from runstate.verbs.calls.prediction import FORWARDING, Predictor, Returns, expe
 from runstate.verbs.calls.results import PLAIN_TYPES, is_stream
 from runstate.verbs.calls.stacks import LAYERS_MAX, Args, Kwargs, Layer, Stack
 from runstate.verbs.calls.streams import Follower, follow, start_async_generator
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import USE, Run, Use
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -52,7 +52,7 @@ def _is(test: Callable[[Any], bool], function: Any) -> bool:
 
 
 def wrap_function(run: Run, function: F, layer: Layer) -> F:
-    """Wrap a function so that the layer's hooks run around each call. `run` is the run that the calls belong to."""
+    """Wrap a function so that the layer's hooks run around each call. `run` is that of the decorator's client."""
     calls = _Calls(run, function, layer)
     wrapper: Callable[..., Any]
     if _is(inspect.isasyncgenfunction, function):
@@ -91,7 +91,8 @@ class _Calls:
         """Make a blocking call of a plain function. Inner wrappers are merged if each of them would block too."""
         if not self._inner or any(each.predicts_async(args, kwargs, in_loop) for each in self._inner):
             return self.blocking(args, kwargs, in_loop)
-        stack = Stack(self._run, self._layers, args, kwargs)
+        with call_tracking.PREPARING:
+            stack = Stack(self._run.current(), self._layers, args, kwargs)
         try:
             return self.blocking(args, kwargs, in_loop, stack)
         finally:
@@ -102,7 +103,8 @@ class _Calls:
         """Call an async function."""
         if not self._inner:
             return await self.waiting(args, kwargs, _invoke, awaited=True)
-        stack = Stack(self._run, self._layers, args, kwargs)
+        with call_tracking.PREPARING:
+            stack = Stack(self._run.current(), self._layers, args, kwargs)
         try:
             return await self.waiting(args, kwargs, _invoke, awaited=True, stack=stack)
         finally:
@@ -113,10 +115,17 @@ class _Calls:
         """Return whether this wrapper would not block, although an outer one does. Only earlier results can differ."""
         return in_loop and self.predictor.predict(args, kwargs, in_loop) is not Returns.VALUE
 
+    def _prepare(self, args: Args, kwargs: Kwargs, stack: Stack | None) -> tuple[Run, CallHooks]:
+        """Return the run and the hooks of a call."""
+        with call_tracking.PREPARING:
+            if stack is not None:
+                return stack.run, stack.enter()
+            run = self._run.current()
+            return run, self._make(run, args, kwargs)
+
     def blocking(self, args: Args, kwargs: Kwargs, in_loop: bool, stack: Stack | None = None) -> Any:
         """Wait for the verb in this thread, and call the function."""
-        with call_tracking.PREPARING:
-            hooks = self._make(args, kwargs) if stack is None else stack.enter()
+        run, hooks = self._prepare(args, kwargs, stack)
 
         def work() -> Any:
             with call_tracking.calling(self.function) as returned:
@@ -127,14 +136,13 @@ class _Calls:
                 self.predictor.observe(args, kwargs, in_loop, value)
                 return Unfinished(value) if self._continues(hooks, value, awaited=False) else returned(value)
 
-        return self._deliver(hooks, call_with_hooks(self._run, hooks, work, stack or ALONE))
+        return self._deliver(run, hooks, call_with_hooks(run, hooks, work, stack or ALONE))
 
     async def waiting(
         self, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool, stack: Stack | None = None
     ) -> Any:
         """Wait for the verb in this task, and call the function through `invoke`. Await its result if `awaited`."""
-        with call_tracking.PREPARING:
-            hooks = self._make(args, kwargs) if stack is None else stack.enter()
+        run, hooks = self._prepare(args, kwargs, stack)
 
         async def work() -> Any:
             with call_tracking.calling(self.function) as returned:
@@ -149,18 +157,24 @@ class _Calls:
                     value = await value
                 return Unfinished(value) if self._continues(hooks, value, awaited=awaited) else returned(value)
 
-        return self._deliver(hooks, await call_with_hooks_async(self._run, hooks, work, stack or ALONE))
+        return self._deliver(run, hooks, await call_with_hooks_async(run, hooks, work, stack or ALONE))
+
+    async def deferred(
+        self, use: Use[Any] | None, args: Args, kwargs: Kwargs, invoke: Callable[..., Any], *, awaited: bool
+    ) -> Any:
+        """Like `waiting`, for a plain function that was called earlier, under `use`."""
+        with call_tracking.setting(USE, use):
+            return await self.waiting(args, kwargs, invoke, awaited=awaited)
 
     async def open_async_generator(self, args: Args, kwargs: Kwargs) -> Follower:
         """Wait for the verb in this task, and create the function's generator."""
-        with call_tracking.PREPARING:
-            hooks = self._make(args, kwargs)
+        run, hooks = self._prepare(args, kwargs, None)
 
         async def work() -> Unfinished:
             with call_tracking.calling(self.function):
                 return Unfinished(self.function(*args, **kwargs))
 
-        return self._follower(hooks, await call_with_hooks_async(self._run, hooks, work))
+        return self._follower(run, hooks, await call_with_hooks_async(run, hooks, work))
 
     def _continues(self, hooks: CallHooks, value: Any, *, awaited: bool) -> bool:
         """Return whether the call stays open for its result. Raises ConfigError for an unsupported generator."""
@@ -174,11 +188,11 @@ class _Calls:
             raise ConfigError(f"the decorated function returned an unfinished {value.__class__.__name__}; {_COLLECT}")
         return False
 
-    def _deliver(self, hooks: CallHooks, value: Any) -> Any:
-        return follow(self._follower(hooks, value)) if isinstance(value, Unfinished) else value
+    def _deliver(self, run: Run, hooks: CallHooks, value: Any) -> Any:
+        return follow(self._follower(run, hooks, value)) if isinstance(value, Unfinished) else value
 
-    def _follower(self, hooks: CallHooks, unfinished: Unfinished) -> Follower:
-        return Follower(OpenCall(self._run, hooks, unfinished), unfinished.value)
+    def _follower(self, run: Run, hooks: CallHooks, unfinished: Unfinished) -> Follower:
+        return Follower(OpenCall(run, hooks, unfinished), unfinished.value)
 
 
 def _invoke(function: Callable[..., Any], args: Args, kwargs: Kwargs) -> Any:
@@ -215,9 +229,10 @@ def _plain_wrapper(calls: _Calls) -> Callable[..., Any]:
             kind = Returns.ASYNC_OBJECT  # it may be a task, which a cache in between hands to several callers
         if kind is Returns.VALUE or (kind is Returns.FUTURE and not in_loop):
             return calls.call_plain(args, kwargs, in_loop)
+        use = USE.get()
         if kind is Returns.ASYNC_OBJECT:
-            return Deferred(lambda: calls.waiting(args, kwargs, _invoke_for_async_object, awaited=False))
-        coroutine = calls.waiting(args, kwargs, _invoke_for_coroutine, awaited=True)
+            return Deferred(lambda: calls.deferred(use, args, kwargs, _invoke_for_async_object, awaited=False))
+        coroutine = calls.deferred(use, args, kwargs, _invoke_for_coroutine, awaited=True)
         return asyncio.ensure_future(coroutine) if kind is Returns.FUTURE else coroutine
 
     FORWARDING.add(call.__code__)

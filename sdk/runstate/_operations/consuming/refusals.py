@@ -5,6 +5,8 @@ the consumer, which would otherwise receive the same delivery again at once. A m
 
 Errors that belong to the job itself, such as an input from which `once` cannot compute a key, are not refusals. They
 use attempts, so that the job cannot block its queue.
+
+A job that fails because the space is full is treated like a temporary refusal, although its handler has started.
 """
 
 from __future__ import annotations
@@ -29,6 +31,20 @@ def is_refusal(error: BaseException) -> bool:
         return False
     misconfigured = isinstance(error, (errors.AuthError, errors.NotFoundError)) or "differs" in error.details
     return misconfigured or is_temporary(error)
+
+
+def space_full_error(error: BaseException) -> errors.RunstateError | None:
+    """Return the error of a full space, if it is `error`, one of its causes, or in its exception group."""
+    pending, seen = [error], set[int]()
+    while pending:
+        each = pending.pop()
+        if isinstance(each, errors.RunstateError) and each.details.get("spaceFull"):
+            return each
+        seen.add(id(each))
+        members = getattr(each, "exceptions", None)
+        causes = (each.__cause__, *(members if isinstance(members, tuple) else ()))
+        pending += [cause for cause in causes if isinstance(cause, BaseException) and id(cause) not in seen]
+    return None
 
 
 def is_temporary(refusal: errors.RunstateError) -> bool:
@@ -57,7 +73,8 @@ class Backoff:
 
     def note_refusal(self, what: str, error: errors.RunstateError) -> None:
         """Pause before the next delivery."""
-        self._refusal = f"{what} did not start and keeps its attempts: {type(error).__name__}: {error}"
+        outcome = "could not continue" if space_full_error(error) else "did not start"
+        self._refusal = f"{what} {outcome} and keeps its attempts: {type(error).__name__}: {error}"
         self._finished.clear()
 
     def reset(self) -> None:

@@ -55,11 +55,12 @@ class BlockVerb(Generic[C]):
         self._blocks = ContextStack[AbstractContextManager[RunContext]]()
         self._async_blocks = ContextStack[AbstractAsyncContextManager[RunContext]]()
 
-    def _block_hooks(self) -> CallHooks:
+    def _block_hooks(self, run: Run) -> CallHooks:
         raise NotImplementedError
 
     def __enter__(self) -> C:
-        block = block_with_hooks(self._run, self._block_hooks())
+        run = self._run.current()
+        block = block_with_hooks(run, self._block_hooks(run))
         context = block.__enter__()
         self._blocks.push(block)
         return cast(C, context)
@@ -70,7 +71,8 @@ class BlockVerb(Generic[C]):
         self._blocks.pop().__exit__(kind, error, traceback)
 
     async def __aenter__(self) -> C:
-        block = block_with_hooks_async(self._run, self._block_hooks())
+        run = self._run.current()
+        block = block_with_hooks_async(run, self._block_hooks(run))
         context = await block.__aenter__()
         self._async_blocks.push(block)
         return cast(C, context)

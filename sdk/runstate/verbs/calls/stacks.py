@@ -41,13 +41,13 @@ class Layer:
     """One decorator of one function.
 
     Attributes:
-        make: Creates the hooks from a call's arguments, in the caller's thread. May raise ConfigError.
+        make: Creates the hooks from a call's run and arguments, in the caller's thread. May raise ConfigError.
         has_callbacks: Whether `make` calls user code. That must not run before the outer decorators have begun.
         only_before: Whether the hooks act only before the call, so that its result is returned as it is.
         stores_result: Whether `end` can fail to record the result. An outer decorator of this kind must see that.
     """
 
-    make: Callable[[Args, Kwargs], StackableHooks]
+    make: Callable[[Run, Args, Kwargs], StackableHooks]
     has_callbacks: bool
     only_before: bool = False
     stores_result: bool = False
@@ -70,7 +70,7 @@ class Stack(Scheduler):
     """One call through several layers, which it enters outermost first. `finish` must follow if `must_finish`."""
 
     def __init__(self, run: Run, layers: Sequence[Layer], args: Args, kwargs: Kwargs) -> None:
-        self._run = run
+        self.run = run
         self._layers = layers
         self._args = args
         self._kwargs = kwargs
@@ -89,7 +89,9 @@ class Stack(Scheduler):
     def enter(self) -> StackableHooks:
         """Return the hooks of the next layer, which may have begun already."""
         self._position += 1
-        return self._begun.popleft() if self._begun else self._layers[self._position].make(self._args, self._kwargs)
+        if self._begun:
+            return self._begun.popleft()
+        return self._layers[self._position].make(self.run, self._args, self._kwargs)
 
     def begin(self, hooks: CallHooks) -> Coroutine[Any, Any, StoredResult | None]:
         assert isinstance(hooks, StackableHooks)
@@ -98,7 +100,7 @@ class Stack(Scheduler):
             if layer.has_callbacks:
                 break
             try:
-                inner = layer.make(self._args, self._kwargs)
+                inner = layer.make(self.run, self._args, self._kwargs)
             except Exception:  # raised again if the call gets that far
                 break
             inner.progress = Progress(within=group[-1].progress)
@@ -107,7 +109,7 @@ class Stack(Scheduler):
 
     async def _begin(self, group: list[StackableHooks]) -> StoredResult | None:
         first, layer = group[0], self._layers[self._position]
-        run, space = await self._run.join(), self._run.space.pin()
+        run, space = await self.run.join(), self.run.space.pin()
         self._merges = await space.feature_level() >= 2
         steps = []
         if self._merges and len(group) > 1 and not layer.skips_merging():
@@ -145,7 +147,7 @@ class Stack(Scheduler):
         leases = _adopt(space, group, reply)
         granted, count = group[: len(leases)], 0
         try:
-            context = await self._run.context()
+            context = await self.run.context()
             for hooks, lease in zip(granted, leases, strict=True):
                 if lease is not None:
                     await space.leases.begin_after_wait(lease)

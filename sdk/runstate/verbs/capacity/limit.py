@@ -111,22 +111,22 @@ class Limit(BlockVerb[LimitContext]):
         self._cost = cost if callable(cost) else None
         self._hooks = _TakeHooks if cost is None else _HoldHooks
 
-    async def take(self, units: int, key: str | None) -> None:
+    async def take(self, run: Run, units: int, key: str | None) -> None:
         """Wait for the units and take them. Runs on the private loop."""
-        space, run = self._run.space, await self._run.join()
+        space, run_id = run.space, (await run.join()).id
 
         async def take(found: Mapping[str, Any]) -> None:
             quota = ResourceRef("allowances", self.name, found["id"], key)
-            await wait_and_take(space, run.id, quota, units, self._timeout_ms, noun="limit")
+            await wait_and_take(space, run_id, quota, units, self._timeout_ms, noun="limit")
 
         await self.declaration.use(space, take)
 
-    async def open_bill(self, estimate: int, key: str | None, progress: Progress) -> Bill:
+    async def open_bill(self, run: Run, estimate: int, key: str | None, progress: Progress) -> Bill:
         """Wait for the estimated units and hold them for one call. Runs on the private loop."""
-        space, run = self._run.space, await self._run.join()
+        space, run_id = run.space, (await run.join()).id
         await space.require_feature_level(2, f"cost= of limit {self.name!r}")
         quota = ResourceRef("allowances", self.name, key=key)
-        held = await self.declaration.use(space, lambda _: hold_units(space, run.id, quota, estimate, self._timeout_ms))
+        held = await self.declaration.use(space, lambda _: hold_units(space, run_id, quota, estimate, self._timeout_ms))
         return self.bill(held, progress)
 
     def bill(self, held: HeldUnits, progress: Progress) -> Bill:
@@ -138,18 +138,18 @@ class Limit(BlockVerb[LimitContext]):
         if not callable(function):
             raise ConfigError(f"limit: expected a function, not {function!r:.80}; to take units directly, call take()")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-            return self._hooks(self._run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
+        def make(run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+            return self._hooks(run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
 
         has_callbacks = self._units.is_callback or self._key.is_callback
         return wrap_function(self._run, function, Layer(make, has_callbacks, only_before=self._hooks is _TakeHooks))
 
-    def _block_hooks(self) -> CallHooks:
+    def _block_hooks(self, run: Run) -> CallHooks:
         if self._cost is not None:
             raise ConfigError(
                 'cost: a `with` block has no result to count; pass cost="reported" and call report_units() in the block'
             )
-        return self._hooks(self._run, self, self._units.for_block(), self._key.for_block(), block=True)
+        return self._hooks(run, self, self._units.for_block(), self._key.for_block(), block=True)
 
 
 class _TakeHooks(StackableHooks):
@@ -172,7 +172,7 @@ class _TakeHooks(StackableHooks):
             self.context = LimitContext(outer.run, outer.signal, outer.attempt, outer.key, _bill=bill)
 
     async def _acquire(self) -> Bill | None:
-        await self._limit.take(self._units, self._key)
+        await self._limit.take(self._run, self._units, self._key)
         return None
 
     async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
@@ -186,7 +186,7 @@ class _HoldHooks(BillingHooks, _TakeHooks):
     """Holds the estimated units during one call, stream or block, and then settles the units that it used."""
 
     async def _acquire(self) -> Bill:
-        self.bills = [await self._limit.open_bill(self._units, self._key, self.progress)]
+        self.bills = [await self._limit.open_bill(self._run, self._units, self._key, self.progress)]
         return self.bills[0]
 
     async def step(self, space: Space, run_id: str) -> dict[str, Any] | None:
@@ -286,8 +286,8 @@ class LimitVerbs(Verbs):
         """
         count, text = check_count(1 if units is None else units, "units"), parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
-        with self._run.monitor():
-            run_sync(limit.take(count, text))
+        with (run := self._run.current()).monitor():
+            run_sync(limit.take(run, count, text))
 
     async def atake(
         self, name: str, *, units: int | None = None, key: Key = OMITTED, timeout: Duration | None = None
@@ -295,5 +295,5 @@ class LimitVerbs(Verbs):
         """Async version of `take`."""
         count, text = check_count(1 if units is None else units, "units"), parse_key(key)
         limit = Limit(self._run, name, {}, timeout=timeout)
-        with self._run.monitor():
-            await run_async(limit.take(count, text))
+        with (run := self._run.current()).monitor():
+            await run_async(limit.take(run, count, text))

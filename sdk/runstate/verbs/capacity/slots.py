@@ -66,14 +66,14 @@ class Slots(BlockVerb[RunContext]):
         self._timeout_ms = timeout_ms(timeout)
         self.lease_seconds = lease_seconds(lease)
 
-    async def acquire(self, units: int, key: str | None) -> Acquisition:
+    async def acquire(self, run: Run, units: int, key: str | None) -> Acquisition:
         """Wait for the slots and acquire them. Runs on the private loop."""
-        space, run = self._run.space, await self._run.join()
+        space, run_id = run.space, (await run.join()).id
 
         async def acquire(pool: Mapping[str, Any]) -> Acquisition:
             return await acquire_slots(
                 space,
-                run.id,
+                run_id,
                 ResourceRef("permits", self.name, pool["id"], key),
                 units,
                 lease_seconds=self.lease_seconds,
@@ -87,13 +87,13 @@ class Slots(BlockVerb[RunContext]):
         """Wrap a function so that each call holds the slots."""
         check_callable(function, "slots")
 
-        def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-            return _SlotHooks(self._run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
+        def make(run: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+            return _SlotHooks(run, self, self._units.for_call(args, kwargs), self._key.for_call(args, kwargs))
 
         return wrap_function(self._run, function, Layer(make, self._units.is_callback or self._key.is_callback))
 
-    def _block_hooks(self) -> CallHooks:
-        return _SlotHooks(self._run, self, self._units.for_block(), self._key.for_block())
+    def _block_hooks(self, run: Run) -> CallHooks:
+        return _SlotHooks(run, self, self._units.for_block(), self._key.for_block())
 
 
 class _SlotHooks(StackableHooks):
@@ -112,7 +112,7 @@ class _SlotHooks(StackableHooks):
 
     async def begin(self) -> None:
         outer = await self._run.context()
-        self._acquisition = await self._slots.acquire(self._units, self._key)
+        self._acquisition = await self._slots.acquire(self._run, self._units, self._key)
         self.lease = self._acquisition.lease
         await self.start(outer)
 

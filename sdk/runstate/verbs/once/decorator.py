@@ -7,16 +7,19 @@ running process dies or is cancelled, another caller takes over. A call whose fu
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
+from runstate._operations.consuming.refusals import space_full_error
 from runstate._operations.once import HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
 from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
@@ -26,6 +29,7 @@ from runstate.errors import (
     RecordedFailure,
     ResultTooLargeError,
     RunstateError,
+    StoppedError,
 )
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
@@ -34,7 +38,7 @@ from runstate.verbs.calls.stacks import Layer
 from runstate.verbs.context import RunContext
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
-from runstate.verbs.runs import Run
+from runstate.verbs.runs import Run, used_run
 from runstate.verbs.wrapper import check_function, wrap_function
 
 P = ParamSpec("P")
@@ -44,6 +48,7 @@ R_co = TypeVar("R_co", covariant=True)
 ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000
 LEASE_SECONDS = (5, 600)
+TTL_SECONDS_MAX = 365 * 86_400
 
 # Set during the first attempt of a retried job, which would otherwise only get the stored failures of its `once` calls
 # again. Holds the keys that the attempt has reopened, so that it reopens each of them only one time.
@@ -92,6 +97,7 @@ class _Settings:
     attempts: int
     lease_seconds: int
     codec: Codec
+    ttl_ms: int | None
 
 
 def once(
@@ -102,15 +108,16 @@ def once(
     attempts: int | None = None,
     lease: Duration | None = None,
     ignore: str | Collection[str] = (),
+    ttl: Duration | None = None,
 ) -> Any:
     """Wrap a function as described in `Runstate.once`."""
     check_function(function, "once")
     keys = KeyMaker(function, name, key, ignore)
     tries = check_attempts(ATTEMPTS if attempts is None else attempts)
-    settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function))
+    settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function), parse_ttl_ms(ttl))
 
     def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
-        return _forget(run, keys.key_to_forget(args, kwargs))
+        return _forget(run.current(), keys.key_to_forget(args, kwargs))
 
     def forget(*args: Any, **kwargs: Any) -> bool:
         return run_sync(forgetting(args, kwargs))
@@ -118,8 +125,8 @@ def once(
     async def aforget(*args: Any, **kwargs: Any) -> bool:
         return await run_async(forgetting(args, kwargs))
 
-    def make(args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-        return _OnceHooks(run, settings, keys.key(args, kwargs))
+    def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
+        return _OnceHooks(current, settings, keys.key(args, kwargs))
 
     wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
     vars(wrapper).update(forget=forget, aforget=aforget)
@@ -153,6 +160,16 @@ def lease_seconds(lease: Duration | None) -> int:
     return min(max(round(parse_duration(30 if lease is None else lease, "lease")), low), high)
 
 
+def parse_ttl_ms(ttl: Duration | None) -> int | None:
+    """Convert a verb's `ttl` argument to milliseconds. Raises ConfigError."""
+    if ttl is None:
+        return None
+    seconds = parse_duration(ttl, "ttl")
+    if seconds > TTL_SECONDS_MAX:
+        raise ConfigError(f"ttl: must be at most 365 days, not {ttl!r:.80}")
+    return math.ceil(seconds * 1000)
+
+
 def describe_error(error: BaseException) -> str:
     """Format an exception for storage as a key's last error."""
     return f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS]
@@ -174,6 +191,7 @@ class _OnceHooks(StackableHooks):
         self._unstorable = False
         self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
         self._ran = False
+        self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
 
     async def begin(self) -> StoredResult | None:
         await payloads.acheck_store(self._store)
@@ -181,6 +199,8 @@ class _OnceHooks(StackableHooks):
         return await self.resume(await self._acquire())
 
     async def _prepare(self, space: Space) -> None:
+        if self._settings.ttl_ms is not None:
+            await space.require_feature_level(3, f"ttl= of once {self._settings.name!r}")
         self._info, self._space = await self._run.join(), space
         self._level = await space.feature_level()
         self._key.resolve_locally(space, self._info.id, self._level)
@@ -195,7 +215,8 @@ class _OnceHooks(StackableHooks):
 
     async def _acquire(self) -> HeldKey | Mapping[str, Any]:
         fingerprint = self._key.fingerprint if self._level >= 2 else None
-        return await acquire(self._space, self._target, self._label, self._settings.lease_seconds, fingerprint)
+        seconds, ttl_ms = self._settings.lease_seconds, self._settings.ttl_ms
+        return await acquire(self._space, self._target, self._label, seconds, fingerprint, ttl_ms)
 
     async def resume(self, response: HeldKey | Mapping[str, Any]) -> StoredResult | None:
         while not isinstance(response, HeldKey):
@@ -203,7 +224,9 @@ class _OnceHooks(StackableHooks):
                 self._key.resolve(response["fingerprint"], self._level)
             elif not (response["state"] == "FAILED" and await self._reopen(self._target)):
                 if response["state"] == "HELD":
-                    response = await wait_while_held(self._space, self._target)
+                    response = await wait_while_held(
+                        self._space, self._target, has_ttl=self._settings.ttl_ms is not None
+                    )
                 if response["state"] == "FAILED":
                     self._raise_failure(response)
                 if response["state"] == "DONE":
@@ -217,8 +240,8 @@ class _OnceHooks(StackableHooks):
         if not payloads.is_checked(self._store):
             return None
         await self._prepare(space)
-        seconds = self._settings.lease_seconds
-        return {"once": {"key": self._key.text, "leaseSeconds": seconds, "fingerprint": self._key.fingerprint}}
+        key, seconds, ttl_ms = self._key, self._settings.lease_seconds, self._settings.ttl_ms
+        return {"once": drop_none(key=key.text, leaseSeconds=seconds, fingerprint=key.fingerprint, ttlMs=ttl_ms)}
 
     def adopt(self, space: Space, granted: Mapping[str, Any], sent_at: float) -> Lease:
         self._held = HeldKey(space, self._target, self._label, self._settings.lease_seconds, granted["once"], sent_at)
@@ -281,7 +304,8 @@ class _OnceHooks(StackableHooks):
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
             return  # this caller no longer holds the key
-        if frameworks.is_control_flow(error):
+        request_ended = self._is_shared and isinstance(error, StoppedError)  # must not fail the key for other requests
+        if request_ended or frameworks.is_control_flow(error) or space_full_error(error):
             await self.abandon(error)
             return
         if not isinstance(error, Exception):  # a cancellation must not use an attempt, so let the lease expire soon

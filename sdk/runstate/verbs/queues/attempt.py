@@ -8,6 +8,7 @@ it again. The budget is charged whether or not the result is recorded.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,7 +21,7 @@ from runstate._operations.consuming.deliveries import LeasedMessage, State, form
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.intake import INTAKE
-from runstate._operations.consuming.refusals import is_refusal
+from runstate._operations.consuming.refusals import is_refusal, space_full_error
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
@@ -36,6 +37,9 @@ from runstate.verbs.once.decorator import REOPENED
 from runstate.verbs.queues.job_bills import open_bills
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import delay_fields
+from runstate.verbs.runs import Run
+
+logger = logging.getLogger("runstate")
 
 
 class Attempt(CallHooks):
@@ -43,10 +47,14 @@ class Attempt(CallHooks):
 
     lease: Lease
 
-    def __init__(self, queue: Queue[Any, Any], received: LeasedMessage, address: Address) -> None:
+    def __init__(
+        self, queue: Queue[Any, Any], received: LeasedMessage, address: Address, run: Run, worker_ended: Signal
+    ) -> None:
+        """The handler works in `run`, which `address` names too. `worker_ended` is the signal of the worker's run."""
         assert queue.handler is not None
         self.lease = received.lease
         self._queue = queue
+        self._run = run
         self._handler: Callable[[Any], Any] = queue.handler
         self._received = received
         self._policy = queue.settings.retries
@@ -57,7 +65,11 @@ class Attempt(CallHooks):
         self._timer: asyncio.TimerHandle | None = None
         self._timing_out: asyncio.Task[None] | None = None
         self._blocking_leases: set[Lease] | None = None if self._policy.timeout_seconds is None else set()
-        job, signal = received.message, AnyOf([received.lease.signal, queue.run.signal])
+        # A handler that has finished its own run must still store its result.
+        job, signal = received.message, AnyOf([received.lease.signal, worker_ended])
+        self._stop_storing = signal
+        if "run" in job:
+            signal = AnyOf([signal, run.signal])
         self.context = RunContext(address.run, signal, job["attempt"], job["taskKey"])
         self.progress = call_tracking.Progress()
         # The consumer renews the lease. Only budgets, a timer and reporting a lost lease need the private loop.
@@ -71,21 +83,24 @@ class Attempt(CallHooks):
         BLOCKING_LEASES.set(self._blocking_leases)
         try:
             if is_async(self._handler):
-                await call_with_hooks_async(self._queue.run, self, self._call_async)
+                await call_with_hooks_async(self._run, self, self._call_async)
             else:
                 await self._run_in_thread(ending)
         except BaseException as error:
             await run_async(self._give_up(error), shield=True)
             if not isinstance(error, Exception) or is_refusal(error):
                 raise
-            if not self.lease.is_lost:  # the lease renewer logs lost leases, and `_time_out` a timeout
+            full = space_full_error(error)
+            if full is None and not self.lease.is_lost:  # the renewer logs lost leases, and `_time_out` a timeout
                 self._report(error)
             _drop_tracebacks(error)
+            if full is not None:
+                raise full from None
 
     async def _run_in_thread(self, ending: Signal) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
         loop = asyncio.get_running_loop()
-        call = partial(call_with_hooks, self._queue.run, self, partial(self._call, loop))
+        call = partial(call_with_hooks, self._run, self, partial(self._call, loop))
         outcome = start_in_thread(partial(call_and_close, call))
 
         def stop_waiting() -> None:
@@ -125,11 +140,11 @@ class Attempt(CallHooks):
 
     def prepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
-            return payloads.pack(self._store, data, "the result", self.context.signal)
+            return payloads.pack(self._store, data, "the result", self._stop_storing)
 
     async def aprepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:
-            return await payloads.apack(self._store, data, "the result", self.context.signal)
+            return await payloads.apack(self._store, data, "the result", self._stop_storing)
 
     @contextmanager
     def _storing(self, value: Any) -> Iterator[Any]:
@@ -137,7 +152,7 @@ class Attempt(CallHooks):
         try:
             yield self._queue.codecs.result.encode(value)
         except Exception:
-            self._unstorable = not self.context.signal.is_set()
+            self._unstorable = not self._stop_storing.is_set()
             raise
 
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
@@ -178,7 +193,7 @@ class Attempt(CallHooks):
     async def _give_up(self, error: BaseException) -> None:
         """Return the job to its queue, or fail it. Does nothing if the attempt has already ended."""
         fields: dict[str, Any] = {}
-        if is_refusal(error):
+        if is_refusal(error) or space_full_error(error):
             self._received.advance(State.INTERRUPTED)
         elif isinstance(error, Exception) and (self._unstorable or self._policy.is_final(error)):
             fields = {"retry": False}
@@ -190,6 +205,9 @@ class Attempt(CallHooks):
     def _report(self, error: BaseException) -> None:
         """Report the failure of this attempt. Only the last attempt prints its traceback to stderr."""
         job, state = self._received.message, self._received.task_state
+        if "run" in job and state == "CANCELLED":
+            logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
+            return
         outcome = {"PENDING": " and will be retried", "FAILED": " and will not be retried"}
         report(
             f"job {job['taskId']} ({job.get('label') or job['taskKey']}) of queue {self._queue.name!r} failed on "

@@ -12,7 +12,7 @@ from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
-from runstate.verbs.once.decorator import check_attempts, lease_seconds
+from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import serve
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         backoff: Backoff | Duration | None
         timeout: Duration | None
         non_retryable: ErrorTypes | None
+        ttl: Duration | None
 
 
 class QueueVerbs(Verbs):
@@ -71,6 +72,7 @@ class QueueVerbs(Verbs):
         backoff: Backoff | Duration | None = None,
         timeout: Duration | None = None,
         non_retryable: ErrorTypes | None = None,
+        ttl: Duration | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -98,6 +100,8 @@ class QueueVerbs(Verbs):
             timeout: The time limit of each attempt. When it passes, the attempt fails, an async handler is cancelled
                 and a synchronous one gets its `context().signal` set. By default, there is no limit.
             non_retryable: The exception classes that fail a job without a retry, like `NonRetryableError`.
+            ttl: How long an input refers to its job after that has ended, such as `"1h"`. Sending it later runs it
+                again. With 0, only unfinished jobs are deduplicated. At most 365 days. Requires feature level 3.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -117,6 +121,7 @@ class QueueVerbs(Verbs):
             key,
             label,
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
+            parse_ttl_ms(ttl),
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
@@ -132,11 +137,14 @@ class QueueVerbs(Verbs):
     ) -> None:
         """Run a worker until the run ends, `signal` is set, or the process receives SIGTERM or Ctrl-C.
 
+        It serves the current run and its descendants. A job that was sent under `use` is handled in that run.
+
         The worker finishes its current jobs before it returns. A second Ctrl-C returns them to the queue immediately.
 
         If a handler raises, the job is retried. The worker reports the error to the `runstate` logger, or to stderr if
         logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
         keeps it from starting. The worker then backs off and retries, or raises if the decorator is misconfigured.
+        A job that fails because the space is full uses no attempt either.
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.
@@ -190,6 +198,6 @@ class QueueVerbs(Verbs):
                 )
             queue.codecs.check()
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
-            queue.run.raise_if_stopped()
+            queue.run.current().raise_if_stopped()
         async with forward_event(signal, stop):
             await serve(chosen, concurrency, stop, shutdown_timeout)

@@ -42,18 +42,27 @@ class Group:
         pending: The IDs of the jobs that `wait_finished` has not returned yet.
     """
 
-    def __init__(self, space: Space, address: Callable[[], Coroutine[Any, Any, Address]], *, incremental: bool) -> None:
+    def __init__(
+        self,
+        space: Space,
+        address: Callable[[], Coroutine[Any, Any, Address]],
+        *,
+        incremental: bool,
+        ttl_ms: int | None,
+    ) -> None:
         """Prepare a group without sending a request.
 
         Args:
             space: The client's space.
             address: Resolves the run and queue for the jobs.
             incremental: Whether to report each job as it ends, instead of all when the group is finalized.
+            ttl_ms: The queue's TTL, after which the cluster purges the finalized group.
         """
         self.pending: set[str] = set()
         self.space = space
         self._address = address
         self._incremental = incremental
+        self._ttl_ms = ttl_ms
         self._use_events = incremental
         self._path = self._scope_id = self._queue_id = ""
         self._cursor: str | None = None  # of the last event received
@@ -72,6 +81,7 @@ class Group:
         address = await self._address()
         body = {"parentScopeId": address.run.id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
         body |= {"condition": "ALL_TERMINAL"} if need is None else {"condition": "N_ACCEPTED", "threshold": need}
+        body |= drop_none(ttlMs=self._ttl_ms)
         caller = HANDLING.get()
         if need is None and caller is not None and await self.space.feature_level() >= 2:
             body |= drop_none(callerTaskId=caller.message.get("taskId"))

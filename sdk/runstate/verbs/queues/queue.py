@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 import json
+import secrets
 import sys
 import warnings
 from collections.abc import Callable, Coroutine, Iterable
@@ -29,7 +30,7 @@ from runstate._runtime.threads import bind_to_caller
 from runstate._transport.retrying import drop_none
 from runstate._values import payloads
 from runstate._values.codec import input_codec, result_codec
-from runstate.errors import ConfigError, TaskFailedError
+from runstate.errors import ConfigError, StoppedError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
@@ -69,6 +70,7 @@ class Settings:
     key: Callable[[Any], str] | None
     label: Callable[[Any], str] | None
     retries: RetryPolicy
+    ttl_ms: int | None = None
 
 
 class Queue(Generic[I, R]):
@@ -110,6 +112,9 @@ class Queue(Generic[I, R]):
         If the run already has a job with this input, the handle refers to that job, and `priority` and `delay` are
         ignored. If the queue has reached its backlog limit, the call retries for up to the client's `timeout`.
 
+        Under `use`, the job and its handler belong to the current run. A run with a key still returns its jobs after it
+        has ended.
+
         Args:
             input: The handler's argument.
             priority: From -1,000,000 to 1,000,000. Jobs with a higher priority start first.
@@ -122,14 +127,14 @@ class Queue(Generic[I, R]):
             StoppedError: The run has ended.
         """
         schedule, task = _parse_schedule(priority, delay), self.task(input)
-        with self.run.monitor():
-            return run_sync(self._submit(task, *schedule))
+        with (run := self.run.current()).monitor():
+            return run_sync(self._submit(run, task, *schedule))
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         schedule, task = _parse_schedule(priority, delay), await self._atask(input)
-        with self.run.monitor():
-            return await run_async(self._submit(task, *schedule))
+        with (run := self.run.current()).monitor():
+            return await run_async(self._submit(run, task, *schedule))
 
     def failed(self) -> list[TaskFailedError]:
         """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
@@ -143,7 +148,7 @@ class Queue(Generic[I, R]):
 
     async def afailed(self) -> list[TaskFailedError]:
         """Async version of `failed`."""
-        tasks = await run_async(failed_jobs.list_failed(self.run.space, self.address))
+        tasks = await run_async(failed_jobs.list_failed(self.run.space, self._locator()))
         errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
         return [error for error in errors if isinstance(error, TaskFailedError)]
 
@@ -153,11 +158,11 @@ class Queue(Generic[I, R]):
         Raises:
             ConfigError: The cluster is at feature level 1.
         """
-        return run_sync(failed_jobs.retry_failed(self.run.space, self.address))
+        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator()))
 
     async def aretry_failed(self) -> int:
         """Async version of `retry_failed`."""
-        return await run_async(failed_jobs.retry_failed(self.run.space, self.address))
+        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator()))
 
     @overload
     def gather(
@@ -241,7 +246,9 @@ class Queue(Generic[I, R]):
             return []
         tasks = [await self._atask(input) for input in given]
         incremental = need != "all" or accept is not None or bool(progress)
-        group = Group(self.run.space, self.address, incremental=incremental)
+        run = self.run.current()
+        locate = functools.partial(self._destination, run)
+        group = Group(run.space, locate, incremental=incremental, ttl_ms=self.settings.ttl_ms)
         call = GatherCall(
             group,
             self.codecs,
@@ -251,9 +258,9 @@ class Queue(Generic[I, R]):
             accept,
             progress,
             aligned=return_exceptions,
-            run_ended=self.run.signal,
+            run_ended=run.signal,
         )
-        with self.run.monitor():
+        with run.monitor():
             return await call.results_within(timeout)
 
     # ------------------------------------------------------------------ internal to the SDK
@@ -293,27 +300,48 @@ class Queue(Generic[I, R]):
             label = f"{label[: LABEL_CHARACTERS - 3]}..."
         return {"taskKey": key, "input": packed, **drop_none(label=label)}
 
-    async def address(self) -> Address:
-        """Join the run and declare the queue. Runs on the private loop.
+    async def address(self, run: Run, *, may_have_ended: bool = False) -> Address:
+        """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.
 
         Only a definition with a handler declares the queue's default requirements. Every producer sends its own with
         each job, unless an update has replaced them.
         """
-        run, space = await self.run.join(), self.run.space
+        info, space = await run.info(), run.space
+        if not may_have_ended or info.key is None:
+            run.raise_if_stopped()
         needs = drop_none(requirements=await self.settings.requirements.to_wire(space))
         declared = drop_none(maxAttempts=self.settings.attempts, **(needs if self.handler is not None else {}))
         queue = await declare(space, "mailboxes", self.name, declared)
         replaced = "requirements" in queue.get("replaced", ())
-        return Address(run, queue["id"], {} if replaced else needs, bool(queue.get("retryDelaySeconds")), replaced)
+        has_delay = bool(queue.get("retryDelaySeconds"))
+        return Address(info, queue["id"], {} if replaced else needs, has_delay, replaced, self.run.is_replaced)
 
-    async def _submit(self, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
-        space, address = self.run.space, await self.address()
+    def _locator(self) -> failed_jobs.Locate:
+        return functools.partial(self.address, self.run.current(), may_have_ended=True)
+
+    async def _destination(self, run: Run, *, may_have_ended: bool = False) -> Address:
+        """Like `address`, for sending jobs. Raises ConfigError if the cluster lacks a feature that they need."""
+        if self.run.is_replaced:
+            await run.space.require_feature_level(3, f"sending a job to queue {self.name!r} under `use`")
+        if self.settings.ttl_ms is not None:
+            await run.space.require_feature_level(3, f"ttl= of queue {self.name!r}")
+        return await self.address(run, may_have_ended=may_have_ended)
+
+    async def _submit(self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
+        space, address = run.space, await self._destination(run, may_have_ended=True)
         body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
         if priority:
             body["priority"] = priority
         if delay_seconds:
             body |= await delay_fields(space, delay_seconds)
-        submitted = (await space.request_with_backoff("POST", "/tasks", body)).body
+        if self.settings.ttl_ms is not None:
+            body |= {"ttlMs": self.settings.ttl_ms, "submissionId": secrets.token_hex(16)}
+        try:
+            submitted = (await space.request_with_backoff("POST", "/tasks", body)).body
+        except StoppedError:
+            if address.run.key is not None:
+                run.raise_if_stopped()
+            raise
         return Job(space, submitted["taskId"], address.mailbox_id, self.codecs)
 
     def __reduce__(self) -> str | tuple[Any, ...]:

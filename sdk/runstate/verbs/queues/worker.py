@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
+from weakref import WeakValueDictionary
 
 from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._runtime.loop import running_loop
+from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
 from runstate.units import Duration
 from runstate.verbs.jobs import Address
 from runstate.verbs.queues.attempt import Attempt
 from runstate.verbs.queues.queue import Queue
+from runstate.verbs.runs import USE, Run, Use, run_info
 
 WAIT_MS = 25_000  # duration of each long poll for a job
+
+# The runs of the jobs in progress, by space and ID. Jobs of one run share its signal and its polling.
+Entered = WeakValueDictionary[tuple[Space, str], Run]
 
 
 async def serve(
@@ -27,8 +34,8 @@ async def serve(
     The first cancellation acts like `stop`. Cancellation after that returns the running jobs immediately. An error that
     keeps one queue from being served stops all of them and is raised.
     """
-    loop, served = running_loop(), set[str]()
-    consumers = [_QueueConsumer(queue, concurrency, stop, served) for queue in queues]
+    loop, served, entered = running_loop(), set[str](), Entered()
+    consumers = [_QueueConsumer(queue, concurrency, stop, served, entered) for queue in queues]
     serving = [loop.create_task(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
@@ -50,19 +57,32 @@ async def serve(
 class _QueueConsumer(Consumer):
     _address: Address  # as of the last poll
 
-    def __init__(self, queue: Queue[Any, Any], concurrency: int | None, stop: Signal, served: set[str]) -> None:
+    def __init__(
+        self, queue: Queue[Any, Any], concurrency: int | None, stop: Signal, served: set[str], entered: Entered
+    ) -> None:
         """The consumer adds its queue's ID to `served`."""
         super().__init__(queue.name, queue.settings.concurrency if concurrency is None else concurrency, served)
-        self._queue, self._run, self._ending, self._add_served = queue, queue.run, stop, served.add
+        self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
+        self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
+        self._entered = entered
 
     async def locate(self) -> Source:
-        address = self._address = await self._queue.address()
+        address = self._address = await self._queue.address(self._run)
         self._add_served(address.mailbox_id)
         space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
         return Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
 
     async def process(self, received: LeasedMessage) -> None:
-        await Attempt(self._queue, received, self._address).run(AnyOf([self._ending, self._run.signal]))
+        run, address, use = self._run, self._address, self._use
+        if "run" in received.message:
+            info = run_info(received.message["run"])
+            key = run.space, info.id
+            run = self._entered.get(key) or self._entered.setdefault(key, Run.entered(run.space, info))
+            address, use = replace(address, run=info), Use(run, None)
+        USE.set(use)  # each job has its own task, and so its own context
+        await Attempt(self._queue, received, address, run, self._run.signal).run(
+            AnyOf([self._ending, self._run.signal])
+        )
 
     def has_ended(self, error: RunstateError) -> bool:
         if isinstance(error, StoppedError):

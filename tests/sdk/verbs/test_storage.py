@@ -1,0 +1,83 @@
+"""Results with a TTL, and work in a full space."""
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import runstate
+from runstate import ConfigError, NotFoundError, ResourceExhaustedError, context
+from runstate._operations.consuming import refusals
+from runstate._runtime.loop import run_sync
+from runstate.verbs.once import decorator
+from tests.sdk.support.workers import serving
+
+
+@pytest.mark.parametrize("stacked", [False, True])
+def test_once_runs_again_after_its_ttl(client, memory_server, name, stacked):
+    numbers = itertools.count(1)
+
+    def count():
+        return next(numbers)
+
+    if stacked:
+        count = client.slots(name, count, max=1)
+        count()
+        numbers = itertools.count(1)
+    fetch = client.once(count, ttl="1h")
+    assert fetch() == fetch() == 1
+    memory_server.advance("61m")
+    assert fetch() == 2
+
+
+def test_waiter_gets_a_result_whose_ttl_is_zero(client, monkeypatch):
+    started, waiting, wait, numbers = threading.Event(), threading.Event(), decorator.wait_while_held, itertools.count()
+    monkeypatch.setattr(decorator, "wait_while_held", lambda *args, **more: waiting.set() or wait(*args, **more))
+    fetch = client.once(lambda: [started.set(), waiting.wait(30), next(numbers)][-1], name="fetch", ttl=0)
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(fetch)
+        assert started.wait(30)
+        assert (fetch(), first.result(), fetch()) == (0, 0, 1)
+
+
+def test_queue_ttl_expires_jobs_and_groups(client, memory_server, name):
+    numbers = itertools.count(1)
+    refresh = client.queue(name, lambda _: next(numbers), ttl=0)
+    job = refresh.send("acme")
+    assert refresh.send("acme").id == job.id
+    with serving(client):
+        assert (job.result(30), refresh("acme"), job.result(), refresh.gather(["acme"])) == (1, 2, 1, [3])
+    memory_server.advance("1h")
+    with pytest.raises(NotFoundError, match="ttl="):
+        job.result()
+    assert not run_sync(client._space.request("GET", "/scopes", query={"parentId": client.run_id()})).body["scopes"]
+
+
+@pytest.mark.parametrize("ttl", [-1, "366d", "soon", True])
+def test_invalid_ttl(client, ttl):
+    with pytest.raises(ConfigError, match="ttl"):
+        client.queue("q", ttl=ttl)
+
+
+def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkeypatch, caplog):
+    monkeypatch.setattr(refusals, "FIRST_PAUSE_SECONDS", 0.001)
+    client.setup(budgets={name: {"limit": 9}})
+    attempts = []
+
+    @client.once(attempts=1)
+    def step():
+        attempts.append(context().attempt)
+        if len(attempts) < 3:
+            raise OSError("connection error") from ResourceExhaustedError("full", details={"spaceFull": True})
+
+    @client.queue(name, attempts=1, budget={"name": name, "reserve": 2})
+    def work(_):
+        runstate.report_cost(1)
+        step()
+        return context().attempt
+
+    with serving(client):
+        assert work.send(1).result(30) == 1
+    assert (attempts, client.scope(client.run_id()).budget(name).status()["spent"]) == ([1, 1, 1], "3.00")
+    assert "could not continue and keeps its attempts" in caplog.text
