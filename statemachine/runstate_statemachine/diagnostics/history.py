@@ -53,7 +53,8 @@ def history(view: View, request: ListHistory) -> History:
             return False
         return root is None or (event.scope_id is not None and is_or_was_in_subtree(view, event.scope_id, root))
 
-    page = read_back(view, notable_before, request, matches)
+    start = 0 if root is None else int(root.removeprefix("scp_"), 16)  # a run has no events before its ID was issued
+    page = read_back(view, notable_before, request, matches, start)
     events = [_event_view(event) for event in page.events]
     return History(time_text(view.read_now_ms), events, page.cursor if page.more else None)
 
