@@ -5,11 +5,14 @@ import { find, session, signIn, signOut, storedKey } from './lib/api.js';
 import { now, tick } from './lib/clock.js';
 import { resetStream, subscribe, unsubscribe } from './lib/event_stream.js';
 import { set } from './lib/html.js';
+import { cacheCreated } from './lib/names.js';
+import { expireScans } from './lib/scan.js';
 import { countFinished, resetThroughput } from './lib/throughput.js';
 import { countAlerts, expireAlerts, fetchAlerts } from './components/alerts.js';
 import { confirmations } from './components/confirmations.js';
 import { closeDialog, toast } from './components/dialog.js';
 import { signInPage } from './components/onboarding.js';
+import { to } from './components/widgets.js';
 import { capacity } from './views/capacity.js';
 import { claim } from './views/claim.js';
 import { cluster } from './views/cluster.js';
@@ -20,17 +23,23 @@ import { queue } from './views/queue.js';
 import { queues } from './views/queues.js';
 import { run } from './views/run.js';
 import { runs } from './views/runs.js';
+import { spending } from './views/spending.js';
+import { storage } from './views/storage.js';
 import { message, task } from './views/task.js';
 import { goTo, keysHelp } from './command_palette.js';
 import { listen, singleKeys, switchKeys } from './keyboard.js';
 import { failed, layout, loading, NAV } from './layout.js';
 
-const ROUTES = { '': overview, runs, queues, capacity, events, cluster, tasks: task, messages: message, claims: claim };
+const ROUTES = {
+  '': overview, runs, queues, capacity, spending, storage, events, cluster,
+  tasks: task, messages: message, claims: claim,
+};
 const DETAIL_VIEWS = { runs: run, queues: queue };
 const REFRESH_MS = 1000; // minimum refresh interval while events arrive
 const REFRESH_FACTOR = 4; // the interval is also at least this many times the duration of the last refresh
 const IDLE_MS = 6000; // refresh interval without events; lease renewals, for example, emit none
 const SKELETON_MS = 300;
+const TYPING_MS = 200; // pause after which a filter applies
 const SILENT_MS = 16000; // the event stream sends a heartbeat every 10 s
 
 const app = document.querySelector('#app');
@@ -39,6 +48,7 @@ let route = null; // the current route: {first, args, query, path, view, data, e
 let refreshedAt = 0; // when the last refresh ended
 let refreshMs = 0; // how long it took
 let refreshing = false;
+let typing = null; // the timer that applies a filter
 let dirty = false; // an event has arrived since the last refresh began
 
 function parseRoute() {
@@ -85,19 +95,27 @@ async function refresh() {
   if (!here.error) showNewEvents(); // those that arrived while the view was loading
 }
 
-/** Show the route in the URL. A new page moves the focus to its heading; a change of tab or filter does not. */
-async function visit() {
+/** Show the route in the URL. A new page moves the focus to its heading; a change of tab or filter does not.
+ *  typed: the URL was changed by the filter form, whose fields must then stay as they are. */
+async function visit(typed = false) {
+  clearTimeout(typing);
   const [before, first] = [route, route === null];
   route = parseRoute();
   const same = before?.path === route.path;
+  expireScans(same);
   if (same) Object.assign(route, { data: before.data });
   const here = route;
   const late = setTimeout(() => here === route && !here.data && draw(), SKELETON_MS);
   await refresh();
   clearTimeout(late);
   if (here !== route) return;
-  if (same) document.querySelector('[role=tab][aria-selected=true]:not(:focus)')?.focus({ preventScroll: true });
-  else {
+  if (typed && same) return;
+  for (const field of document.querySelectorAll('[data-filter] [data-value]')) field.value = field.dataset.value;
+  if (same && before.query.tab !== here.query.tab)
+    document.querySelector('[role=tab][aria-selected=true]:not(:focus)')?.focus({ preventScroll: true });
+  else if (same && ['cursor', 'page'].some((name) => before.query[name] !== here.query[name]))
+    document.querySelector('[data-filter]')?.scrollIntoView({ block: 'center' });
+  else if (!same) {
     scrollTo(0, 0);
     if (!first) document.querySelector('h1')?.focus({ preventScroll: true });
   }
@@ -118,6 +136,7 @@ function connect() {
   subscribe({
     onEvents(fresh) {
       dirty = true;
+      cacheCreated(fresh);
       countFinished(fresh);
       showNewEvents();
     },
@@ -191,7 +210,10 @@ const actions = {
   goTo: () => goTo(NAV),
   help: () => keysHelp(NAV, singleKeys()),
   close: closeDialog,
-  retry: refresh,
+  retry() {
+    expireScans();
+    refresh();
+  },
   transferLeadership,
   clearOperatorKey() {
     clearOperatorKey();
@@ -218,9 +240,25 @@ const actions = {
     localStorage.setItem('theme', (root.dataset.theme = dark ? 'light' : 'dark'));
   },
   query(name, value) {
-    location.hash = `#/${route.path}?${new URLSearchParams({ ...route.query, [name]: value })}`;
+    location.hash = withQuery({ cursor: null, [name]: value });
   },
 };
+
+/** The current URL with these changes to its query. */
+function withQuery(changes) {
+  const { first, args, query } = parseRoute();
+  return to(first, ...args, { ...query, ...changes });
+}
+
+/** Put a form's fields into the URL, and return to the first page of each list. */
+function applyFilter(form, delayMs) {
+  const paging = Object.keys(parseRoute().query).filter((name) => /^(cursor|more|page|\w+Page)$/.test(name));
+  const fields = [...new FormData(form)].map(([name, value]) =>
+    [name, value && form.elements[name].type === 'datetime-local' ? new Date(value).toJSON() : value.trim()]);
+  history.replaceState(null, '', withQuery(Object.fromEntries([...paging.map((name) => [name]), ...fields])));
+  clearTimeout(typing);
+  typing = setTimeout(() => session.whoami && visit(true), delayMs);
+}
 
 async function copy(button) {
   const text = button.closest('.code').querySelector('pre');
@@ -258,10 +296,7 @@ document.addEventListener('input', ({ target }) => {
   const filter = target.closest('[data-filter]');
   if (target.dataset.keys != null) switchKeys(target.checked);
   if (target.dataset.show != null) document.querySelector('#k').type = target.checked ? 'text' : 'password';
-  if (!filter) return;
-  const given = [...new FormData(filter)].filter(([, value]) => value);
-  history.replaceState(null, '', `#/events?${new URLSearchParams(given)}`);
-  visit();
+  if (filter) applyFilter(filter, target.matches('select, [type=radio]') ? 0 : TYPING_MS);
 });
 document.addEventListener('submit', (event) => {
   if (event.target.matches('[data-filter], [data-login], [data-operator]')) event.preventDefault();
@@ -274,6 +309,7 @@ document.addEventListener('submit', (event) => {
 document.querySelector('#dlg').addEventListener('close', ({ target }) => {
   if (target.returnValue !== 'done') return;
   expireAlerts();
+  expireScans();
   refresh();
 });
 addEventListener('hashchange', () => session.whoami && visit());

@@ -1,22 +1,38 @@
-// The command palette, which finds a page, run, queue, task or claim by name, and the list of keyboard shortcuts.
+// The command palette, which finds a page, run, queue, task or claim by name, key or ID, and the list of shortcuts.
 import { find } from './lib/api.js';
 import { h, set } from './lib/html.js';
-import { activeRuns, loadQueues, runName, taskName } from './lib/names.js';
+import { activeRoots, loadQueues, nameAndKey, taskName } from './lib/names.js';
+import { contains, scan } from './lib/scan.js';
 import { closeDialog, openDialog } from './components/dialog.js';
 import { to } from './components/widgets.js';
 
 const SHOWN = 9;
+const RECENT_RUNS = 200; // found by a part of their name or key; older runs only by all of it
+const TYPING_MS = 250;
+
+const runTarget = (run) => [to('runs', run.id), nameAndKey(run) || run.id, `${run.effective.toLowerCase()} run`];
+const newestRuns = (filter, wanted, stopped) =>
+  scan('scopes', 'scopes', { ...filter, order: 'newest', excludeGroups: true }, wanted, { stopped });
 
 /** Open the palette. views: [path, title, icon, letter]. */
 export async function goTo(views) {
-  let targets = views.map(([path, title]) => [to(path), title, 'page']);
-  const list = (text) => {
-    const found = targets.filter(([, name]) => name.toLowerCase().includes(text.toLowerCase())).slice(0, SHOWN);
+  const pages = [...views, ['spending', 'Spending'], ['storage', 'Storage']];
+  let targets = pages.map(([path, title]) => [to(path), title, 'page']);
+  let exact = { text: '', targets: [] }; // the last search on the node
+  const list = (typed) => {
+    const text = typed.trim();
     const id = /^(scp|tsk|msg|mbx)_/.exec(text)?.[1];
-    if (id)
-      found.unshift([to({ scp: 'runs', tsk: 'tasks', msg: 'messages', mbx: 'queues' }[id], text), text, 'ID']);
-    return h`${found.map(([href, name, kind]) => h`<li data-key="${href}"><a href="${href}">${name}<span
-      class="mut">${kind}</span></a></li>`)}`;
+    const found = [
+      ...(id ? [[to({ scp: 'runs', tsk: 'tasks', msg: 'messages', mbx: 'queues' }[id], text), text, 'ID']] : []),
+      ...(exact.text === text ? exact.targets : []),
+      ...targets.filter(([, name]) => contains(name, text)),
+    ];
+    if (!found.length) {
+      const status = exact.text === text ? 'none found' : 'searching…';
+      found.push([to('runs', { key: text }), `Runs with the key ${text}`, status]);
+    }
+    return h`${[...new Map(found.map((one) => [one[0], one])).values()].slice(0, SHOWN).map(([href, name, kind]) =>
+      h`<li data-key="${href}"><a href="${href}">${name}<span class="mut">${kind}</span></a></li>`)}`;
   };
   openDialog(
     h`<div class="pal"><h2 id="dlg-t" class="vh">Go to</h2><input type="search"
@@ -24,18 +40,35 @@ export async function goTo(views) {
         data-pal autofocus><ul>${list('')}</ul><button class="btn quiet" data-act="signOut">Sign out</button></div>`,
   );
   const [input, ul] = [document.querySelector('[data-pal]'), document.querySelector('.pal ul')];
-  input.addEventListener('input', () => set(ul, list(input.value)));
+  /** Find the newest run with this key, or else with this name, unless the user has typed on. */
+  async function search(text) {
+    const stopped = () => !text || !input.checkVisibility() || input.value.trim() !== text;
+    let runs = [];
+    for (const filter of [{ key: text }, { name: text }]) {
+      if (!runs.length && !stopped()) runs = (await newestRuns(filter, 1, stopped).catch(() => null))?.rows ?? [];
+    }
+    if (stopped()) return;
+    exact = { text, targets: runs.map(runTarget) };
+    set(ul, list(input.value));
+  }
+  input.addEventListener('input', () => {
+    set(ul, list(input.value));
+    setTimeout(search, TYPING_MS, input.value.trim());
+  });
   ul.addEventListener('click', (event) => event.target.closest('a') && closeDialog());
-  const [runs, mailboxes, holders] = await Promise.all([activeRuns(), loadQueues(), find('ops/holders')]);
+  const [{ roots }, recent, mailboxes, holders] = await Promise.all([
+    activeRoots(), newestRuns({}, RECENT_RUNS), loadQueues(), find('ops/holders'),
+  ]);
   const held = (holders?.holders ?? []).flatMap(({ holds }) => holds);
   targets = [
     ...targets,
-    ...runs.map((run) => [to('runs', run.id), runName(run.id), 'run']),
+    ...roots.map(runTarget),
     ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),
     ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'task']),
     ...held
       .filter((hold) => hold.kind === 'claim')
       .map((hold) => [to('claims', hold.scopeId, hold.name), hold.name, 'claim']),
+    ...recent.rows.map(runTarget),
   ];
   if (ul.isConnected) set(ul, list(input.value));
 }

@@ -12,7 +12,7 @@ export const NAV = [
   ['events', 'Events', 'events', 'e'], ['cluster', 'Cluster', 'cluster', 'l'],
 ];
 
-const PARENTS = { tasks: 'runs', claims: 'runs', messages: 'queues' };
+const PARENTS = { tasks: 'runs', claims: 'runs', messages: 'queues', spending: 'capacity', storage: 'capacity' };
 
 /** Wrap a view's content. live: auto-refresh is on. lost: the node is unreachable. alerts: the number of alerts.
  *  others: the URLs of the other nodes. shownAt: when the content was loaded. */

@@ -1,10 +1,10 @@
 // Active alerts from `/ops/attention`, as rows that link to the affected resource.
 import { find } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
-import { amountOf, budgetShare, joinNames, pluralize, shorten } from '../lib/format.js';
+import { amountOf, budgetShare, capitalize, joinNames, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { taskName } from '../lib/names.js';
-import { icon, link, to } from './widgets.js';
+import { icon, link, to, withCode } from './widgets.js';
 
 const FRESH_MS = 1500;
 const ERROR_LENGTH = 200;
@@ -23,6 +23,7 @@ const TITLES = {
   DISK: () => 'Low disk space: new work is rejected',
   MEMORY: (n) => (n.severity === 'bad' ? 'Low memory: new work is rejected' : `Node ${n.name} is low on memory`),
   NODE: (n) => `Node ${n.name} is unreachable or not voting`,
+  STORAGE: (n) => (n.severity === 'bad' ? 'The space is full: new work is rejected' : 'The space is filling up'),
   FAILED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'failed job')} to retry`,
   STUCK: (n) => `${taskName(n)} may be stuck`,
   LOST: (n) => `Lease expired for worker ${n.name || n.id}`,
@@ -53,6 +54,7 @@ const DETAILS = {
     const amount = (field, currency) => amountOf(n, field, n.scale, currency);
     return `${amount('spent')} spent and ${amount('reserved')} reserved of ${amount('limit', n.currency)}.`;
   },
+  STORAGE: (n) => withCode(`${capitalize(n.message)}.`),
   FAILED: (n) => `Latest failure: ${shorten(n.reason, ERROR_LENGTH)}`,
   DEAD: (n) => n.reason && `Latest failure: ${n.reason}`,
   COOLDOWN: (n) =>
@@ -62,6 +64,7 @@ const DETAILS = {
 function urlOf(alert) {
   const lost = alert.lost?.[0];
   if (['NODE', 'DISK', 'MEMORY'].includes(alert.kind)) return to('cluster');
+  if (alert.kind === 'STORAGE') return to('storage');
   switch (alert.id.split('_')[0]) {
     case 'tsk':
       return to('tasks', alert.id);
@@ -73,7 +76,7 @@ function urlOf(alert) {
       return `${to('runs', alert.scopeId)}?tab=meeting`;
     case 'bdg':
     case 'alw':
-      return to('capacity');
+      return to('capacity', { find: alert.id });
   }
   if (alert.kind === 'LOST' && lost?.kind === 'task') return to('tasks', lost.id);
   if (alert.kind === 'LOST' && lost?.kind === 'claim' && alert.scopeId) return to('claims', alert.scopeId, lost.name);

@@ -11,7 +11,7 @@ import { waitersOf } from './waiters.js';
 async function cancelRun(runId) {
   const view = await get(at`ops/runs/${runId}`);
   const { run, tasks, workers } = view;
-  const [name, waits] = [run.name ?? run.id, waitersOf(view).length];
+  const [name, waits] = [run.key ?? run.name ?? run.id, waitersOf(view).length];
   confirmAction({
     title: `Cancel ${name} and its child runs?`,
     what: [
@@ -20,7 +20,7 @@ async function cancelRun(runId) {
         ? `${pluralize(workers.length, 'worker')} will not be killed. Workers see the cancellation on their ` +
           'next request, and results that they submit are still recorded.'
         : 'No workers are active in this run.',
-      'No new work can start in the run. This cannot be undone, but a new run can reuse the name.',
+      `No new work can start in the run. This cannot be undone${run.key ? '' : ', but a new run can reuse the name'}.`,
     ],
     type: name,
     verb: 'Cancel run',

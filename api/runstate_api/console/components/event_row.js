@@ -2,7 +2,7 @@
 import { time } from '../lib/clock.js';
 import { amountOf, money, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { budgetOf, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
+import { budgetOf, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
 import { icon, link, to } from './widgets.js';
 
 const ERROR_LENGTH = 200; // characters; the event's JSON has the whole error
@@ -49,9 +49,10 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
 }
 
 /** The name of what the event is about. A key in a budget's or group's event is that of a request or member. */
-export const subject = ({ aggregate, payload }) =>
-  (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) ||
-  (runOf(aggregate.id)?.name ?? shortId(aggregate.id));
+export function subject({ aggregate, payload }) {
+  if (aggregate.type === 'scope') return nameAndKey(runOf(aggregate.id) ?? payload) || shortId(aggregate.id);
+  return (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) || shortId(aggregate.id);
+}
 
 /** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */
 function amountIn({ aggregate, payload }, field) {

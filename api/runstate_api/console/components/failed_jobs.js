@@ -1,10 +1,10 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasLevel2, hasPermission } from '../lib/api.js';
+import { at, change, find, get, hasLevel2, hasLevel3, hasPermission } from '../lib/api.js';
 import { ago } from '../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { queueName, runName, shortId, taskName } from '../lib/names.js';
+import { loadRuns, nameAndKey, queueName, runName, runOf, shortId, taskName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
 import { button, link, mut, section, table, to } from './widgets.js';
 
@@ -32,7 +32,10 @@ async function fetchFailures(filter, wanted = Infinity) {
 export async function loadFailures(filter, query) {
   const wanted = Math.max(SHOWN, Number(query.failed) || 0);
   const found = await fetchFailures(filter, wanted);
-  return found && { ...found, filter, wanted };
+  if (!found) return null;
+  const shown = found.tasks.toSorted((a, b) => b.retryable - a.retryable).slice(0, wanted);
+  if (hasLevel3()) await loadRuns(shown.slice(0, PAGE).map((task) => task.runId)); // for their keys
+  return { ...found, shown, filter, wanted };
 }
 
 export const retryButton = (taskId, cls = '') =>
@@ -43,7 +46,7 @@ function row(task) {
   const cells = [
     link(to('tasks', task.id), taskName(task), 'key'),
     link(to('queues', task.mailboxId), task.queue),
-    link(to('runs', task.runId), task.runName ?? shortId(task.runId)),
+    link(to('runs', task.runId), nameAndKey(runOf(task.runId)) || (task.runName ?? shortId(task.runId))),
     h`${shorten(task.error, ERROR_LENGTH)}${obstacle}`,
     h`${task.attempt}${task.generation > 1 && h`<small>generation ${task.generation}</small>`}`,
     h`${ago(task.endedAt)} ago`,
@@ -54,8 +57,7 @@ function row(task) {
 /** The section that lists failed jobs, those that can be retried first. It is omitted if there are none. */
 export function failedJobs(failures) {
   if (!failures?.total) return null;
-  const { tasks, total, complete, filter, wanted } = failures;
-  const shown = tasks.toSorted((a, b) => b.retryable - a.retryable).slice(0, wanted);
+  const { tasks, shown, total, complete, filter, wanted } = failures;
   const retryAll =
     hasLevel2() &&
     (!complete || tasks.some((task) => task.retryable)) &&

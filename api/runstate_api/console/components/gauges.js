@@ -32,7 +32,7 @@ export function budgetGauge(budget) {
 
 const waiting = (n) => n > 0 && `, ${pluralize(n, 'waiter')}`;
 const small = (name, words, gauge) =>
-  h`<li data-key="${name}">${link(to('capacity'), name, 'key')}${mut(words)}${gauge}</li>`;
+  h`<li data-key="${name}">${link(to('capacity', { find: name }), name, 'key')}${mut(words)}${gauge}</li>`;
 const MOST = 6;
 
 /** The most utilized pools, quotas and budgets, for the overview. */

@@ -1,5 +1,5 @@
 // Reconstructs lease intervals for the timeline from start and end events. Leases older than the oldest event are
-// taken from the list of current holders.
+// taken from the list of current holders, and from the tasks' records of their last attempts.
 import { ms, now } from '../lib/clock.js';
 import { pluralize } from '../lib/format.js';
 import { taskName } from '../lib/names.js';
@@ -30,9 +30,10 @@ export const describeHold = (hold) =>
   hold.kind === 'permit' ? `${pluralize(hold.units, 'unit')} of pool ${hold.name}` : `${hold.kind} ${taskName(hold)}`;
 
 /** events: oldest first. held: `workers` from `/ops/runs`. stuck: IDs of tasks with a STUCK alert.
+ *  tasks: tasks whose events may be missing.
  *  Returns {segments, takeovers}: a segment is {who, what, name, label, from, to, end, tookOver}. A takeover is
  *  {from, to, at, what, lost, gained}; the last two are segments, and `lost` is absent if it predates the events. */
-export function leaseHistory(events, held, stuck = new Set()) {
+export function leaseHistory(events, held, stuck, tasks) {
   const [open, latest, segments, takeovers] = [new Map(), new Map(), [], []];
   for (const event of events) {
     const [key, t, { payload }] = [thing(event), ms(event.createdAt), event];
@@ -76,6 +77,18 @@ export function leaseHistory(events, held, stuck = new Set()) {
         end: 'held',
       });
     }
+  }
+  const drawn = new Set(segments.map((segment) => segment.id));
+  for (const task of tasks.filter(({ id, startedAt, endedAt }) => startedAt && endedAt && !drawn.has(id))) {
+    segments.push({
+      who: task.lastHolder,
+      what: describe({ type: 'task', payload: { ...task, generation: null } }),
+      label: taskName(task),
+      id: task.id,
+      from: ms(task.startedAt),
+      to: ms(task.endedAt),
+      end: task.state === 'SUCCEEDED' ? 'done' : 'aborted',
+    });
   }
   for (const segment of segments) {
     if (!segment.to && stuck.has(segment.id)) segment.end = 'stuck';

@@ -1,34 +1,40 @@
-// The tree that a run belongs to, with the state and task progress of each run.
-import { all, at, find } from '../lib/api.js';
-import { pluralize } from '../lib/format.js';
+// The tree around a run: its ancestors and the newest children at each level, with their state and task progress.
+import { at, find } from '../lib/api.js';
 import { h } from '../lib/html.js';
-import { cacheRuns, shortId } from '../lib/names.js';
-import { emptyState, icon, mut, state } from './widgets.js';
+import { cacheRuns, runName } from '../lib/names.js';
+import { scan } from '../lib/scan.js';
+import { icon, link, mut, state, to } from './widgets.js';
 
-const RUNS_MAX = 60;
+const CHILDREN_SHOWN = 10; // per run
+const EXPANDED_MAX = 12; // runs outside the lineage whose children and progress are loaded
 
-/** Load a root's descendants breadth-first, up to RUNS_MAX. `below(id)` lists a run's ID and its descendants' IDs. */
-export async function treeOf(root) {
-  const children = new Map();
-  const found = [root];
-  for (const scope of found) {
-    if (found.length >= RUNS_MAX) break;
-    const some = await all('scopes', 'scopes', { parentId: scope.id }, RUNS_MAX);
-    children.set(scope.id, some);
-    found.push(...some);
+/** lineage: the selected run and its ancestors, root first. Other runs are expanded breadth-first, unless their parent
+ *  has more children than are shown. The runs of task groups are omitted, unless they are in the lineage. */
+export async function treeOf(lineage) {
+  const [children, tasks, cut] = [new Map(), new Map(), new Set()];
+  async function expand(run) {
+    const query = { parentId: run.id, order: 'newest', excludeGroups: true };
+    const [{ rows, cursor }, view] = await Promise.all([
+      scan('scopes', 'scopes', query, CHILDREN_SHOWN, { requests: 2 }),
+      find(at`ops/runs/${run.id}`, { limit: 1 }),
+    ]);
+    const others = rows.filter((row) => !lineage.some(({ id }) => id === row.id));
+    const all = [...others, ...lineage.filter(({ parentId }) => parentId === run.id)];
+    cacheRuns(others);
+    children.set(run.id, all.sort((a, b) => (a.id < b.id ? 1 : -1)));
+    tasks.set(run.id, view?.tasks);
+    if (cursor) cut.add(run.id);
+    return cursor ? [] : others;
   }
-  cacheRuns(found);
-  const views = await Promise.all(
-    found.slice(0, RUNS_MAX).map((scope) => find(at`ops/runs/${scope.id}`, { limit: 1 })),
-  );
-  const tasks = new Map(views.filter(Boolean).map((view) => [view.run.id, view.tasks]));
-  const below = (id) => [id, ...(children.get(id) ?? []).flatMap((child) => below(child.id))];
-  return { root, children, tasks, below, more: found.length >= RUNS_MAX };
+  for (let [level, left] = [lineage, EXPANDED_MAX]; level.length; left -= level.length) {
+    level = (await Promise.all(level.map(expand))).toReversed().flat().slice(0, left);
+  }
+  return { root: lineage[0], children, tasks, cut };
 }
 
 export const tree = (family, selected) =>
-  h`<ul role="tree" aria-label="Runs">${item(family, family.root, selected, 0)}</ul>${
-    family.more && emptyState(`Showing the first ${pluralize(RUNS_MAX, 'run')}.`)}`;
+  h`<ul role="tree" aria-label="Runs">${item(family, family.root, selected, 0)}</ul>${[...family.cut].sort().map(
+    (id) => h`<p class="note">${link(to('runs', { parent: id }), `All child runs of ${runName(id)}`)}</p>`)}`;
 
 function item(family, scope, selected, depth) {
   const children = family.children.get(scope.id) ?? [];
@@ -41,7 +47,7 @@ function item(family, scope, selected, depth) {
   }" data-key="${scope.id}" data-run="${scope.id}"><div class="tw" data-d="${depth}"><span
     class="tog">${children.length > 0 && icon('go')}</span>${state(
     scope.effective,
-    scope.name ?? shortId(scope.id),
+    runName(scope.id),
   )}<span><span class="vh">${scope.effective.toLowerCase()}</span>${progress}</span></div>${
     children.length > 0 && h`<ul role="group">${children.map((child) => item(family, child, selected, depth + 1))}</ul>`
   }</li>`;

@@ -1,17 +1,22 @@
-// Spending tables: money, calls and tokens by model and by run, for a budget or for a run.
-import { get, hasLevel2 } from '../lib/api.js';
+// Spending tables: money, calls and tokens by model, run or tag, for a budget or for a run.
+import { hasLevel2, hasLevel3 } from '../lib/api.js';
 import { amountOf, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
+import { nameAndKey } from '../lib/names.js';
+import { scan } from '../lib/scan.js';
 import { emptyState, link, mut, table, to } from './widgets.js';
 
 const ROWS_SHOWN = 10;
-const PAGES_MAX = 3; // per list and refresh
+const MODEL_PAGES_MAX = 3;
+const RUNS_MAX = 200; // with more, a summary links to the spending page instead of ranking them
 const COUNTS = ['calls', 'inputTokens', 'outputTokens'];
 const PLACES = 21; // 12 below the smallest minor unit
 const LABELS = {
   PURGED_RUNS: 'Purged runs',
   NO_MODEL: 'No model',
   OTHER_MODELS: 'Other models',
+  NO_TAG: 'Without this tag',
+  IDLE_TAGS: 'Values not charged recently',
   UNTRACKED: 'Before feature level 2',
 };
 
@@ -28,56 +33,69 @@ function sum(rows) {
   return { ...rows[0], amount, ...Object.fromEntries(counts) };
 }
 
-const keyOf = (row) => `${row.kind}-${row.scopeId ?? row.name}`;
+const keyOf = (row) => `${row.budgetId}-${row.kind}-${row.scopeId ?? row.name}`;
 function groupBy(rows, key) {
   const groups = new Map();
   for (const row of rows) groups.get(key(row))?.push(row) ?? groups.set(key(row), [row]);
   return groups;
 }
 
-/** Rows by budget ID, largest amount first. `partial` is set if the list has more pages than are read. */
-async function list(query) {
-  const rows = [];
-  let [cursor, pages] = [undefined, 0];
-  do {
-    const page = await get('spending', { ...query, cursor });
-    rows.push(...page.spending);
-    cursor = page.nextCursor;
-  } while (cursor && ++pages < PAGES_MAX);
-  const merged = [...groupBy(rows, (row) => `${row.budgetId}-${keyOf(row)}`).values()].map(sum);
-  const largest = merged.map((row) => [exact(row.amount), row]).sort(([a], [b]) => (a < b) - (a > b));
-  return { budgets: groupBy(largest.map(([, row]) => row), (row) => row.budgetId), partial: Boolean(cursor) };
+/** Add up the rows that several pages have for one subject, and sort each budget's by amount. */
+export function largestFirst(rows) {
+  const merged = [...groupBy(rows, keyOf).values()].map(sum).map((row) => [exact(row.amount), row]);
+  return [...groupBy(merged, ([, row]) => row.budgetId).values()]
+    .flatMap((some) => some.sort(([a], [b]) => (a < b) - (a > b)).map(([, row]) => row));
 }
+const byBudget = (rows) => groupBy(largestFirst(rows), (row) => row.budgetId);
 
-/** Fetch spending by model and by run, or null below feature level 2. query: filters of `GET /spending`. */
+/** Fetch spending by model and by run, each by budget ID, or null below feature level 2. `partial` is set if the models
+ *  are incomplete. There are no runs if there are too many. query: filters of `GET /spending`. */
 export async function loadSpending(query = {}) {
   if (!hasLevel2()) return null;
-  const [models, runs] = await Promise.all(['model', 'run'].map((by) => list({ ...query, by })));
-  return { models: models.budgets, runs: runs.budgets, partial: models.partial || runs.partial };
+  const [models, runs] = await Promise.all([
+    scan('spending', 'spending', { ...query, by: 'model' }, Infinity, { requests: MODEL_PAGES_MAX }),
+    scan('spending', 'spending', { ...query, by: 'run' }, RUNS_MAX, { requests: 1 }),
+  ]);
+  const partial = Boolean(models.cursor);
+  return { models: byBudget(models.rows), runs: byBudget(runs.cursor ? [] : runs.rows), partial };
 }
 
-function subject(row) {
-  if (row.kind === 'RUN') return link(to('runs', row.scopeId), [...row.ancestors, row.name ?? row.scopeId].join(' / '));
-  return row.kind === 'MODEL' ? row.name : mut(LABELS[row.kind]);
+export const subjectText = (row) =>
+  row.kind === 'RUN' ? [...row.ancestors, nameAndKey(row) || row.scopeId].join(' / ') : (row.name ?? LABELS[row.kind]);
+
+function subject(row, tag) {
+  if (row.kind === 'RUN') return link(to('runs', row.scopeId), subjectText(row));
+  if (row.kind === 'TAG') return link(to('runs', { tag: `${tag}=${row.name}` }), row.name);
+  return row.kind === 'MODEL' ? row.name : mut(LABELS[row.kind] ?? row.name);
 }
 const spent = (row) => amountOf(row, 'amount', 0, row.currency);
-const cells = (title, row) => [title, spent(row), ...COUNTS.map((name) => (row[name] ? num(row[name]) : '–'))];
 
-function spendingTable(title, rows) {
-  const shown = rows.slice(0, ROWS_SHOWN).map((row) => [keyOf(row), cells(subject(row), row)]);
+/** Options: `budgets` adds a column with each row's budget, and `tag` names the tag whose values the rows are. */
+export function spendingTable(title, rows, { budgets, tag } = {}) {
+  const optional = (value) => (budgets ? [value] : []);
+  const cells = (row) =>
+    [subject(row, tag), ...optional(row.budget), spent(row), ...COUNTS.map((n) => (row[n] ? num(row[n]) : '–'))];
+  const columns = [`~${title}`, ...optional('Budget'), '#Spent', '#Calls', '#Input tokens', '#Output tokens'];
+  return table(columns, rows.map((row) => [keyOf(row), cells(row)]), 'spending');
+}
+
+/** The first rows, and the sum of the others. */
+function abridged(rows) {
   const rest = rows.slice(ROWS_SHOWN);
-  if (rest.length) shown.push(['rest', cells(mut(`${num(rest.length)} more`), sum(rest))]);
-  return table([`~${title}`, '#Spent', '#Calls', '#Input tokens', '#Output tokens'], shown, 'spending');
+  const others = rest.length ? [{ ...sum(rest), kind: 'REST', name: `${num(rest.length)} more` }] : [];
+  return [...rows.slice(0, ROWS_SHOWN), ...others];
 }
 
 const partialNote = ({ partial }) =>
-  partial && h`<p class="note">There is too much spending to show here, so these figures are incomplete. Run
-    <code>runstate spending</code> for all of it.</p>`;
+  partial && h`<p class="note">There is too much spending to add up here, so these figures are incomplete. See ${
+    link(to('spending', { by: 'model' }), 'the totals of the space')}, or run <code>runstate spending</code>.</p>`;
 
-/** The tables of one budget. Each is omitted if `wanted` rejects its rows. */
-function tables(spending, budgetId, wanted = () => true) {
-  const shown = Object.entries({ Model: spending.models.get(budgetId), Run: spending.runs.get(budgetId) });
-  return shown.map(([title, rows]) => rows && wanted(rows) && spendingTable(title, rows));
+/** The tables of one budget, and links to its full lists. A table is omitted if `wanted` rejects its rows. */
+function tables(spending, budget, query = {}, wanted = () => true) {
+  const shown = Object.entries({ Model: spending.models.get(budget), Run: spending.runs.get(budget) });
+  const byTag = hasLevel3() && !query.run && h` · ${link(to('spending', { budget, by: 'tag' }), 'Spending by tag')}`;
+  return h`${shown.map(([title, rows]) => rows && wanted(rows) && spendingTable(title, abridged(rows)))}<p
+    class="note">${link(to('spending', { budget, ...query }), 'Spending by run')}${byTag}</p>`;
 }
 
 /** A budget's spending in its current period, for the capacity page. */
@@ -89,11 +107,12 @@ export const runTotals = (spending) => [...(spending?.models.values() ?? [])].ma
 
 /** A run's spending in each budget. The table of runs is omitted if it would list only this run. */
 export function runSpending(spending, runId) {
-  if (!spending.models.size) return emptyState('Nothing was charged to a budget in this run.');
+  if (!spending.models.size) return partialNote(spending) || emptyState('Nothing was charged to a budget in this run.');
   return h`${[...spending.models].map(([budgetId, rows]) => {
     const total = sum(rows);
-    return h`<div class="grp" data-key="${budgetId}"><p><b>${spent(total)}</b> of budget ${
-      link(to('capacity'), total.budget)}, in ${pluralize(total.calls, 'call')}.</p>${
-      tables(spending, budgetId, (some) => some.some((row) => row.scopeId !== runId))}</div>`;
+    return h`<div class="grp" data-key="${budgetId}"><p>${spending.partial && 'At least '}<b>${spent(total)}</b> of
+      budget ${link(to('capacity', { find: total.budget }), total.budget)}, in ${pluralize(total.calls, 'call')}.</p>${
+      tables(spending, budgetId, { run: runId, period: 'all' }, (some) => some.some((row) => row.scopeId !== runId))
+    }</div>`;
   })}${partialNote(spending)}`;
 }

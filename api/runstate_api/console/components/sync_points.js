@@ -1,7 +1,7 @@
 // A run's barriers, task groups, timers and once keys. The state of each is derived from its latest event.
-import { find } from '../lib/api.js';
 import { left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
+import { eventLog } from '../lib/scan.js';
 import { subject } from './event_row.js';
 import { emptyState, state, table } from './widgets.js';
 
@@ -32,17 +32,18 @@ const STATES = {
 
 export async function syncPoints(scopeId) {
   const types = TYPES.map((type) => `${type}.*`).join(',');
-  const page = await find('events', { scopeId, types, order: 'newest', limit: 500 });
+  const { events, more } = await eventLog({ scopeId, types }, 500);
   const last = new Map();
-  for (const event of page?.events ?? []) {
+  for (const event of events.toReversed()) {
     const key = `${event.aggregate.type}/${event.scopeId}/${event.aggregate.id}`;
     if (!last.has(key)) last.set(key, event);
   }
-  if (!last.size) return emptyState('No barriers, task groups, timers or once keys.');
+  if (!last.size) return emptyState('No barriers, task groups, timers or once keys in the retained events.');
   const row = ([key, event]) => {
     const verb = event.type.split('.')[1];
     const words = DESCRIPTIONS[event.type]?.(event.payload) ?? verb;
     return [key, [h`<b>${subject(event)}</b>`, TITLES[event.aggregate.type], state(STATES[verb] ?? 'OPEN'), words]];
   };
-  return table(['Name', 'Type', 'State', '~Details'], [...last].map(row));
+  return h`${table(['Name', 'Type', 'State', '~Details'], [...last].map(row))}${
+    more && emptyState('Showing those with the newest events.')}`;
 }

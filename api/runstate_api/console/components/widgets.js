@@ -16,10 +16,19 @@ export const state = (name, word = name.toLowerCase()) => {
   return h`<span class="st ${colour}">${icon(shape)}${word}</span>`;
 };
 
-export const to = (...parts) => `#/${parts.map(encodeURIComponent).join('/')}`;
+/** The URL of a view. The last part can be an object with its query, of which empty values are omitted. */
+export function to(...parts) {
+  const query = Object.entries(typeof parts.at(-1) === 'object' ? parts.pop() : {}).filter(([, value]) => value);
+  return `#/${parts.map(encodeURIComponent).join('/')}${query.length ? `?${new URLSearchParams(query)}` : ''}`;
+}
 export const link = (href, text, cls = '') => h`<a href="${href}" class="${cls}">${text}</a>`;
 export const id = (text) => h`<span class="id">${text}</span>`;
 export const mut = (text) => h`<span class="mut">${text}</span>`;
+/** A message of the server, in which commands are between backticks. */
+export const withCode = (text) => text.split('`').map((part, i) => (i % 2 ? h`<code>${part}</code>` : part));
+/** A run's tags, each as a link to the runs that have it. */
+export const tagLinks = (tags) =>
+  Object.entries(tags).map((tag) => h`${link(to('runs', { tag: tag.join('=') }), tag.join('='), 'tag')} `);
 
 /** A stacked bar. parts: [percent, class]. label: the text alternative. */
 export const bar = (label, ...parts) =>

@@ -10,6 +10,8 @@ export const storedKey = () => sessionStorage.getItem(KEY);
 export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
 /** Whether the cluster can retry jobs, pause queues, and remember or delete limits. */
 export const hasLevel2 = () => session.featureLevel >= 2;
+/** Whether runs can have keys and tags. */
+export const hasLevel3 = () => session.featureLevel >= 3;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {

@@ -6,6 +6,12 @@ export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1)
 /** "1 task", "3 tasks". */
 export const pluralize = (n, one, more = `${one}s`) => `${num(n)} ${n === 1 ? one : more}`;
 
+/** "512 B", "1.5 MiB". */
+export function byteSize(n) {
+  const power = Math.min(4, Math.floor(Math.log2(n || 1) / 10));
+  return power ? `${(n / 1024 ** power).toFixed(1)} ${' KMGT'[power]}iB` : `${n} B`;
+}
+
 /** Cut text to at most `most` characters. */
 export const shorten = (text, most) => (text.length > most ? `${text.slice(0, most - 1)}…` : text);
 

@@ -1,29 +1,46 @@
 // Capacity page: the utilization, holders and waiters of pools, quotas, budgets and work limits.
-import { at, find, get } from '../lib/api.js';
+import { at, find, get, hasLevel2 } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
-import { amountOf, num, pluralize } from '../lib/format.js';
+import { amountOf, budgetSum, capitalize, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadRuns, runName } from '../lib/names.js';
+import { contains } from '../lib/scan.js';
 import {
   budgetGauge, debtOf, inCooldown, keyCount, nearlySpent, perWindow, poolGauge, quotaGauge,
 } from '../components/gauges.js';
 import { limitButtons } from '../components/limit_actions.js';
+import { filters, pageOf, textFilter } from '../components/lists.js';
 import { budgetSpending, loadSpending } from '../components/spending.js';
 import { bar, detailList, emptyState, head, link, mut, section, to } from '../components/widgets.js';
 
 const WAITERS_SHOWN = 20;
+const PAGE = 10; // resources of each kind
 
-async function load() {
-  const [{ permits }, { allowances }, { budgets }, { workLimits }, waits] = await Promise.all([
+/** The page of the resources that match the filter: those with waiters first, then those in use, then the oldest. */
+function select(things, query, name, inUse) {
+  const rank = (one) => (one.waiting ? 2 : Number(Boolean(inUse(one))));
+  const matching = things.filter((one) => one.id === query.find || contains(one.name, query.find ?? ''));
+  return pageOf(matching.sort((a, b) => rank(b) - rank(a)), PAGE, query, name);
+}
+const isReserved = (budget) => Number(budget.reserved ?? budget.reservedMinor) > 0;
+
+async function load(_, query) {
+  const [{ permits }, { allowances }, all, { workLimits }, waits, storage] = await Promise.all([
     get('permits'), get('allowances'), get('budgets'), get('work-limits'), find('ops/waits', { limit: 1000 }),
+    find('ops/storage'),
   ]);
-  const reserved = budgets.filter((budget) => Number(budget.reserved ?? budget.reservedMinor) > 0).slice(0, 20);
-  const [spending, ...detailed] = await Promise.all([
-    budgets.length ? loadSpending() : null, ...reserved.map((budget) => find(at`budgets/${budget.id}`)),
+  const pools = select(permits, query, 'poolPage', (one) => one.unitsInUse || one.keys);
+  const quotas = select(allowances, query, 'quotaPage', (one) => one.consumed || one.keys || inCooldown(one));
+  const budgets = select(all.budgets, query, 'budgetPage', (one) => budgetSum(one, 'spent', 'reserved') > 0);
+  const limits = select(workLimits, query, 'limitPage', (one) => one.outstanding);
+  const budgetId = budgets.rows.length === 1 ? budgets.rows[0].id : null;
+  const [spending, detailed] = await Promise.all([
+    budgets.rows.length ? loadSpending({ budgetId }) : null,
+    Promise.all(budgets.rows.filter(isReserved).map((budget) => find(at`budgets/${budget.id}`))),
+    loadRuns(limits.rows.map((limit) => limit.scopeId)),
   ]);
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
-  await loadRuns(workLimits.map((limit) => limit.scopeId));
-  return { permits, allowances, budgets, workLimits, waits, reservations, spending };
+  return { pools, quotas, budgets, limits, waits, reservations, spending, storage };
 }
 
 const part = (key, name, words, gauge, body, open) =>
@@ -131,35 +148,22 @@ function workLimit(one) {
   );
 }
 
-const kind = (title, aside, things, none) => section(title, things.length ? things : emptyState(none), mut(aside));
-const show = ({
-  permits,
-  allowances,
-  budgets,
-  workLimits,
-  waits,
-  reservations,
-  spending,
-}) => h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
-  'Select a resource for its details and settings.')}
-${kind(
-  'Pools',
-  'concurrency limits',
-  permits.map((one) => pool(one, waits)),
-  'No pools.',
-)}
-${kind(
-  'Quotas',
-  'rate limits',
-  allowances.map((one) => quota(one, waits)),
-  'No quotas.',
-)}
-${kind(
-  'Budgets',
-  'spending limits',
-  budgets.map((one) => budget(one, reservations.get(one.id) ?? [], spending, waits)),
-  'No budgets.',
-)}
-${kind('Work limits', 'outstanding tasks per run', workLimits.map(workLimit), 'No work limits.')}`;
+function show({ pools, quotas, budgets, limits, waits, reservations, spending, storage }, _, query) {
+  const kind = (title, aside, { rows, pager }, render) => {
+    const none = emptyState(`No ${query.find ? 'matching ' : ''}${title.toLowerCase()}.`);
+    return section(title, h`${rows.length ? rows.map(render) : none}${pager}`, mut(aside));
+  };
+  const links = h`<div class="acts">${hasLevel2() && link(to('spending'), 'Spending', 'btn')}${
+    storage && link(to('storage'), 'Storage', 'btn')}</div>`;
+  return h`${head('Capacity', 'Usage of shared resources. Waiters are served in FIFO order. ' +
+    'Select a resource for its details and settings.', links)}
+${filters('Filter resources', textFilter('Search', 'find', query, 'Name or ID'))}
+${kind('Pools', 'concurrency limits', pools, (one) => pool(one, waits))}
+${kind('Quotas', 'rate limits', quotas, (one) => quota(one, waits))}
+${kind('Budgets', 'spending limits', budgets, (one) => budget(one, reservations.get(one.id) ?? [], spending, waits))}
+${kind('Work limits', 'outstanding tasks per run', limits, workLimit)}
+${storage && section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${
+    capitalize(storage.forecast)}.</p>`, link(to('storage'), 'Largest consumers', 'more'))}`;
+}
 
 export const capacity = { title: () => 'Capacity', load, show };

@@ -1,8 +1,9 @@
 // Claim page: the current holder, previous holders and waiters.
-import { at, find, get, hasPermission } from '../lib/api.js';
+import { at, get, hasPermission } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadRuns, runName } from '../lib/names.js';
+import { eventLog } from '../lib/scan.js';
 import {
   button, crumbs, detailList, emptyState, head, historyList, id, link, mut, section, to,
 } from '../components/widgets.js';
@@ -18,11 +19,11 @@ async function load([scopeId, key]) {
   const [{ claims }, view, past] = await Promise.all([
     get('claims', { scopeId, key }),
     get(at`ops/runs/${scopeId}`),
-    find('events', { aggregate: `claim:${key}`, scopeId, order: 'newest', limit: 200 }),
+    eventLog({ aggregate: `claim:${key}`, scopeId }, 200),
     loadRuns([scopeId]),
   ]);
   const waiters = view.waitingClaims.filter((waiter) => waiter.key === key && waiter.scopeId === scopeId);
-  const events = (past?.events ?? []).filter((event) => event.scopeId === scopeId).toReversed();
+  const events = past.events.filter((event) => event.scopeId === scopeId);
   return { claim: claims[0], waiters, events };
 }
 

@@ -2,7 +2,7 @@
 import { find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
-import { activeRuns, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
+import { activeRoots, cacheCreated, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
 import { eventRow, kindOf } from '../components/event_row.js';
 import { button, emptyState, head } from '../components/widgets.js';
 
@@ -39,14 +39,15 @@ async function load(_, { kind = '', run, find: text, more }) {
     found.push(...events.filter((event) => matches(event, { find: text })));
     cursor = notable ? page?.nextCursor : page.more && page.nextCursor;
   } while (cursor && found.length < wanted && pages < PAGES_MAX * (Number(more) || 1));
-  const [active] = await Promise.all([activeRuns(), loadBudgets()]);
-  await loadRuns([run, ...found.map((event) => event.scopeId)]);
+  const [{ roots }] = await Promise.all([activeRoots(), loadBudgets()]);
+  cacheCreated(found);
+  await loadRuns([run, ...found.slice(0, MOST).map((event) => event.scopeId)]);
   const last = found.reduce((newest, event) => (event.eventId > newest ? event.eventId : newest), '');
   return {
     events: found,
     last,
     held: [],
-    active,
+    roots,
     more: cursor && wanted < MOST ? wanted / PAGE + 1 : 0,
     full: cursor && wanted >= MOST,
   };
@@ -57,7 +58,7 @@ function takeStreamed(data, query) {
   const fresh = stream.recent.filter((event) => event.eventId > data.last);
   data.last = fresh.at(-1)?.eventId ?? data.last;
   data.held = [...fresh.filter((event) => matches(event, query)).toReversed(), ...data.held].slice(0, MOST);
-  loadRuns(fresh.map((event) => event.scopeId));
+  loadRuns(fresh.slice(-MOST).map((event) => event.scopeId));
   return data.held.length;
 }
 
@@ -75,11 +76,10 @@ export function matches(event, { kind, run, find: text }) {
 const inside = (id, root) => id === root || (runOf(id)?.parentId ? inside(runOf(id).parentId, root) : false);
 
 function show(data, _, query) {
-  const { active, more, full } = data;
+  const { roots, more, full } = data;
   const shown = [...data.held.splice(0), ...data.events].slice(0, MOST);
   data.events = shown;
-  const roots = active.filter((run) => !run.parentId).map((run) => run.id);
-  const runs = [...new Set([query.run, ...roots.reverse()])].filter(Boolean).slice(0, RUNS_LISTED);
+  const runs = [...new Set([query.run, ...roots.map((run) => run.id)])].filter(Boolean).slice(0, RUNS_LISTED);
   return h`${head('Events', 'The event log of this space in commit order, newest first, with no gaps or duplicates.')}
 <form class="filters" data-filter role="search" aria-label="Filter events"><fieldset><legend
   class="vh">Category</legend>${Object.entries(

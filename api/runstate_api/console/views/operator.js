@@ -2,7 +2,7 @@
 // leadership transfer. Like the API key, the operator key is kept in the tab's session storage.
 import { send } from '../lib/api.js';
 import { ago, left, ms, now, time } from '../lib/clock.js';
-import { joinNames } from '../lib/format.js';
+import { byteSize, joinNames } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { confirmAction } from '../components/dialog.js';
 import { button, emptyState, id, mut, section, table } from '../components/widgets.js';
@@ -37,15 +37,15 @@ export async function operatorView() {
 }
 
 const hot = (text, bad) => (bad ? h`<b class="warnt">${text}</b>` : text);
-const size = (bytes) => (bytes < 2 ** 30 ? `${Math.round(bytes / 2 ** 20)} MB` : `${(bytes / 2 ** 30).toFixed(1)} GB`);
 
 /** Extra detail rows for a member. */
 export const memberDetails = (member) =>
   member && [
-    member.freeBytes != null && ['Free disk space', hot(size(member.freeBytes), member.freeBytes < LOW_BYTES)],
+    member.freeBytes != null && ['Free disk space', hot(byteSize(member.freeBytes), member.freeBytes < LOW_BYTES)],
     member.memory && [
       'Memory',
-      hot(`${size(member.memory.usedBytes)} of ${size(member.memory.limitBytes)}`, member.memory.pressure !== 'OK'),
+      hot(`${byteSize(member.memory.usedBytes)} of ${byteSize(member.memory.limitBytes)}`,
+        member.memory.pressure !== 'OK'),
     ],
     member.clockOffsetMs != null && [
       'Clock offset',

@@ -4,7 +4,7 @@ import { at, find, get } from '../lib/api.js';
 import { ago, left, now } from '../lib/clock.js';
 import { num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { activeRuns, loadBudgets, loadRuns } from '../lib/names.js';
+import { activeRoots, loadBudgets, loadRuns } from '../lib/names.js';
 import { finishedByMinute } from '../lib/throughput.js';
 import { alertRow, countAlerts, fetchAlerts } from '../components/alerts.js';
 import { eventRow } from '../components/event_row.js';
@@ -18,24 +18,23 @@ const MINUTES_DRAWN = 5; // minimum number of points for the throughput chart
 
 async function load(_, query) {
   const [
-    alertReport, active, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
+    alertReport, { roots, partial }, history, holders, rate, { permits }, { allowances }, budgets, first, failures,
   ] = await Promise.all([
-    fetchAlerts(), activeRuns(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
+    fetchAlerts(), activeRoots(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
     finishedByMinute(),
     get('permits'), get('allowances'), loadBudgets(), get('events', { limit: 1 }), loadFailures({}, query),
   ]);
-  const roots = active.filter((run) => !run.parentId).reverse();
   const [shown] = await Promise.all([
     Promise.all(roots.slice(0, RUNS_SHOWN).map((run) => find(at`ops/runs/${run.id}`))),
     loadRuns((history?.history ?? []).map((event) => event.scopeId)),
   ]);
-  const empty = !first.events.length && !active.length;
+  const empty = !first.events.length && !roots.length;
   const runs = shown.filter(Boolean);
-  return { alertReport, roots, history, holders, rate, permits, allowances, budgets, runs, empty, failures };
+  return { alertReport, roots, partial, history, holders, rate, permits, allowances, budgets, runs, empty, failures };
 }
 
-/** A table row with a run's progress and worker count. Also used by the Runs page. */
-export function runRow({ run, workers, tasks, onceKeys }) {
+/** A table row with a run's progress and worker count. */
+function runRow({ run, workers, tasks, onceKeys }) {
   const n = (name) => tasks[name] ?? 0;
   const total = Object.values(tasks).reduce((all, some) => all + some, 0);
   const failed = n('FAILED') + n('EXPIRED');
@@ -56,12 +55,12 @@ export function runRow({ run, workers, tasks, onceKeys }) {
     ],
   ];
 }
-export const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Tasks', '#Workers', '#Started', '#Deadline'];
+const RUN_COLUMNS = ['Run', 'State', 'Progress', '#Tasks', '#Workers', '#Started', '#Deadline'];
 
-function sentence({ roots, holders, rate }) {
+function sentence({ roots, partial, holders, rate }) {
   const workers = holders?.holders ?? [];
   const late = workers.filter((worker) => worker.holds.some(isLate)).length;
-  const parts = [`${pluralize(roots.length, 'active run')}.`];
+  const parts = [`${partial ? 'At least ' : ''}${pluralize(roots.length, 'active top-level run')}.`];
   if (workers.length)
     parts.push(`${pluralize(workers.length, 'active worker')}${late ? `, ${late} with a lease about to expire` : ''}.`);
   if (rate.length) parts.push(`${pluralize(rate.at(-1)[1], 'job')} completed in the last full minute.`);
@@ -72,7 +71,7 @@ export const isLate = (hold) => Date.parse(hold.leaseExpiresAt) - now() < (hold.
 
 function show(data) {
   if (data.empty) return onboardingPage();
-  const { alertReport, history, rate, roots, runs } = data;
+  const { alertReport, history, rate, runs } = data;
   const [alerts, count] = [alertReport?.attention ?? [], countAlerts(alertReport)];
   const title = count ? pluralize(count, 'alert') : 'No alerts';
   const figure =
@@ -88,7 +87,7 @@ ${failedJobs(data.failures)}
     runs.length
       ? table(RUN_COLUMNS, runs.map(runRow))
       : emptyState('No active runs. A run is created when a client first uses its name.'),
-    link(to('runs'), roots.length > runs.length ? `All ${roots.length} runs` : 'All runs', 'more'),
+    link(to('runs', { state: 'ACTIVE' }), 'All active runs', 'more'),
   )}
 ${section(
   'Notable events',

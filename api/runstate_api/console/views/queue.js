@@ -1,11 +1,12 @@
-// Queue page: depth, blocking reason, settings, failed jobs, and dead letters grouped by failure reason.
+// Queue page: depth, blocking reason, settings, failed jobs, dead letters grouped by failure reason, and tasks.
 import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { loadQueues, queueName, taskName } from '../lib/names.js';
+import { queueName, taskName } from '../lib/names.js';
 import { failedJobs, loadFailures } from '../components/failed_jobs.js';
+import { loadTasks, taskList } from '../components/task_list.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, state, table, to,
 } from '../components/widgets.js';
@@ -15,12 +16,12 @@ const CAUSES_SHOWN = 12;
 const MESSAGES_SHOWN = 20;
 
 async function load([mailboxId], query) {
-  const [queue, mailbox, causes, failures] = await Promise.all([
+  const [queue, mailbox, causes, failures, tasks] = await Promise.all([
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
     loadFailures({ mailboxId }, query),
-    loadQueues(),
+    loadTasks({ mailboxId }, query),
   ]);
   if (queue) recordDepths([queue]);
   const shown = (causes?.causes ?? []).slice(0, CAUSES_SHOWN);
@@ -32,6 +33,7 @@ async function load([mailboxId], query) {
     causes: shown.map((cause, i) => ({ ...cause, messages: dead[i].messages })),
     all: causes,
     failures,
+    tasks,
   };
 }
 
@@ -66,7 +68,7 @@ const describeRequirements = ({ requirements, workLimit, could }) => {
   return `${joinNames(things)}${could ? ' (available)' : ''}`;
 };
 
-function show({ queue, causes, all, failures }) {
+function show({ queue, causes, all, failures, tasks }, _, query) {
   const why = blockedReason(queue);
   const sub = h`${num(queue.ready)} ready, ${num(queue.leased)} in flight${queue.delayed > 0 && `, ${
     num(queue.delayed)} delayed`}.${
@@ -88,7 +90,7 @@ ${failedJobs(failures)}
         i) => group(cause, i, queue))}${all.causes.length > causes.length && emptyState(`${
           pluralize(all.causes.length - causes.length, 'more reason')} not shown.`)}`
       : emptyState('No dead letters. A message is dead-lettered when its last attempt fails.'),
-  )}</div>
+  )}${section('Tasks', taskList(tasks, query), mut('newest first'))}</div>
 <div class="side">${section('Ready messages by requirement', needs.length ? h`<ul
   class="mini">${needs}</ul>` : emptyState('No ready messages.'))}${
     trend.length > 1 && section('Depth (live)', spark(trend, 'Ready'))

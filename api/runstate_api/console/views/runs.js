@@ -1,51 +1,57 @@
-// Runs page: active and recently ended top-level runs.
-import { at, find } from '../lib/api.js';
-import { ago } from '../lib/clock.js';
+// Runs page: all runs except those of task groups, newest first, with filters and paging.
+import { ago, ms, span, time } from '../lib/clock.js';
+import { capitalize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { activeRuns } from '../lib/names.js';
-import { button, emptyState, head, link, mut, section, state, table, to } from '../components/widgets.js';
-import { RUN_COLUMNS, runRow } from './overview.js';
+import { cacheRuns, loadRuns, runName, shortId } from '../lib/names.js';
+import { scan } from '../lib/scan.js';
+import { choiceFilter, filters, orRejected, scanned, textFilter, timeFilter } from '../components/lists.js';
+import { button, head, id, link, state, table, tagLinks, to } from '../components/widgets.js';
 
-const PAGE = 25;
-const ENDS = 'scope.cancelled,scope.completed,scope.expired';
+const PAGE = 50;
+const STATES = ['ACTIVE', 'COMPLETED', 'CANCELLED', 'EXPIRED'];
+const COLUMNS = ['~Run', '~Key', '~Tags', 'Parent', 'State', '#Started', '#Duration'];
 
-async function load(_, { more }) {
-  const most = PAGE * (Number(more) || 1);
-  const [active, ended] = await Promise.all([
-    activeRuns(),
-    find('events', { types: ENDS, order: 'newest', limit: 500 }),
-  ]);
-  const roots = active.filter((run) => !run.parentId).reverse();
-  const shown = await Promise.all(roots.slice(0, most).map((run) => find(at`ops/runs/${run.id}`)));
-  const over = (ended?.events ?? []).filter((event) => !event.payload.parentId).slice(0, most);
-  return { roots, runs: shown.filter(Boolean), over, next: (Number(more) || 1) + 1 };
+async function load(_, { state, name, key, tag, parent, after, before, cursor }) {
+  if (tag && !/.=./.test(tag)) return { rows: [], rejected: 'write a tag as name=value, such as customer=acme' };
+  const filter = { effective: state, name, key, tag, parentId: parent, createdAfter: after, createdBefore: before };
+  const query = { ...filter, order: 'newest', excludeGroups: true, cursor };
+  const found = await orRejected(scan('scopes', 'scopes', query, PAGE));
+  cacheRuns(found.rows);
+  await loadRuns([parent, ...found.rows.map((run) => run.parentId)]);
+  return found;
 }
 
-const endedRow = (event) => {
-  const ended = event.type.split('.')[1].toUpperCase();
-  const name = event.payload.name ?? event.aggregate.id;
-  return [
-    event.aggregate.id,
-    [
-      link(to('runs', event.aggregate.id), name, 'key'),
-      state(ended),
-      h`${ago(event.createdAt)} ago`,
-      mut(event.aggregate.id),
-    ],
-  ];
-};
+const row = (run) => [
+  run.id,
+  [
+    link(to('runs', run.id), run.name ?? shortId(run.id), 'key'),
+    run.key ? id(run.key) : '–',
+    run.tags ? tagLinks(run.tags) : '–',
+    run.parentId ? link(to('runs', run.parentId), runName(run.parentId)) : '–',
+    state(run.effective),
+    time(run.createdAt),
+    run.effective === 'ACTIVE' ? ago(run.createdAt) : run.endedAt ? span(ms(run.endedAt) - ms(run.createdAt)) : '–',
+  ],
+];
 
-const show = ({
-  roots,
-  runs,
-  over,
-  next,
-}) => h`${head('Runs', 'Top-level runs in this space. When a run ends, it and its child runs reject new work.')}
-${section('Active', runs.length ? table(RUN_COLUMNS,
-  runs.map(runRow)) : emptyState('No active runs. A run is created when a client first uses its name.'))}
-${roots.length > runs.length && h`<p class="mut">Showing ${runs.length} of ${roots.length}, newest first. ${
-  button('query', 'Show more', 'quiet', ['more', next])}</p>`}
-${section('Ended', over.length ? table(['Run', 'State', '#Ended', 'ID'], over.map(endedRow),
-  'ended') : emptyState('No runs ended in the retention period.'))}`;
+function show(found, _, query) {
+  const sub = query.parent
+    ? h`Child runs of ${link(to('runs', query.parent), runName(query.parent))}, newest first.`
+    : 'Runs and child runs in this space, newest first. An ended run is listed until it is purged.';
+  const none = Object.keys(query).length
+    ? 'No matching runs. A name, key or tag must match exactly.'
+    : 'No runs. A run is created when a client first uses its name.';
+  return h`${head('Runs', sub, query.parent && button('query', 'Show all runs', '', ['parent', '']))}
+${filters(
+    'Filter runs',
+    choiceFilter('State', 'state', query, [['', 'All'], ...STATES.map((one) => [one, capitalize(one.toLowerCase())])]),
+    textFilter('Name', 'name', query),
+    textFilter('Key', 'key', query),
+    textFilter('Tag', 'tag', query, 'name=value'),
+    timeFilter('Started after', 'after', query),
+    timeFilter('Started before', 'before', query),
+  )}
+${scanned(found, query, (rows) => table(COLUMNS, rows.map(row), 'runs'), none)}`;
+}
 
 export const runs = { title: () => 'Runs', load, show };

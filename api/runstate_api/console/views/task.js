@@ -4,6 +4,7 @@ import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
+import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/alerts.js';
 import { retryButton } from '../components/failed_jobs.js';
 import {
@@ -18,7 +19,7 @@ const load =
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
     const [why, past, message, needed, queue, budgets, successor] = await Promise.all([
       find(at`ops/explain/${workId}`),
-      find('events', { aggregate: `${kind}:${workId}`, order: 'newest', limit: 200 }),
+      eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId }, 200),
       kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
       fetchAlerts(),
       find(at`ops/queues/${work.mailboxId}`),
@@ -32,7 +33,7 @@ const load =
       kind,
       work,
       why,
-      events: (past?.events ?? []).toReversed(),
+      events: past.events,
       message,
       alert,
       queue,
@@ -74,6 +75,10 @@ function attempts(events, work, alert) {
       const [state, word, why] = ENDS[verb];
       Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
     }
+  }
+  if (!found.length && work.startedAt && (work.endedAt || work.holder)) {
+    const [who, from, state] = [work.lastHolder, work.startedAt, work.holder ? 'HELD' : work.state];
+    found.push({ number: work.attempt, who, from, to: work.endedAt, state, why: 'Its events are no longer retained.' });
   }
   const current = found.at(-1);
   if (current && !current.to) current.why = h`Lease expires in ${left(work.leaseExpiresAt)} unless renewed.`;
@@ -176,6 +181,7 @@ ${section('Attempts', entries.length ? historyList('Attempt', entries,
       work.subscribers != null && ['Subscribers', work.subscribers],
       ['Priority', work.priority],
       key && ['Key', id(key)],
+      work.label && ![key, taskName(work)].includes(work.label) && input === undefined && ['Input', id(work.label)],
       ['ID', id(work.id)],
     ]),
   )}</div></div>`;

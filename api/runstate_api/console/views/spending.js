@@ -1,0 +1,57 @@
+// Spending page: what budgets were charged, by run, model or tag, with filters and paging.
+import { hasLevel2, hasLevel3 } from '../lib/api.js';
+import { h } from '../lib/html.js';
+import { budgetOf, loadBudgets, loadRuns, runName } from '../lib/names.js';
+import { contains, scan } from '../lib/scan.js';
+import { choiceFilter, filters, orRejected, pageOf, scanned, textFilter } from '../components/lists.js';
+import { largestFirst, spendingTable, subjectText } from '../components/spending.js';
+import { button, crumbs, emptyState, head, link, to } from '../components/widgets.js';
+
+const PAGE = 50;
+const TOTALS_MAX = 10000; // rows by model or tag that are read, to sort them by amount
+const BUDGETS_LISTED = 100;
+const TITLES = { run: 'Run', model: 'Model', tag: 'Tag' };
+
+async function load(_, { by = 'run', tag, budget, run, period, find: text, cursor }) {
+  const [budgets] = await Promise.all([loadBudgets(), loadRuns([run])]);
+  const query = { by, budgetId: budget, scopeId: run, period, tag: by === 'tag' ? tag : null };
+  const read = () =>
+    by === 'run'
+      ? scan('spending', 'spending', { ...query, cursor }, PAGE, { text, textOf: subjectText })
+      : scan('spending', 'spending', query, TOTALS_MAX, { requests: TOTALS_MAX / 1000 });
+  const found = !hasLevel2() || (by === 'tag' && !tag) ? { rows: [] } : await orRejected(read());
+  return { by, tag, budgets, found };
+}
+
+function list({ by, tag, found }, query) {
+  const render = (rows) => spendingTable(by === 'tag' ? tag : TITLES[by], rows, { budgets: !query.budget, tag });
+  if (!hasLevel2()) return emptyState('Spending is tracked from feature level 2.');
+  if (by === 'tag' && !tag) return emptyState('Enter the name of a tag, such as customer.');
+  if (by === 'run' || found.rejected) return scanned(found, query, render, 'No matching charges.');
+  const matching = largestFirst(found.rows).filter((row) => contains(subjectText(row), query.find ?? ''));
+  const { rows, pager } = pageOf(matching, PAGE, query, 'page');
+  return h`${found.cursor && h`<p class="note">These figures are incomplete. Choose a budget, or run
+    <code>runstate spending</code> for all of them.</p>`}${
+    rows.length ? render(rows) : emptyState('No matching charges.')}${pager}`;
+}
+
+function show(data, _, query) {
+  const groups = [['', 'Run'], ['model', 'Model'], ...(hasLevel3() && !query.run ? [['tag', 'Tag']] : [])];
+  const budgets = new Set([query.budget, ...data.budgets.slice(0, BUDGETS_LISTED).map((budget) => budget.id)]);
+  const choices = [...budgets].filter(Boolean).map((id) => [id, budgetOf(id)?.name ?? id]);
+  const sub = h`What budgets were charged${query.run && h` in ${link(to('runs', query.run), runName(query.run))}`}, ${
+    data.by === 'run' ? 'newest run' : 'largest amount'} first for each budget.`;
+  return h`${crumbs(link(to('capacity'), 'Capacity'))}
+${head('Spending', sub, query.run && button('query', 'Show all runs', '', ['run', '']))}
+${filters(
+    'Filter spending',
+    choiceFilter('Group by', 'by', query, groups),
+    query.by === 'tag' && textFilter('Tag name', 'tag', query, 'customer'),
+    choiceFilter('Budget', 'budget', query, [['', 'All'], ...choices]),
+    choiceFilter('Period', 'period', query, [['', 'Current'], ['all', 'All']]),
+    textFilter('Search', 'find', query, 'Name, key or value'),
+  )}
+${list(data, query)}`;
+}
+
+export const spending = { title: () => 'Spending', load, show };
