@@ -39,7 +39,7 @@ def test_tree_and_tabs_are_walked_with_arrows(console: Screen, swarm: Swarm) -> 
     expect(root).to_have_attribute("aria-expanded", "false")
     press("ArrowRight")
     press("ArrowDown")
-    expect(console.page.locator(f"[data-run='{swarm.runs['discover']}']")).to_be_focused()
+    expect(console.page.locator(f"[data-run='{swarm.runs['report']}']")).to_be_focused()
     console.page.get_by_role("tab", name="Waiters").focus()
     press("ArrowRight")
     expect(console.page.get_by_role("tab", name="Tasks")).to_be_focused()

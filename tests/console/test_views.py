@@ -21,8 +21,9 @@ VIEWS: dict[str, list[str]] = {
         "5 of 5 in use, 2 waiters",
         "412 of 600 per day",
         "28.92 USD available",
+        "4 / 7",
     ],
-    "runs": ["market-map-q3", "4 / 7", "market-map-q2", "cancelled"],
+    "runs": ["market-map-q3", "discover", "market-map-q2", "cancelled"],
     "runs/market-map-q3": [
         "Status: 3 tasks remaining: 1 running, 2 pending.",
         (
@@ -59,6 +60,8 @@ VIEWS: dict[str, list[str]] = {
         "441.1804 USD",
         "0 of 24 tasks outstanding",
     ],
+    "spending": ["market-map-q3 / profile", "441.1804 USD"],
+    "storage": ["Largest consumers"],
     "events?kind=cap": ["budget.settled llm-spend scout-2, 441.1804 USD"],
     "events": ["once.completed", "claim.acquired", "market-map-q3"],
     "cluster": ["Healthy", "Leader n1", "survives a crash, but not the loss of the disk"],
