@@ -150,7 +150,7 @@ class _Forecast:
             return f"the space stays near {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
         if self.limit.per_day is None:
             return "there is no recent growth to make a forecast from"
-        rate = f"at the rate of the last {format_duration(self.measured_ms)}"
+        rate = f"at the rate of the last {format_duration(self.measured_ms).removeprefix('1 ')}"
         if self.full_in_ms is None:
             return f"{rate}, the space will not be full within a year"
         unless = f", unless purging ended runs at {spaces.PURGE_PERCENT}% makes room" if self._purges else ""

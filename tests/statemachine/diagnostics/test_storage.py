@@ -49,7 +49,7 @@ def test_forecast_extends_the_growth_of_the_last_day_and_names_its_cause(driver)
     ]
     (alert,) = alerts(driver)
     assert alert["message"] == (
-        "at the rate of the last 1 day, the space will be full in 3 days; the largest part is the results of function "
+        "at the rate of the last day, the space will be full in 3 days; the largest part is the results of function "
         f"'fetch' in run 'service': set `ttl=` on it, or run `runstate purge {service} --results-older-than 2d`"
     )
 

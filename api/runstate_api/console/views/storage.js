@@ -38,7 +38,7 @@ ${alert && banner('A full space rejects new work. Apply the remedies below, or a
 ${section('Limits', table(['Limit', 'Usage', '#Used', '#Growth per day'], limits))}
 ${section('Largest consumers', consumers.length
     ? table(['~Consumer', '#Records', '#Size', '~To reduce it'], consumers.map(consumerRow))
-    : emptyState('No jobs, results or active child runs are stored.'), mut(`by ${limitedBy}`))}`;
+    : emptyState('No jobs, results or child runs are stored.'), mut(`by ${limitedBy}`))}`;
 }
 
 export const storage = { title: () => 'Storage', load, show };
