@@ -36,6 +36,7 @@ OTHER_MODELS = "\x00"  # no name contains this character
 PURGED = ""  # the `scope_id` and `path` of spending whose run tree is gone
 ALL_VALUES = ""  # of a tag
 IDLE_VALUES = "\x00"
+VALUES_MAX = 100_000  # per budget and tag; a further value replaces the one that would be idle first
 
 
 class Charged(Protocol):
@@ -168,6 +169,8 @@ def _add_to_tag(context: Context, budget: Budget, tag: str, value: str, overall:
     found = rows.get((budget.id, tag, value)) or Spending(budget.id, "", value, budget.space, tag)
     found = _plus(context, budget, found, overall, latest)
     if value not in (ALL_VALUES, IDLE_VALUES):
+        if BY_TAG.key(found) not in rows and rows.count(IDLE_FIRST, (budget.id, tag)) >= VALUES_MAX:
+            _move_to_idle(context, next(rows.ordered(IDLE_FIRST, (budget.id, tag))))
         idle_at_ms = max(context.wall_now_ms + effective_retention_ms(context), budgets.resets_at(context, budget) or 0)
         found = replace(found, idle_at_ms=-(-idle_at_ms // DAY_MS) * DAY_MS)  # rounded, so that few charges move it
     rows.put(found)
@@ -235,6 +238,9 @@ WITHOUT_RUN: Ordered[Spending] = Ordered(
 IN_SPACE: Ordered[Spending] = Ordered(
     group=lambda s: s.space, order=lambda s: (s.budget_id, s.path, s.model), fixed=True
 )
+IDLE_FIRST: Ordered[Spending] = Ordered(
+    group=lambda s: (s.budget_id, s.path) if s.idle_at_ms else None, order=lambda s: (s.idle_at_ms, s.model)
+)
 
 BY_MODEL = Table(
     "model_spending",
@@ -260,7 +266,7 @@ BY_TAG = Table(
     key=lambda s: (s.budget_id, s.path, s.model),
     space=lambda s: s.space,
     weight=BY_RUN.weight,
-    indexes=(IN_BUDGET, IN_SPACE),
+    indexes=(IN_BUDGET, IN_SPACE, IDLE_FIRST),
     due=(Due("spending.idle", "wall", at=lambda s: s.idle_at_ms or None, run=_move_to_idle),),
 )
 

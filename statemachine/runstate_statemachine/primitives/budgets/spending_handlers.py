@@ -60,7 +60,8 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     OTHER_MODELS: models beyond the first 256 of the budget.
     TAG: the runs whose tag has the value `name`, including purged ones.
     NO_TAG: the runs without the tag.
-    IDLE_TAGS: values that were not charged for the space's `resultDays`, nor since the last reset of the budget.
+    IDLE_TAGS: values that were not charged for the space's `resultDays`, nor since the last reset of the budget,
+    and those that gave way to keep 100,000 values.
     UNTRACKED: spending of the current period from before feature level 2.
 
     An amount is negative if it corrects a charge of an earlier period.

@@ -235,3 +235,14 @@ def test_deletion_removes_the_records(ledger, driver, what, monkeypatch):
     assert deleted["deleted"]
     ledger.pass_time(1)
     assert ledger.records() == len(driver.first.store.rows(spending.DELETIONS)) == 0
+
+
+def test_values_of_a_tag_beyond_the_limit_replace_the_longest_idle(driver, monkeypatch):
+    monkeypatch.setattr("runstate_statemachine.primitives.budgets.spending.VALUES_MAX", 2)
+    budget = driver.do("budgets.create", name="llm", currency="USD", scale=2, limit_minor="100")["id"]
+    for day, customer in enumerate(("acme", "globex", "acme", "hooli")):
+        run = driver.do("scopes.create", tags={"customer": customer}, advance_ms=86_400_000)["id"]
+        driver.do("budgets.charge", budget_id=budget, scope_id=run, holder="ann", amount="0.0004", work_key=str(day))
+    rows = driver.ask("spending.list", by="tag", tag="customer")["spending"]
+    amounts = {row.get("name", row["kind"]): row["amount"] for row in rows}
+    assert amounts == {"IDLE_TAGS": "0.0004", "acme": "0.0008", "hooli": "0.0004"}
