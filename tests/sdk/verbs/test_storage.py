@@ -7,9 +7,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import runstate
+import runstate.testing
 from runstate import ConfigError, NotFoundError, ResourceExhaustedError, context
 from runstate._operations.consuming import refusals
 from runstate._runtime.loop import run_sync
+from runstate.llm import Meter
 from runstate.verbs.once import decorator
 from tests.sdk.support.workers import serving
 
@@ -81,3 +83,29 @@ def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkey
         assert work.send(1).result(30) == 1
     assert (attempts, client.scope(client.run_id()).budget(name).status()["spent"]) == ([1, 1, 1], "3.00")
     assert "could not continue and keeps its attempts" in caplog.text
+
+
+def test_records_of_a_service_level_off_over_60_days():
+    with runstate.testing.server() as server:
+        rs, records = server.client(), []
+        meter = Meter("llm", rpm=500, tpm=200_000, budget=50, prices={"m": {"input": 1, "output": 1}}, runstate=rs)
+
+        @rs.run("cache").once(ttl="3d")
+        def fetch(day):
+            with meter.call("m", input_tokens=1_200, max_output_tokens=500) as call:
+                call.report_usage(input_tokens=1_100, output_tokens=320)
+
+        read = rs.queue("read", rs.budget("tools", lambda day: fetch(day), limit=50, reserve="0.0004"), ttl=0)
+        research = rs.queue("research", rs.once(lambda day: read.gather([day]), name="plan"))
+        with serving(rs):
+            for day in range(60):
+                request = rs.child("research", key=day, tags={"customer": f"customer-{day}"})
+                with runstate.use(request):
+                    research(day)
+                request.finish()
+                read(-day - 1)  # these two are in the run that never ends
+                read.gather([day])
+                server.advance("1d")
+                records.append(run_sync(rs._space.request("GET", "/usage")).body["space"]["records"])
+    # The last to level off are the totals of customers, after 30 days without a charge.
+    assert records[0] < records[32] == records[45] == records[59]
