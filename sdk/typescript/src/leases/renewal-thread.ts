@@ -4,6 +4,7 @@ import { once } from 'node:events';
 import { MessageChannel, type MessagePort, receiveMessageOnPort, Worker } from 'node:worker_threads';
 import type { Config } from '../config.js';
 import { LeaseLostError, type RunstateError } from '../errors.js';
+import { outsideCalls } from '../runtime/call-state.js';
 import { now } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { describeError } from '../runtime/log.js';
@@ -30,16 +31,18 @@ let starting: Promise<RenewalThread> | undefined;
 
 /** Returns the renewer once it is ready. Where a thread cannot start, it warns and runs on this event loop. */
 export function renewalThread(warn: (message: string) => void): Promise<RenewalThread> {
-  return (starting ??= startWorker().catch((error: unknown) => {
-    warn(
-      `failed to start the lease renewal thread (${describeError(error)}). ` +
-        'Leases are renewed on the event loop instead, so code that blocks it can lose them.',
-    );
-    const thread = new RenewalThread();
-    new Renewer(thread.data);
-    thread.data.port.unref();
-    return thread;
-  }));
+  return (starting ??= outsideCalls(() => startWorker().catch((error: unknown) => renewHere(error, warn))));
+}
+
+function renewHere(error: unknown, warn: (message: string) => void): RenewalThread {
+  warn(
+    `failed to start the lease renewal thread (${describeError(error)}). ` +
+      'Leases are renewed on the event loop instead, so code that blocks it can lose them.',
+  );
+  const thread = new RenewalThread();
+  new Renewer(thread.data);
+  thread.data.port.unref();
+  return thread;
 }
 
 async function startWorker(): Promise<RenewalThread> {
@@ -149,7 +152,7 @@ export class RenewalThread {
     const id = ++this.#lastId;
     this.#leases.set(id, onLost);
     this.#heartbeat.beat();
-    this.#beating ??= setInterval(() => this.#beat(), Heartbeat.INTERVAL_MS).unref();
+    this.#beating ??= outsideCalls(() => setInterval(this.#beat.bind(this), Heartbeat.INTERVAL_MS).unref());
     return id;
   }
 

@@ -1,9 +1,9 @@
 /** Decides what a call is charged, for every way in which it can end. ops/docs/primitives/budgets.md has the table. */
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { checkCount, checkOptions } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
+import { callStorage } from '../runtime/call-state.js';
 import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { type Call, interrupts } from './call.js';
@@ -33,10 +33,10 @@ const KINDS = {
   },
 };
 
-const reporting = new AsyncLocalStorage<readonly Bill[]>();
+const reporting = callStorage<readonly Bill[]>();
 
 /** The unpaid bills of one consumer's handlers, which it charges if it shuts down before they end. */
-export const unpaidBills = new AsyncLocalStorage<Set<Bill>>();
+export const unpaidBills = callStorage<Set<Bill>>();
 
 function max(a: bigint, b: bigint): bigint {
   return a > b ? a : b;

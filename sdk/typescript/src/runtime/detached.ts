@@ -5,6 +5,7 @@
  */
 
 import { AsyncLocalStorage } from 'node:async_hooks';
+import { outsideCalls } from './call-state.js';
 
 const detached = new AsyncLocalStorage<boolean>();
 
@@ -12,9 +13,9 @@ export function isDetached(): boolean {
   return detached.getStore() === true;
 }
 
-/** Runs `task`, and everything that it starts, as detached work. */
+/** Runs `task`, and everything that it starts, as detached work, outside the call that starts it. */
 export function detach<T>(task: () => T): T {
-  return detached.run(true, task);
+  return detached.run(true, outsideCalls, task);
 }
 
 /** Runs `task` as ordinary work. Detached work calls user code this way, since that may await requests of its own. */

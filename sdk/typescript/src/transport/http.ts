@@ -16,6 +16,7 @@ import type { Socket } from 'node:net';
 import tls from 'node:tls';
 import { parse } from '../json.js';
 import type { Proxy } from '../proxy.js';
+import { outsideCalls } from '../runtime/call-state.js';
 import { startIoTimer } from '../runtime/clock.js';
 import { isDetached } from '../runtime/detached.js';
 import { onAbort } from '../runtime/signals.js';
@@ -97,7 +98,7 @@ export class HttpClient {
     const pool = this.#pools.get(attempt.url) ?? this.#open(attempt.url);
     pool.requests++;
     try {
-      return await this.#exchange(pool.agent, attempt);
+      return await outsideCalls(() => this.#exchange(pool.agent, attempt)); // later calls reuse the socket
     } catch (error) {
       // Behind a load balancer, any idle connection may lead to the node that has just failed.
       if (error instanceof NoResponse && this.#pools.get(attempt.url) === pool) this.#pools.delete(attempt.url);

@@ -1,8 +1,8 @@
 /** Tracks which leases the current async context holds, and which waits block them. */
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { DeadlockError, TimeoutError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
+import { callStorage } from '../../runtime/call-state.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { LinkedController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
@@ -13,7 +13,7 @@ import { Holder, type LongWait, STUCK_MS, type WaitTarget } from './holder.js';
 
 const CHECK_MS = 1000; // a shorter wait is never reported
 
-const holders = new AsyncLocalStorage<readonly Holder[]>();
+const holders = callStorage<readonly Holder[]>();
 let lastId = 0;
 
 export interface TrackedWait extends Wait {
