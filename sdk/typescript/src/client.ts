@@ -1,6 +1,6 @@
 /** `Runstate`, the client that provides the verbs and the handles. */
 
-import { type Abortable, checkName } from './arguments.js';
+import { type Abortable, checkName, show } from './arguments.js';
 import type { RunstateOptions } from './config.js';
 import type { Duration } from './durations.js';
 import { ConfigError } from './errors.js';
@@ -21,16 +21,20 @@ import { Space } from './session/space.js';
 import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
+import { currentRun, outsideUse } from './verbs/current-run.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
-import { Run, type RunOptions } from './verbs/run.js';
+import { Run, usedRun } from './verbs/run.js';
+import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
 import { serve, type ServeOptions } from './verbs/queues/serve.js';
 import { setup, type SetupOptions } from './verbs/setup.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
 import { runEvents, type RunEvents, type RunStatus, status } from './verbs/watching.js';
+import { checkFunction } from './verbs/wrapper.js';
 
 /**
  * A client for one space and run. Creating it sends no request, and its settings are validated on first use.
+ * Under `use`, its verbs work in the current run instead, unless the client came from `run` or `child`.
  *
  * `once`, `limit`, `slots` and `budget` return an async function with the parameters of the one that they wrap. If the
  * last argument of a call is an `AbortSignal`, or an object with one as `signal`, aborting it ends the call's waits.
@@ -97,8 +101,8 @@ export class Runstate implements AsyncDisposable {
   }
 
   /** Takes units from an existing quota, waiting in its FIFO queue. Throws `TimeoutError` after `timeout`. */
-  take(name: string, options: TakeOptions = {}): Promise<void> {
-    return take(this.#run, name, options);
+  async take(name: string, options: TakeOptions = {}): Promise<void> {
+    return take(this.#current, name, options);
   }
 
   /**
@@ -147,7 +151,7 @@ export class Runstate implements AsyncDisposable {
    * Defines a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
    *
    * Delivery is at-least-once, so make the handler idempotent. The same input in the same run is one job with one
-   * result. Inputs and results must be JSON of at most 64 KiB.
+   * result, until its `ttl` has passed. Inputs and results must be JSON of at most 64 KiB.
    *
    * @example
    * const review = runstate.queue('reviews', async (path: string) => check(path), { concurrency: 4 });
@@ -171,9 +175,11 @@ export class Runstate implements AsyncDisposable {
    *
    * The worker finishes its current jobs before it resolves. A second Ctrl-C returns them to the queue and exits. If a
    * handler throws, the worker logs the error and the job is retried after the queue's `backoff`.
+   *
+   * It serves each queue in the run of its client and the descendants, whatever `use` is around this call.
    */
   serve(options: ServeOptions = {}): Promise<void> {
-    return serve(this.#space.session, options);
+    return outsideUse(() => serve(this.#space.session, options));
   }
 
   /**
@@ -185,9 +191,9 @@ export class Runstate implements AsyncDisposable {
   sleep(name: string, duration: Duration, options?: Abortable): Promise<void>;
   sleep(name: string, options: SleepOptions): Promise<void>;
   async sleep(name: string, duration: Duration | SleepOptions, options?: SleepOptions): Promise<void> {
-    if (!isPlainObject(duration)) return sleep(this.#run, name, duration as Duration, options ?? {});
+    if (!isPlainObject(duration)) return sleep(this.#current, name, duration as Duration, options ?? {});
     if (options !== undefined) throw new ConfigError('sleep: pass one options object, such as { until, signal }');
-    return sleep(this.#run, name, undefined, duration);
+    return sleep(this.#current, name, undefined, duration);
   }
 
   /**
@@ -195,8 +201,8 @@ export class Runstate implements AsyncDisposable {
    *
    * Concurrent calls in one process count separately. An arrival still counts after its call times out.
    */
-  together(name: string, count: number, options: TogetherOptions = {}): Promise<void> {
-    return together(this.#run, name, count, options);
+  async together(name: string, count: number, options: TogetherOptions = {}): Promise<void> {
+    return together(this.#current, name, count, options);
   }
 
   /**
@@ -212,29 +218,60 @@ export class Runstate implements AsyncDisposable {
     return setup(this.#space, options);
   }
 
-  /** Returns a client for the run with this name, which it joins or creates on first use. */
-  run(name: string, options?: RunOptions): Runstate {
-    return Runstate.#view(new Run(this.#space, checkName(name, 'run'), options));
+  /** Returns a client for the run with this name, which it joins or creates on first use. That client ignores `use`. */
+  run(name: string, options?: RunOptions): Runstate;
+  /** Returns a client for an existing run, active or ended. Its first use throws `NotFoundError` if there is none. */
+  run(existing: { id: string }): Runstate;
+  run(run: string | { id: string }, options?: RunOptions): Runstate {
+    return Runstate.#view(new Run(this.#space, runOrigin(run, options)));
   }
 
-  /** Returns a client for a new child of this client's run, which is created on first use. `name` is only a label. */
-  child(name?: string, options?: RunOptions): Runstate {
-    return Runstate.#view(new Run(this.#space, name, options, this.#run));
+  /**
+   * Returns a client for a child of the current run, which is created on first use. That client ignores `use`.
+   *
+   * `name` is only a label. Each call gives a new child, unless it has the `key` of an earlier one.
+   *
+   * @example
+   * const request = runstate.child('request', { key: requestId, tags: { customer: 'acme' } });
+   */
+  child(name?: string, options: ChildOptions = {}): Runstate {
+    return Runstate.#view(new Run(this.#space, childOrigin(name, options), this.#current));
   }
 
-  /** Returns the ID of the run, joining it if necessary. Throws `StoppedError` if this client has seen it end. */
+  /**
+   * Calls `fn` with the run of a client as the current run, and returns its result. Calls of `use` can nest.
+   *
+   * In `fn` and all that it starts, the verbs and meters of the default export and of `new Runstate()` work in that run.
+   * So do the handlers of the jobs that they send. A verb of another space or cluster throws `ConfigError`.
+   *
+   * @example
+   * const answer = await runstate.use(request, () => research('tides'));
+   */
+  use<T>(run: Runstate, fn: () => T): T {
+    if (!(run instanceof Runstate)) {
+      throw new ConfigError(`use: expected a client, such as child(name) or run({ id }) returns, not ${show(run)}`);
+    }
+    checkFunction(fn, 'use');
+    return usedRun.run(run.#run, fn);
+  }
+
+  /**
+   * Returns the ID of the run, joining it if necessary.
+   *
+   * Throws `StoppedError` if this client has seen the run end, unless it was opened by its key or ID.
+   */
   async runId(): Promise<string> {
-    return (await this.#run.join()).id;
+    return (await this.#current.identify()).id;
   }
 
   /** Cancels the run, so that no new work starts in it or its descendants. Running work sees its signal abort. */
-  stop(): Promise<void> {
-    return this.#run.end('cancel');
+  async stop(): Promise<void> {
+    return this.#current.end('cancel');
   }
 
-  /** Ends the run as `stop` does, but records it as completed. */
-  finish(): Promise<void> {
-    return this.#run.end('complete');
+  /** Ends the run as `stop` does, but records it as completed. A handler can finish its request and then return. */
+  async finish(): Promise<void> {
+    return this.#current.end('complete');
   }
 
   /**
@@ -242,13 +279,13 @@ export class Runstate implements AsyncDisposable {
    *
    * Throws `ConflictError` if the run is active, or a client still holds a lease or a reservation in it.
    */
-  purge(): Promise<void> {
-    return this.#run.purge();
+  async purge(): Promise<void> {
+    return this.#current.purge();
   }
 
   /** Returns the run's state, its workers and its waiters. This also works after the run has ended. */
-  status(): Promise<RunStatus> {
-    return status(this.#run);
+  async status(): Promise<RunStatus> {
+    return status(this.#current);
   }
 
   /** Returns the run, signal, attempt and key of the calling work, or `undefined` outside any such work. */
@@ -324,6 +361,10 @@ export class Runstate implements AsyncDisposable {
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
+  }
+
+  get #current(): Run {
+    return currentRun(this.#run);
   }
 
   get #space(): Space {

@@ -64,6 +64,33 @@ export function isTransient(error: unknown): boolean {
   );
 }
 
+/** The errors behind a meter's refusals, by the `Headers` of their responses, which a provider client's error keeps. */
+export const refusals = new WeakMap<object, errors.RunstateError>();
+
+/** Returns an error and its causes. */
+export function causeChain(error: unknown): { cause?: unknown; headers?: unknown }[] {
+  const chain: { cause?: unknown }[] = [];
+  for (
+    let each = error;
+    typeof each === 'object' && each !== null && !chain.includes(each);
+    each = chain.at(-1)!.cause
+  ) {
+    chain.push(each);
+  }
+  return chain;
+}
+
+/** Returns whether work failed because the space is full, even if another error wraps the SDK's. */
+export function isSpaceFull(error: unknown): boolean {
+  try {
+    return causeChain(error)
+      .map((each) => refusals.get(each.headers as object) ?? each)
+      .some((each) => errors.isRunstateError(each) && each.details.spaceFull === true);
+  } catch {
+    return false; // the getters of a thrown value can throw
+  }
+}
+
 /** Returns whether a failed write may have been applied: its outcome is unknown, or the caller aborted it. */
 export function mayHaveApplied(error: unknown, signal: AbortSignal | undefined): boolean {
   return (

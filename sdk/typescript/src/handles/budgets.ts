@@ -152,7 +152,7 @@ export class BudgetReservation {
     );
     const [space, budget, amount] = [this.#space, this.#budget, parseAmount(options.amount, 'amount')];
     const workKey = checkUsageKey(usageKey);
-    if (final) await space.requireLevel2('settle({ final: true })');
+    if (final) await space.requireLevel(2, 'settle({ final: true })');
     const fields = { reservationId: this.id, workKey, allowOverrun, final: final || undefined };
     const body = { ...fields, ...(await amountField(space, budget, amount)) };
     const response = await space.call('POST /budgets/{budgetId}/settle', { params: { budgetId: budget.id }, body });

@@ -4,6 +4,7 @@ import { checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { purgeEnded, purgeRun } from '../operations/purges.js';
+import { childFields, type ChildIdentity, createRun } from '../operations/runs.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { BarriersAPI } from './barriers.js';
@@ -19,7 +20,7 @@ import { TimersAPI } from './timers.js';
 export type ScopeStatus = Wire<'ScopeView'>;
 export type PurgeResult = Wire<'PurgeView'>;
 
-export interface ScopeOptions {
+export interface ScopeOptions extends ChildIdentity {
   /** A label for display. `join` does not find the run by this name. */
   name?: string | undefined;
   /** When the run expires. */
@@ -37,11 +38,11 @@ export class ScopesAPI {
     this.#space = space;
   }
 
-  /** Creates a new run. With `parentId`, it ends when that run ends. */
+  /** Creates a run, or returns the child that has `key`. With `parentId`, which `key` needs, it ends when that run ends. */
   async create(options: ScopeOptions & { parentId?: string } = {}): Promise<ScopeHandle> {
-    checkOptions(options, ['name', 'deadline', 'childLimit', 'parentId'], 'scopes.create');
-    const body = { ...options, deadline: timestamp(options.deadline, 'deadline') };
-    return new ScopeHandle(this.#space, (await this.#space.call('POST /scopes', { body })).id);
+    checkOptions(options, ['name', 'deadline', 'childLimit', 'key', 'tags', 'parentId'], 'scopes.create');
+    const body = { ...options, ...childFields(options), deadline: timestamp(options.deadline, 'deadline') };
+    return new ScopeHandle(this.#space, (await createRun(this.#space, body)).id);
   }
 
   /** Returns the active run with this name, creating it if there is none. `deadline` applies only to a new run. */
@@ -80,9 +81,9 @@ export class ScopeHandle {
     return this.#space.call('GET /scopes/{scopeId}', { params: { scopeId: this.id } });
   }
 
-  /** Creates a child run, which ends when this run ends. */
+  /** Creates a child run, or returns the one that has `key`. It ends when this run ends. */
   async child(options: ScopeOptions = {}): Promise<ScopeHandle> {
-    checkOptions(options, ['name', 'deadline', 'childLimit'], 'child');
+    checkOptions(options, ['name', 'deadline', 'childLimit', 'key', 'tags'], 'child');
     return new ScopesAPI(this.#space).create({ ...options, parentId: this.id });
   }
 

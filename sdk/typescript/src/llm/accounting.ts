@@ -4,6 +4,7 @@ import { formatAmount } from '../money.js';
 import type { Settlement } from '../operations/holds.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
+import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/run.js';
 import { Estimator, type TokenEstimate } from './estimates.js';
@@ -51,7 +52,7 @@ export class Accountant {
 
   /** Waits until the call may start. */
   async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Settle> {
-    const [run, { label }] = [this.#run, this];
+    const [run, { label }] = [currentRun(this.#run), this];
     const { quotas, pools, budgets } = this.#resourcesOf(demand.model);
     const quote = budgets.length > 0 ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
@@ -66,7 +67,7 @@ export class Accountant {
     const hold = await run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
-      await space.requireLevel2(label, signal);
+      await space.requireLevel(2, label, signal);
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       return holdDeclared(space, needs, { label, scopeId, model, chargeOnExpiry: true, timeoutMs, signal });
     });

@@ -44,7 +44,7 @@ export interface MeterOptions extends MeterLimits {
   timeout?: Duration | undefined;
   /** The function that sends the requests. Defaults to the global `fetch`. */
   fetch?: typeof fetch | undefined;
-  /** The client whose cluster and run to use. Defaults to the default export. */
+  /** The client whose cluster and run to use. Defaults to the default export, which follows `use`. */
   runstate?: Runstate | undefined;
 }
 

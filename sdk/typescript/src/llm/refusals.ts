@@ -5,10 +5,8 @@
  * with a status that no client retries. The client's error keeps the response's headers, which identify the refusal.
  */
 
+import { causeChain, refusals } from '../codes.js';
 import { BudgetExceededError, type RunstateError } from '../errors.js';
-import { isObject } from './usage.js';
-
-const refusals = new WeakMap<object, RunstateError>();
 
 /** Returns a response whose body suits the clients of both OpenAI and Anthropic. */
 export function refuse(error: RunstateError): Response {
@@ -30,11 +28,7 @@ export function refuse(error: RunstateError): Response {
  * if (refusalOf(error) instanceof BudgetExceededError) await runstate.stop();
  */
 export function refusalOf(error: unknown): RunstateError | undefined {
-  const seen = new Set<unknown>();
-  for (let each = error; isObject(each) && !seen.has(each); each = each.cause) {
-    seen.add(each);
-    const refusal = isObject(each.headers) ? refusals.get(each.headers) : undefined;
-    if (refusal !== undefined) return refusal;
-  }
-  return undefined;
+  return causeChain(error)
+    .map(({ headers }) => refusals.get(headers as object))
+    .find((refusal) => refusal !== undefined);
 }

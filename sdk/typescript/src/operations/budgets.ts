@@ -6,6 +6,9 @@
  *
  * A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so
  * waits while the cluster rejects new work.
+ *
+ * From feature level 3, a settled reservation is deleted after 15 minutes, and an expired one after a day. If a request
+ * may have been applied and its reservation is gone within that day, it was therefore settled, and is not charged again.
  */
 
 import { randomUUID } from 'node:crypto';
@@ -117,16 +120,22 @@ export function release(space: Space, budget: Budget, reservationId: string): Pr
   return sendWithRetries(space, failure, () => voidReservation(space, budget, reservationId));
 }
 
+/** Returns the `transient` request field. An older reservation is kept, or a retry could come after `KEPT_MS`. */
+export async function transientField(space: Space, reservedAt: Instant): Promise<true | undefined> {
+  return (elapsedSince(reservedAt) < SETTLE_MS && (await space.featureLevel()) >= 3) || undefined;
+}
+
 /** Returns whether the budget has the reservation. */
 async function voidReservation(
   space: Space,
   budget: Budget,
   reservationId: string,
   send = sendAlone,
+  transient?: true,
 ): Promise<boolean> {
-  const request = { params: { budgetId: budget.id }, body: { reservationId, workKey: `void:${reservationId}` } };
+  const body = { reservationId, workKey: `void:${reservationId}`, transient };
   try {
-    await send(space, 'voidReservation', request);
+    await send(space, 'voidReservation', { params: { budgetId: budget.id }, body });
     return true;
   } catch (error) {
     if (!(error instanceof ConflictError || error instanceof NotFoundError)) throw error;
@@ -157,6 +166,8 @@ export class Charge implements Account {
   readonly #reservationIds: string[];
   readonly #reservedAt: Instant;
   #charged = 0n;
+  /** Whether the transport has retried a settlement that may have been applied. */
+  #retriedInDoubt = false;
 
   /** At most one of `reservationIds`, which came with the call, belongs to this budget. */
   constructor(
@@ -204,7 +215,8 @@ export class Charge implements Account {
   }
 
   async #release(held: string[], send = sendAlone): Promise<void> {
-    const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id, send)));
+    const transient = await transientField(this.space, this.#reservedAt);
+    const found = await Promise.all(held.map((id) => voidReservation(this.space, this.budget, id, send, transient)));
     if (!found.includes(true) && (await this.#followName())) await this.#release(held);
   }
 
@@ -242,17 +254,20 @@ export class Charge implements Account {
 
   /** Returns whether one of the reservations has been charged, now or by an attempt whose response was lost. */
   async #payHeld(payment: Payment, inDoubt: boolean, send = sendAlone): Promise<boolean> {
+    const transient = await transientField(this.space, this.#reservedAt);
+    let ended = false;
     for (const reservationId of payment.held) {
       try {
-        await this.#charge(reservationId, payment.amount, send);
+        await this.#charge(reservationId, payment.amount, send, transient);
         return true;
       } catch (error) {
-        const ended = error instanceof ConflictError && ['RELEASED', 'VOIDED'].includes(error.details.state as string);
-        if (ended) inDoubt = false;
+        if (error instanceof ConflictError && ['RELEASED', 'VOIDED'].includes(error.details.state as string))
+          ended = true;
         else if (!(error instanceof NotFoundError)) throw error;
       }
     }
-    if (!(payment.held.length > 0 && inDoubt && (await this.#isKeptUntilSettled()))) return false;
+    const maybeSettled = payment.held.length > 0 && !ended && (inDoubt || this.#retriedInDoubt);
+    if (!(maybeSettled && (await this.#isKeptUntilSettled()))) return false;
     return !(await this.#followName()) || this.#payHeld(payment, inDoubt);
   }
 
@@ -277,16 +292,18 @@ export class Charge implements Account {
     await this.#charge(held.at(-1)!, amount);
   }
 
-  async #charge(reservationId: string, amount: bigint, send = sendAlone): Promise<void> {
+  async #charge(reservationId: string, amount: bigint, send = sendAlone, transient?: true): Promise<void> {
     const { space, budget } = this;
     const final = (await space.featureLevel()) >= 2;
     const body = {
       reservationId,
       workKey: `settle:${reservationId}`,
+      transient,
       ...(final ? { final } : { allowOverrun: true }),
       ...(await amountField(space, budget, amount)),
     };
-    const settled = await send(space, 'settleReservation', { params: { budgetId: budget.id }, body });
+    const onDoubt = (): void => void (this.#retriedInDoubt = true);
+    const settled = await send(space, 'settleReservation', { params: { budgetId: budget.id }, body, onDoubt });
     if (settled.state === 'ACTIVE') await release(space, budget, reservationId);
     if (settled.unchargedMinor !== '0') {
       const { uncharged } = withExact(settled, budget.scale);

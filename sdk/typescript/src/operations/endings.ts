@@ -35,7 +35,7 @@ type Routes = typeof ROUTES;
 export type SendEnd = <K extends Kind>(
   space: Space,
   kind: K,
-  request: RequestParts<Routes[K]> & Pick<SendOptions, 'idempotencyKey'>,
+  request: RequestParts<Routes[K]> & Pick<SendOptions, 'idempotencyKey' | 'onDoubt'>,
 ) => Promise<ResponseOf<Routes[K]>>;
 
 /** How the wrappers of one call send their last requests. */
@@ -57,6 +57,7 @@ interface Member {
   step: Wire<'EndStep'>;
   /** The number of tasks that inner wrappers have deferred. */
   position: number;
+  onDoubt: SendOptions['onDoubt'];
   /** `undefined` means that the request must be sent by itself. */
   resolve(ended: Wire<'EndedStep'> | undefined): void;
   reject(error: unknown): void;
@@ -73,9 +74,9 @@ export class MergedEnding implements Ending {
     return async (space, kind, request) => {
       if (used || isDetached()) return sendAlone(space, kind, request);
       used = true;
-      const { params, body } = request as { params?: object; body?: object };
+      const { params, body, onDoubt } = request as { params?: object; body?: object } & SendOptions;
       const ended = await new Promise<Wire<'EndedStep'> | undefined>((resolve, reject) => {
-        const member = { space, step: { [kind]: { ...params, ...body } }, position, resolve, reject };
+        const member = { space, step: { [kind]: { ...params, ...body } }, position, onDoubt, resolve, reject };
         if (this.#members.push(member) === 1) void drained().then(() => this.#flush());
       });
       if (ended?.[kind] !== undefined) return ended[kind];
@@ -104,7 +105,8 @@ export class MergedEnding implements Ending {
       if (members.length > 1 && members.length <= STEPS_MAX && sameSpace) {
         await this.finished(position);
         const body = { steps: members.map(({ step }) => step) };
-        ended = (await space.call('POST /calls/end', { body, busyUntil: 0 })).steps; // the single steps wait
+        const onDoubt = (): void => members.forEach((member) => member.onDoubt?.());
+        ended = (await space.call('POST /calls/end', { body, busyUntil: 0, onDoubt })).steps; // the single steps wait
       }
     } catch (error) {
       if (error instanceof UnavailableError) return members.forEach((member) => member.reject(error));

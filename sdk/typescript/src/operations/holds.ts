@@ -12,14 +12,14 @@ import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { acquire, type Acquisition, LEASE_SECONDS, type Resource, type Shortage } from './acquire.js';
 import { sendCharge } from './background-retry.js';
-import { Charge } from './budgets.js';
+import { Charge, transientField } from './budgets.js';
 import { sendAlone, type SendEnd } from './endings.js';
 import { getByName } from './lookup.js';
 
 type Granted = Wire<'HoldAcquired'>;
 export type Requirements = Wire<'HoldRequirements'>;
 /** The amounts that were used. A quota or budget that is not listed is charged what was acquired. */
-export type Settlement = Omit<Wire<'HoldsSettleRequest'>, 'token'>;
+export type Settlement = Omit<Wire<'HoldsSettleRequest'>, 'token' | 'transient'>;
 
 const SHORTAGES = [
   {
@@ -56,6 +56,8 @@ export class ResourceHold {
   readonly #granted: Granted;
   readonly #acquiredAt = instant();
   #ending: Promise<void> | undefined;
+  /** Whether the transport has retried a settlement that may have been applied. */
+  #retriedInDoubt = false;
 
   constructor(
     space: Space,
@@ -87,11 +89,13 @@ export class ResourceHold {
   async #send(action: 'settle' | 'release', used: Settlement, inDoubt: boolean, send: SendEnd): Promise<void> {
     const [space, { holdId, token, reservations }] = [this.#space, this.#granted];
     const { scopeId, requirements, chargeOnExpiry } = this.request;
+    const body = { ...used, token, transient: await transientField(space, this.#acquiredAt) };
     try {
-      await send(space, `${action}Hold`, { params: { holdId }, body: { ...used, token } });
+      await send(space, `${action}Hold`, { params: { holdId }, body, onDoubt: () => (this.#retriedInDoubt = true) });
     } catch (error) {
       if (!(error instanceof LeaseLostError || error instanceof NotFoundError) || reservations.length === 0)
         throw error;
+      inDoubt ||= this.#retriedInDoubt;
       // The hold or one of its reservations has been purged. The money is charged without the hold.
       while (reservations.length > 0) {
         const { name, reserve = '0' } = requirements.budgets![reservations.length - 1]!;

@@ -27,7 +27,7 @@ export function keyOption(options: Keyed): string | undefined {
 
 /** Throws `ConfigError` if the cluster does not support keys. */
 export function requireKeys(space: Space, signal?: AbortSignal): Promise<void> {
-  return space.requireLevel2('the key option', signal);
+  return space.requireLevel(2, 'the key option', signal);
 }
 
 /** Names a key of a resource in messages. */

@@ -40,7 +40,7 @@ export async function update<K extends Kind>(
   }
   id ??= await findId(space, kind, name);
   // Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
-  await space.requireLevel2(`updating ${what}`);
+  await space.requireLevel(2, `updating ${what}`);
   try {
     const { body } = await space.send<Updated[K]>({ method: 'PATCH', path: `/${kind}/${id}`, body: changes });
     if (kind === 'mailboxes') uncache(space, id); // jobs are sent according to the cached settings
@@ -57,13 +57,13 @@ export async function update<K extends Kind>(
 /** Deletes a quota, pool or budget. Throws `NotFoundError`, or `ConflictError` while it is in use. */
 export async function remove(space: Space, kind: Exclude<Kind, 'mailboxes'>, name: string): Promise<void> {
   const id = await findId(space, kind, name);
-  await space.requireLevel2(`deleting ${NOUNS[kind]} '${name}'`);
+  await space.requireLevel(2, `deleting ${NOUNS[kind]} '${name}'`);
   await space.send({ method: 'DELETE', path: `/${kind}/${id}` });
   uncache(space, id);
 }
 
 export async function setPaused(space: Space, name: string, paused: boolean): Promise<Wire<'MailboxSettings'>> {
   const params = { mailboxId: await findId(space, 'mailboxes', name) };
-  await space.requireLevel2(`${paused ? 'pausing' : 'resuming'} queue '${name}'`);
+  await space.requireLevel(2, `${paused ? 'pausing' : 'resuming'} queue '${name}'`);
   return space.call(`POST /mailboxes/{mailboxId}/${paused ? 'pause' : 'resume'}`, { params });
 }

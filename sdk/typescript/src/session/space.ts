@@ -14,7 +14,8 @@ import {
 import type { Reply, SendOptions } from '../transport/transport.js';
 import type { Connection, Session } from './session.js';
 
-export const UPGRADE = 'Upgrade all nodes, then run `runstate cluster feature-level 2`.';
+const upgrade = (level: number): string => `Upgrade all nodes, then run \`runstate cluster feature-level ${level}\`.`;
+export const UPGRADE = upgrade(2);
 
 export class Space {
   readonly #session: Session;
@@ -107,10 +108,12 @@ export class Space {
     return this.connection.transport.featureLevel({ signal });
   }
 
-  /** Throws `ConfigError` if the cluster is at feature level 1. `action` is the subject of the message. */
-  async requireLevel2(action: string, signal?: AbortSignal): Promise<void> {
-    if ((await this.featureLevel(signal)) >= 2) return;
-    if ((await this.connection.transport.featureLevel({ refresh: true, signal })) >= 2) return;
-    throw new ConfigError(`${action} needs feature level 2, which this cluster has not enabled. ${UPGRADE}`);
+  /** Throws `ConfigError` if the cluster is below this feature level. `action` is the subject of the message. */
+  async requireLevel(level: number, action: string, signal?: AbortSignal): Promise<void> {
+    if ((await this.featureLevel(signal)) >= level) return;
+    if ((await this.connection.transport.featureLevel({ refresh: true, signal })) >= level) return;
+    throw new ConfigError(
+      `${action} needs feature level ${level}, which this cluster has not enabled. ${upgrade(level)}`,
+    );
   }
 }

@@ -55,6 +55,8 @@ export interface SendOptions {
   busyUntil?: number | undefined;
   /** Receives the explanation whenever an attempt fails and the failing nodes were removed, or may have been. */
   onRemoval?: (explanation: string) => void;
+  /** Called when an attempt fails that may have been applied. A later attempt can still end with a definite error. */
+  onDoubt?: (() => void) | undefined;
 }
 
 /** A successful response. */
@@ -191,6 +193,7 @@ export class Transport {
       // Nodes that fail at once, such as removed ones, must not lengthen the wait for one that hangs.
       if (now() - began >= attemptMs / 2) slowAttempts++;
       inDoubt ||= !(outcome instanceof NotSent); // even after a 503, the write may still commit
+      if (inDoubt) options.onDoubt?.();
       if (outcome instanceof AttemptError && outcome.permanent) permanent.set(endpoint, outcome);
       const removal = options.onRemoval && this.#endpoints.explainRemoval();
       if (removal) options.onRemoval?.(removal);

@@ -42,7 +42,7 @@ async function holdMoney(
 ): Promise<Account> {
   const { name, settings } = need;
   const label = `budget '${name}'`;
-  await space.requireLevel2(`${label} with timeout or onExpiry`, request.signal);
+  await space.requireLevel(2, `${label} with timeout or onExpiry`, request.signal);
   const found = await declare(space, 'budgets', name, settings, request.signal);
   const hold = await holdDeclared(space, { budgets: [need] }, { ...request, label }).catch((error: unknown) => {
     if (!hasCode(error, 'CAPACITY_UNAVAILABLE')) throw error;
@@ -72,7 +72,7 @@ function heldMoney(space: Space, found: Budget, hold: ResourceHold): Account {
 }
 
 export function budget(
-  run: Run,
+  home: Run,
   name: string,
   fn: AnyFunction,
   options: BudgetOptions<never, never, never>,
@@ -95,12 +95,12 @@ export function budget(
     throw new ConfigError(`onExpiry: must be 'release' or 'charge', not ${show(onExpiry)}`);
   }
   const [waitMs, chargeOnExpiry] = [timeout === undefined ? undefined : timeoutMs(timeout), onExpiry === 'charge'];
-  const settings = declaredBudget(run.space, options);
+  const settings = declaredBudget(home.space, options);
   const usesHold = waitMs !== undefined || chargeOnExpiry;
-  return wrap(run, fn, {
+  return wrap(home, fn, {
     signal: options.signal,
     constant: typeof reserve !== 'function',
-    prepare(call, receiver, args) {
+    prepare(run, call, receiver, args) {
       const amount = parseReserve(perCall(reserve, receiver, args));
       const bill = (account: Account): Hold => billed(new Bill(call, account, amount, cost));
       return {

@@ -110,7 +110,7 @@ async function holdUnits(
 ): Promise<{ space: Space; hold: ResourceHold }> {
   const { id: scopeId } = await run.join(signal);
   const space = run.space.pin();
-  await space.requireLevel2(`limit '${name}' with cost`, signal);
+  await space.requireLevel(2, `limit '${name}' with cost`, signal);
   const request = { label: withKey(`limit '${name}'`, key), scopeId, timeoutMs, signal };
   return { space, hold: await holdDeclared(space, { quotas: [{ name, settings, units, key }] }, request) };
 }
@@ -123,7 +123,7 @@ export async function take(run: Run, name: string, options: TakeOptions): Promis
 }
 
 export function limit(
-  run: Run,
+  home: Run,
   name: string,
   fn: AnyFunction,
   options: LimitOptions<never, never, never>,
@@ -142,10 +142,10 @@ export function limit(
   const [settings, keyOf] = [limitSettings(options), perCallKey(options)];
   const unitsOf = unitsOption(options.units, cost === undefined ? 1 : 0);
   const waitMs = timeoutMs(options.timeout, TIMEOUT_MS);
-  return wrap(run, fn, {
+  return wrap(home, fn, {
     signal: options.signal,
     constant: isConstant(options),
-    prepare(call, receiver, args) {
+    prepare(run, call, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
       const bill = (space: Space, hold: ResourceHold): Hold => {
         const settle: Account['settle'] = (total, send) =>
@@ -175,7 +175,7 @@ export function limit(
   });
 }
 
-export function slots(run: Run, name: string, fn: AnyFunction, options: SlotsOptions<never, never>): AnyFunction {
+export function slots(home: Run, name: string, fn: AnyFunction, options: SlotsOptions<never, never>): AnyFunction {
   checkName(name, 'slots');
   checkFunction(fn, 'slots');
   checkOptions(options, ['max', 'units', 'key', 'timeout', 'lease', 'signal'], 'slots');
@@ -185,10 +185,10 @@ export function slots(run: Run, name: string, fn: AnyFunction, options: SlotsOpt
     timeoutMs: timeoutMs(options.timeout, TIMEOUT_MS),
     leaseSeconds: leaseSeconds(options.lease),
   };
-  return wrap(run, fn, {
+  return wrap(home, fn, {
     signal: options.signal,
     constant: isConstant(options),
-    prepare(_, receiver, args) {
+    prepare(run, _, receiver, args) {
       const [units, key] = [unitsOf(receiver, args), keyOf(receiver, args)];
       const slotsOf = (id: string, scopeId: string) => poolSlots(`pool '${name}'`, id, scopeId, units, key);
       return {

@@ -1,11 +1,16 @@
 /** Wrapped functions and queue handlers call `context()` to get their run, attempt, key and abort signal. */
 
-import { AsyncLocalStorage } from 'node:async_hooks';
+import type { Call } from '../operations/call.js';
+import { callStorage } from '../runtime/call-state.js';
 
 /** The identity of a run. For a child run, `name` is only a label. */
 export interface RunInfo {
   readonly id: string;
   readonly name: string;
+  /** The key of a child run that has one. */
+  readonly key: string | undefined;
+  /** The run's tags, including those that it inherits. */
+  readonly tags: Readonly<Record<string, string>>;
 }
 
 /** The context of a wrapped function or a queue handler. */
@@ -21,11 +26,18 @@ export interface RunContext {
   readonly throwIfLost: () => void;
 }
 
-export const contexts = new AsyncLocalStorage<RunContext>();
+/** The context of one wrapper, its call, and the wrapper around it. */
+interface Frame {
+  context: RunContext;
+  call: Call;
+  outer: Frame | undefined;
+}
+
+export const contexts = callStorage<Frame>();
 
 /** Returns the context of the current wrapped function or queue handler, or `undefined` outside one. */
 export function context(): RunContext | undefined {
-  return contexts.getStore();
+  return contexts.getStore()?.context;
 }
 
 /** Returns whether a caller has its own way to end a wait. Passing on the context's signal is not one. */

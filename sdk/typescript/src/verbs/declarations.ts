@@ -16,6 +16,7 @@ import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } f
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import { compareSettings, IMMUTABLE } from './differences.js';
+import { delayMs } from './queues/retries.js';
 
 /** With `max` and `per`, the quota is created if it does not exist. Without them, it must exist. */
 export interface LimitDeclaration {
@@ -77,6 +78,11 @@ export function leaseSeconds(lease: Duration = LEASE_SECONDS): number {
     `lease: must be from 5 seconds to 10 minutes, not ${show(lease)}. ` +
       'Longer work needs no longer lease, because the client renews it.',
   );
+}
+
+/** Converts a verb's `ttl` option to whole milliseconds. */
+export function ttlMs(ttl: Duration | undefined): number | undefined {
+  return ttl === undefined ? undefined : Math.ceil(delayMs(ttl, 'ttl'));
 }
 
 /** Like `declareNow`, but sends only a client's first declaration of these settings. */

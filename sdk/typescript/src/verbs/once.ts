@@ -6,7 +6,7 @@
  */
 
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
-import { isOutage, mayHaveApplied } from '../codes.js';
+import { isOutage, isSpaceFull, mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
 import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
@@ -24,7 +24,8 @@ import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
-import { checkAttempts, leaseSeconds } from './declarations.js';
+import { currentRun } from './current-run.js';
+import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import type { Begun, Hold, Step } from './plan.js';
 import type { Run } from './run.js';
 import { checkFunction, splitSignal, wrap } from './wrapper.js';
@@ -47,6 +48,8 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
   attempts?: number | undefined;
   /** How soon another process takes over if this one dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
   lease?: Duration | undefined;
+  /** How long a result or final failure is reused after it was recorded, up to 365 days. Needs feature level 3. */
+  ttl?: Duration | undefined;
 }
 
 /** A function that `once` has wrapped. */
@@ -67,6 +70,7 @@ export interface OnceFunction<This = unknown, Args extends unknown[] = unknown[]
 interface Settings {
   attempts: number;
   leaseSeconds: number;
+  ttlMs: number | undefined;
   /** Throws if the key no longer matches the arguments. */
   checkArguments(): void;
 }
@@ -76,12 +80,12 @@ type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
 /** The failed keys that the first attempt of a retried job has reopened. It reopens each only one time. */
 const reopened = new WeakMap<LeasedMessage, Set<string>>();
 
-export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
+export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
   checkFunction(fn, 'once');
   if (options?.name === undefined) {
     throw new ConfigError("once: name is required, because minifiers rename functions; pass { name: 'research' }");
   }
-  const { name, key } = checkOptions(options, ['name', 'key', 'attempts', 'lease', 'signal'], 'once');
+  const { name, key } = checkOptions(options, ['name', 'key', 'attempts', 'lease', 'ttl', 'signal'], 'once');
   checkName(name, 'name');
   checkCallback(key, 'key');
   if (key !== undefined && name.includes(':')) {
@@ -90,6 +94,7 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
   const settings = {
     attempts: checkAttempts(options.attempts ?? 3),
     leaseSeconds: leaseSeconds(options.lease),
+    ttlMs: ttlMs(options.ttl),
   };
   const adapt = (args: unknown[]): unknown[] => {
     if (key !== undefined || !isArrayCallback(args)) return args;
@@ -97,34 +102,36 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
     const warning =
       `once '${name}' was called with an item, its index and its array, which are all part of the key. ` +
       'If array.map passed them, write map((item) => fn(item)) instead.';
-    run.space.session.warnOnce(warning);
+    home.space.session.warnOnce(warning);
     return args;
   };
   const identify = (receiver: unknown, args: unknown[]): string =>
     key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(splitSignal(args).rest);
-  const wrapper = wrap(run, fn, {
+  const wrapper = wrap(home, fn, {
     signal: options.signal,
     adapt,
     decidesOutcome: true,
-    prepare(call, receiver, args) {
+    prepare(run, call, receiver, args) {
       const id = identify(receiver, args);
       const checkArguments = (): void => {
         // Otherwise the result for the new arguments would be stored under the key of the old ones.
         if (key !== undefined || identify(receiver, args) === id) return;
         throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
       };
-      const callIn = (scopeId: string, space: Space): OnceCall =>
-        new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, checkArguments });
+      const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
+        if (settings.ttlMs !== undefined) await space.requireLevel(3, `once '${name}' with ttl`, signal);
+        return new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, checkArguments });
+      };
       return {
-        begin: async (signal) => callIn((await run.join(signal)).id, run.space.pin()).begin(signal),
-        step: ({ space, scopeId, signal }) => callIn(scopeId, space).step(signal),
+        begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
+        step: async ({ space, scopeId, signal }) => (await callIn(scopeId, space, signal)).step(signal),
       };
     },
   });
   return Object.assign(wrapper, {
     async forget(this: unknown, ...args: unknown[]): Promise<boolean> {
       const id = identify(this === wrapper ? undefined : this, adapt(args));
-      const signals = [options.signal, splitSignal(args).signal];
+      const [run, signals] = [currentRun(home), [options.signal, splitSignal(args).signal]];
       return withController(signals, ({ signal }) => forget(run, `${name}:${id}`, signal, signals.some(isOwnSignal)));
     },
   });
@@ -132,7 +139,7 @@ export function once(run: Run, fn: AnyFunction, options: OnceOptions<never, neve
 
 async function forget(run: Run, key: string, signal: AbortSignal, abortable: boolean): Promise<boolean> {
   const [space, target] = [run.space.pin(), { scopeId: (await run.join(signal)).id, key }];
-  await space.requireLevel2('forget', signal);
+  await space.requireLevel(2, 'forget', signal);
   for (;;) {
     const { state } = await space.call('POST /once/forget', { body: target, signal });
     if (state !== 'HELD') return state === 'FORGOTTEN';
@@ -140,16 +147,16 @@ async function forget(run: Run, key: string, signal: AbortSignal, abortable: boo
   }
 }
 
-/** Returns the state of a key once nobody holds it. */
+/** Returns the state of a key once nobody holds it. With `includeExpired`, that is its outcome however short the TTL. */
 function waitWhileHeld(
   space: Space,
-  { scopeId, key }: Target,
+  { scopeId, key, includeExpired }: Target & { includeExpired?: true | undefined },
   signal: AbortSignal | undefined,
   abortable: boolean,
 ): Promise<Wire<'OnceView'>> {
   return waiting(space, { target: () => ({ scopeId, onceKey: key }), signal, abortable }, (signal) => {
     const poll: Poll<Wire<'OnceView'>> = (waitMs, options) =>
-      space.call('GET /once', { query: { scopeId, key, waitMs }, ...options });
+      space.call('GET /once', { query: { scopeId, key, waitMs, includeExpired }, ...options });
     return pollWhile(space, poll, ({ state }) => state === 'HELD', { signal });
   });
 }
@@ -184,13 +191,14 @@ class OnceCall {
   /** `known` is the response to a first attempt that did not acquire the key. */
   async begin(signal: AbortSignal | undefined, known?: Wire<'OnceAcquired'>): Promise<Begun> {
     const space = this.#space;
+    const awaited = { ...this.#target, includeExpired: this.#settings.ttlMs !== undefined || undefined };
     await space.connection.leases.ready(signal);
     for (; ; known = undefined) {
       const acquired = known ?? (await this.#acquire(signal));
       if (!('state' in acquired)) return this.#checked(acquired);
       if (acquired.state === 'FAILED' && (await this.#reopen(signal))) continue;
       const found =
-        acquired.state === 'HELD' ? await waitWhileHeld(space, this.#target, signal, this.#call.abortable) : acquired;
+        acquired.state === 'HELD' ? await waitWhileHeld(space, awaited, signal, this.#call.abortable) : acquired;
       if (found.state === 'DONE') return { stored: unpack(found.result, `the result of once '${this.#target.key}'`) };
       if (found.state === 'FAILED') {
         const { message, unstarted } = lastError(found);
@@ -200,8 +208,9 @@ class OnceCall {
   }
 
   step(signal: AbortSignal | undefined): Step {
+    const { leaseSeconds, ttlMs } = this.#settings;
     return {
-      request: { once: { key: this.#target.key, leaseSeconds: this.#settings.leaseSeconds } },
+      request: { once: { key: this.#target.key, leaseSeconds, ttlMs } },
       adopt: async ({ once }, sentAt) => this.#checked(await this.#adopt(once!, sentAt, signal)),
       undo: ({ once }) => this.#release(once!.token!, undefined),
       resume: (found) => this.begin(signal, found),
@@ -233,8 +242,8 @@ class OnceCall {
   /** Returns the hold, or the state of a key that was not acquired. A key whose caller is gone is released. */
   async #acquire(signal: AbortSignal | undefined): Promise<Hold | Wire<'OnceAcquired'>> {
     signal?.throwIfAborted();
-    const [space, target, seconds] = [this.#space, this.#target, this.#settings.leaseSeconds];
-    const request = { body: { ...target, ...space.identity, leaseSeconds: seconds }, idempotencyKey: space.newKey() };
+    const [space, target, { leaseSeconds, ttlMs }] = [this.#space, this.#target, this.#settings];
+    const request = { body: { ...target, ...space.identity, leaseSeconds, ttlMs }, idempotencyKey: space.newKey() };
     const { body, sentAt } = await space
       .request('POST /once/acquire', { ...request, signal })
       .catch((error: unknown) => {
@@ -332,7 +341,7 @@ class OnceCall {
 
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
-    if (!this.#call.started || this.#call.cancelled) {
+    if (!this.#call.started || this.#call.cancelled || isSpaceFull(error)) {
       lease.end();
       return this.#release(token, error, send);
     }

@@ -8,6 +8,7 @@ import type { Ending } from '../operations/endings.js';
 import type { Instant } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
+import type { Run } from './run.js';
 
 /** What a verb holds during one call. Exactly one of `end` and `fail` follows. */
 export interface Hold {
@@ -67,6 +68,6 @@ export interface Verb {
   constant?: boolean;
   /** Whether `end` and `fail` can change the outcome. Outer wrappers must wait for them, so a new stack starts here. */
   decidesOutcome?: boolean;
-  /** Validates the arguments of a call, synchronously. */
-  prepare(call: Call, receiver: unknown, args: unknown[]): Plan;
+  /** Validates the arguments of a call in `run`, synchronously. */
+  prepare(run: Run, call: Call, receiver: unknown, args: unknown[]): Plan;
 }

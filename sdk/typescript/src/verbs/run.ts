@@ -5,24 +5,23 @@
  * continue in the next run of the same name. While calls are in progress, the client polls the run.
  */
 
-import { checkName, checkOptions } from '../arguments.js';
-import { type Duration, durationMs } from '../durations.js';
 import { ConflictError, StoppedError } from '../errors.js';
 import { isMissingRun, purgeRun } from '../operations/purges.js';
+import { callStorage } from '../runtime/call-state.js';
 import { sleep } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { LinkedController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
 import type { Space } from '../session/space.js';
-import type { RunInfo } from './context.js';
+import type { Wire } from '../transport/routes.js';
+import { contexts, type RunInfo } from './context.js';
+import { isStable, openRun, type Origin } from './run-origins.js';
 
 const POLL_INTERVAL_MS = 5000;
 
-export interface RunOptions {
-  /** How long after its creation the run ends. It has no effect on a run that already exists. */
-  deadline?: Duration | undefined;
-}
+/** The run of the innermost `use`. */
+export const usedRun = callStorage<Run>();
 
 /** What a client knows about the run that it has joined. */
 interface Joined {
@@ -32,29 +31,36 @@ interface Joined {
   endRequested?: true;
 }
 
-function stoppedError(why: string, cause?: unknown): StoppedError {
-  return new StoppedError(`the run has ended: ${why}; use runstate.run(name) to start or join another`, { cause });
+function runInfo({ id, name, key, tags }: Wire<'HandlerRun'> | Wire<'ScopeView'>): RunInfo {
+  return { id, name: name ?? '', key: key ?? undefined, tags: Object.freeze({ ...tags }) };
 }
 
 export class Run {
-  readonly #name: string | undefined;
-  readonly #deadlineMs: number | undefined;
+  readonly #origin: Origin;
   readonly #parent: Run | undefined;
   readonly #bySettings = new Map<string, Joined>();
+  /** The object that has the state. It is another one only for the result of `through`. */
+  #owner: Run = this;
   #activeCalls = 0;
   #polling = false;
 
-  /** Without `name`, this is the configured run. With `parent`, it is a new child, and `name` is only a label. */
   constructor(
     readonly space: Space,
-    name?: string,
-    options: RunOptions = {},
+    origin: Origin = { kind: 'name' },
     parent?: Run,
   ) {
-    const { deadline } = checkOptions(options, ['deadline'], 'run');
-    this.#name = name === undefined ? undefined : checkName(name, 'run');
-    this.#deadlineMs = deadline === undefined ? undefined : durationMs(deadline, 'deadline');
+    this.#origin = origin;
     this.#parent = parent;
+  }
+
+  /** Whether this is the run that a client's settings name. Only such a client follows `use`. */
+  get isConfigured(): boolean {
+    return this.#origin.kind === 'name' && this.#origin.name === undefined;
+  }
+
+  /** The ID, if the run has been joined. */
+  get knownId(): string | undefined {
+    return this.#joined.info?.id;
   }
 
   /** Aborts with a `StoppedError` when the client sees the run end. */
@@ -67,47 +73,77 @@ export class Run {
     return this.#joined.endRequested ?? this.#parent?.endRequested ?? false;
   }
 
+  /** Returns this run for another client of the same space. */
+  through(space: Space): Run {
+    const run = new Run(space, this.#origin, this.#parent);
+    run.#owner = this.#owner;
+    return run;
+  }
+
+  /** Returns the run that an admission has described, without a request. */
+  static admitted(space: Space, described: Wire<'HandlerRun'>): Run {
+    const run = new Run(space, { kind: 'id', id: described.id });
+    run.#joined.info = runInfo(described);
+    return run;
+  }
+
   markStopped(why: string, cause?: unknown): void {
-    this.#joined.ended.abort(stoppedError(why, cause));
+    this.#stop(this.#joined, why, cause);
   }
 
   /** Joins or creates the run on first use, and returns its identity. Throws `StoppedError` if it has ended. */
   async join(signal?: AbortSignal): Promise<RunInfo> {
-    const joined = this.#joined;
-    joined.ended.signal.throwIfAborted();
-    return joined.joining.get([], async () => (joined.info = await this.#join()), signal);
+    const { ended } = this.#joined;
+    ended.signal.throwIfAborted();
+    signal?.throwIfAborted();
+    const info = await this.info(signal);
+    ended.signal.throwIfAborted();
+    return info;
   }
 
-  /** Like `join`, but also returns the identity of a joined run that has ended. */
+  /** Like `join`, but also returns the identity of a run that has ended. */
   async info(signal?: AbortSignal): Promise<RunInfo> {
-    return this.#joined.info ?? this.join(signal);
+    const joined = this.#joined;
+    if (joined.info !== undefined) return joined.info;
+    joined.ended.signal.throwIfAborted();
+    return joined.joining.get([], () => this.#owner.#open(joined), signal);
+  }
+
+  /** Like `info` for a run that was opened by its key or ID, which a repeated request may ask about. Otherwise `join`. */
+  identify(signal?: AbortSignal): Promise<RunInfo> {
+    return isStable(this.#origin) ? this.info(signal) : this.join(signal);
   }
 
   /** Ends the run, unless the client has already seen it end. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
-    const [space, { ended }] = [this.space.pin(), this.#joined];
-    if (ended.signal.aborted) return;
-    this.#joined.endRequested = true;
+    const [space, joined] = [this.space.pin(), this.#joined];
+    if (joined.ended.signal.aborted) return;
+    joined.endRequested = true;
     try {
-      await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId: (await this.join()).id } });
+      const { id: scopeId } = await this.info();
+      if (how === 'complete' && scopeId === usedRun.getStore()?.knownId) {
+        for (let each = contexts.getStore(); each; each = each.outer) each.call.finishedRun ||= !each.call.cancelled;
+      }
+      await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId } });
     } catch (error) {
       if (!this.noteIfPurged(error)) throw error;
     }
-    ended.abort(stoppedError(`this client ${how === 'cancel' ? 'stopped' : 'finished'} it`));
+    this.#stop(joined, `this client ${how === 'cancel' ? 'stopped' : 'finished'} it`);
   }
 
-  /** Purges the ended run that this client has joined. */
+  /** Purges the ended run that this client has joined, or that it has the ID of. */
   async purge(): Promise<void> {
-    const { info, ended } = this.#joined;
-    if (info === undefined) {
+    const joined = this.#joined;
+    const id = this.#origin.kind === 'id' ? this.#origin.id : joined.info?.id;
+    if (id === undefined) {
       // Joining now would create a run.
       throw new ConflictError(
         'failed to purge the run: this client has not used it; purge it by ID with `scope(id).purge()`, or purge all ' +
           'ended runs with `scopes.purge()`',
       );
     }
-    await purgeRun(this.space.pin(), info.id);
-    ended.abort(stoppedError('this client purged it'));
+    await purgeRun(this.space.pin(), id);
+    this.#stop(joined, 'this client purged it');
   }
 
   /** Returns whether the error says that the joined run no longer exists. If so, records that it has ended. */
@@ -120,8 +156,9 @@ export class Run {
 
   /** Polls for the end of the run while `task` is in progress. */
   async monitor<T>(task: () => Promise<T>): Promise<T> {
-    this.#activeCalls++;
-    if (!this.#polling) void detach(() => this.#poll());
+    const owner = this.#owner;
+    owner.#activeCalls++;
+    if (!owner.#polling) Run.#startPolling(owner);
     try {
       return await task();
     } catch (error) {
@@ -130,12 +167,13 @@ export class Run {
       else if (this.noteIfPurged(error)) this.signal.throwIfAborted();
       throw error;
     } finally {
-      this.#activeCalls--;
+      owner.#activeCalls--;
     }
   }
 
   /** The state for the current settings. `configure` can change the cluster, the space and the run's name. */
   get #joined(): Joined {
+    if (this.#owner !== this) return this.#owner.#joined;
     const settings = JSON.stringify([this.space.connection.config.transport.endpoints, this.space.id, this.#rootName]);
     let joined = this.#bySettings.get(settings);
     if (joined === undefined) {
@@ -144,26 +182,44 @@ export class Run {
     return joined;
   }
 
-  /** The name of this run, or of the ancestor that is joined by name. */
-  get #rootName(): string {
-    return this.#parent === undefined ? (this.#name ?? this.space.connection.config.run) : this.#parent.#rootName;
+  /** The configured name, if this is that run or one of its descendants. */
+  get #rootName(): string | undefined {
+    if (this.#parent !== undefined) return this.#parent.#owner.#rootName;
+    return this.isConfigured ? this.space.connection.config.run : undefined;
   }
 
-  async #join(): Promise<RunInfo> {
+  async #open(joined: Joined): Promise<RunInfo> {
     // The settings are read before the first `await`, because the result is stored under them.
-    const [space, rootName] = [this.space.pin(), this.#rootName];
-    const parentId = (await this.#parent?.join())?.id;
-    const deadline = this.#deadlineMs === undefined ? undefined : await space.timestampAfter(this.#deadlineMs);
-    const { id, name } = await (parentId === undefined
-      ? space.call('PUT /runs/{name}', { params: { name: rootName }, body: { deadline } })
-      : space.call('POST /scopes', { body: { name: this.#name, parentId, deadline } }));
-    return { id, name: name ?? '' };
+    const [space, stable] = [this.space.pin(), isStable(this.#origin)];
+    const parent = await (stable ? this.#parent?.info() : this.#parent?.join());
+    const opened = await openRun(space, this.#origin, parent?.id);
+    joined.info = runInfo(opened);
+    if (stable && opened.effective !== 'ACTIVE') this.#stop(joined, `it is ${opened.effective.toLowerCase()}`);
+    return joined.info;
   }
 
-  async #poll(): Promise<void> {
-    this.#polling = true;
-    for (await sleep(POLL_INTERVAL_MS); this.#activeCalls > 0; await sleep(POLL_INTERVAL_MS)) await this.#refresh();
-    this.#polling = false;
+  #stop({ ended, info }: Joined, why: string, cause?: unknown): void {
+    let remedy = 'use runstate.run(name) to start or join another';
+    if (info?.key !== undefined) remedy = `its key '${info.key}' still refers to it, so start new work under a new key`;
+    else if (this.#origin.kind === 'id')
+      remedy = `run ${this.#origin.id} accepts no new work, so start that in another`;
+    ended.abort(new StoppedError(`the run has ended: ${why}; ${remedy}`, { cause }));
+  }
+
+  /** The timer must not keep a run in memory after its last call. */
+  static #startPolling(run: Run): void {
+    run.#polling = true;
+    const reference = new WeakRef(run);
+    const pollIfActive = (): Promise<boolean> | undefined => {
+      const found = reference.deref();
+      if (found === undefined) return undefined;
+      found.#polling = found.#activeCalls > 0;
+      return found.#polling ? found.#refresh().then(() => true) : undefined;
+    };
+    void detach(async () => {
+      do await sleep(POLL_INTERVAL_MS);
+      while (await pollIfActive());
+    });
   }
 
   async #refresh(): Promise<void> {
@@ -171,7 +227,7 @@ export class Run {
       const joined = this.#joined;
       if (joined.info === undefined || joined.ended.signal.aborted) return;
       const { effective } = await this.space.call('GET /scopes/{scopeId}', { params: { scopeId: joined.info.id } });
-      if (effective !== 'ACTIVE') joined.ended.abort(stoppedError(`it is ${effective.toLowerCase()}`));
+      if (effective !== 'ACTIVE') this.#stop(joined, `it is ${effective.toLowerCase()}`);
     } catch (error) {
       if (!this.noteIfPurged(error)) debug("failed to read the run's state: %s", error);
     }

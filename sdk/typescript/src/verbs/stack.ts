@@ -27,7 +27,7 @@ export class Layer {
   #nextSkips = 1;
 
   constructor(
-    readonly run: Run,
+    readonly home: Run,
     readonly verb: Verb,
     readonly inner: Layer | undefined,
   ) {}
@@ -45,6 +45,7 @@ export class Layer {
 
 /** One call's way through a stack. */
 export class Stack {
+  readonly #run: Run;
   readonly #call: Call;
   readonly #ending = new MergedEnding();
   /** The holds of the next inner wrappers, outermost first. */
@@ -52,7 +53,8 @@ export class Stack {
   /** Whether the wrapper after those was not granted its step. */
   #refused = false;
 
-  constructor(call: Call) {
+  constructor(run: Run, call: Call) {
+    this.#run = run;
     this.#call = call;
   }
 
@@ -60,8 +62,8 @@ export class Stack {
   async begin(layer: Layer, plan: Plan, signal: AbortSignal | undefined): Promise<Begun> {
     let begun: Begun | undefined = this.#ahead.shift();
     if (begun === undefined) {
-      const { id: scopeId } = await layer.run.join(signal);
-      const space = layer.run.space.pin();
+      const { id: scopeId } = await this.#run.join(signal);
+      const space = this.#run.space.pin();
       if ((await space.featureLevel(signal)) < 2) return plan.begin(signal);
       const alone = this.#refused || layer.inner === undefined || layer.skipsMerging();
       this.#refused = false;
@@ -134,7 +136,7 @@ export class Stack {
       const { constant, signal } = inner?.verb ?? {};
       // A signal of its own may keep a wrapper from acquiring anything.
       const known = constant && (signal === undefined || this.#call.cancellations.includes(signal));
-      plan = known ? inner?.verb.prepare(this.#call, undefined, []) : undefined;
+      plan = known ? inner?.verb.prepare(this.#run, this.#call, undefined, []) : undefined;
     }
     return steps;
   }

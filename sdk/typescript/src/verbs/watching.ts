@@ -4,6 +4,7 @@ import { checkOptions } from '../arguments.js';
 import { AuthError } from '../errors.js';
 import { DiagnosticsAPI, type RunDetails } from '../handles/diagnostics.js';
 import { eventsApi, type EventsAPI, type WatchOptions } from '../handles/events.js';
+import { currentRun } from './current-run.js';
 import type { Run } from './run.js';
 
 const STATES = { ACTIVE: 'running', CANCELLED: 'stopped', COMPLETED: 'finished', EXPIRED: 'expired' } as const;
@@ -34,9 +35,9 @@ export interface RunStatus {
   waiting: { kind: 'slots' | 'limit' | 'budget' | 'claim'; name: string; units: number }[];
 }
 
-export function runEvents(run: Run): RunEvents {
-  const api = eventsApi(run.space);
-  async function* events(options: Pick<WatchOptions, 'types' | 'signal'> = {}): AsyncGenerator<RunEvent, void> {
+export function runEvents(home: Run): RunEvents {
+  const api = eventsApi(home.space);
+  async function* events(run: Run, options: Pick<WatchOptions, 'types' | 'signal'>): AsyncGenerator<RunEvent, void> {
     const { signal } = checkOptions(options, ['types', 'signal'], 'events');
     const info = await run.info(signal).catch((error: unknown) => {
       if (!signal?.aborted) throw error;
@@ -46,7 +47,8 @@ export function runEvents(run: Run): RunEvents {
       yield { id: eventId, type, at: new Date(createdAt), data: payload };
     }
   }
-  return Object.assign(events, api);
+  // A generator starts at its first step, which may be outside the `use` of its call.
+  return Object.assign((options = {}) => events(currentRun(home), options), api);
 }
 
 export async function status(run: Run): Promise<RunStatus> {

@@ -11,6 +11,7 @@ import { holding } from '../operations/deadlocks/tracking.js';
 import { ALONE } from '../operations/endings.js';
 import { withController } from '../runtime/signals.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
+import { currentRun } from './current-run.js';
 import type { Begin, Hold, Verb } from './plan.js';
 import type { Run } from './run.js';
 import { Layer, Stack } from './stack.js';
@@ -65,19 +66,20 @@ type Entry = (call: Call, receiver: unknown, args: unknown[], outer?: Stack) => 
 const stackable = new WeakMap<AnyFunction, { layer: Layer; entry: Entry }>();
 
 /** Wraps a function so that a verb's steps run around each call. */
-export function wrap(run: Run, fn: AnyFunction, verb: Verb): AnyFunction {
+export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
   const found = stackable.get(fn);
-  const inner = found?.layer.run === run ? found : undefined;
-  const layer = new Layer(run, verb, inner?.layer);
+  const inner = found?.layer.home === home ? found : undefined;
+  const layer = new Layer(home, verb, inner?.layer);
   const entry: Entry = async (call, receiver, given, outer) => {
+    const run = currentRun(home);
     const args = verb.adapt?.(given) ?? given;
     for (const signal of [verb.signal, splitSignal(args).signal]) {
       if (signal === undefined || call.cancellations.includes(signal)) continue;
       call.cancellations.push(signal);
       call.abortable ||= isOwnSignal(signal);
     }
-    const plan = verb.prepare(call, receiver, args);
-    const stack = outer ?? (inner && new Stack(call));
+    const plan = verb.prepare(run, call, receiver, args);
+    const stack = outer ?? (inner && new Stack(run, call));
     const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
     try {
@@ -109,9 +111,9 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
     let value: unknown;
     try {
       value = await inContext(run, call, hold, lease ? () => holding(lease, work) : work);
-      lease?.throwIfLost();
+      if (!(call.finishedRun && lease?.lostWithRun)) lease?.throwIfLost();
       // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
-      if (hold.shares) call.result?.cancelledBy?.throwIfAborted();
+      if (hold.shares && !call.finishedRun) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
       const error = lease?.isLost ? lossError(lease) : thrown;
       await hold.fail?.(error, ALONE);
@@ -136,7 +138,9 @@ async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<u
         outer?.throwIfLost();
       },
     };
-    return contexts.run(current, () => reportingTo(hold.bills ?? [], work));
+    return contexts.run({ context: current, call, outer: contexts.getStore() }, () =>
+      reportingTo(hold.bills ?? [], work),
+    );
   });
 }
 

@@ -127,7 +127,7 @@ describe('a stack of wrappers', { concurrency: true }, () => {
       'small',
       'acme',
       2,
-      { id: run.id, name: 'default' },
+      { id: run.id, name: 'default', tags: {} },
       key,
       1,
       false,

@@ -7,10 +7,10 @@
  *
  * A refusal is an error from a `budget`, `limit` or `slots` wrapper that kept the handler from starting. It uses no
  * attempt either. A temporary refusal pauses the consumer, which would otherwise receive the same delivery again at
- * once, and a misconfiguration ends it.
+ * once, and a misconfiguration ends it. A full space is a temporary refusal even if the handler has started.
  */
 
-import { isTransient } from '../../codes.js';
+import { isSpaceFull, isTransient } from '../../codes.js';
 import * as errors from '../../errors.js';
 import { now, sleep, uniform, waitAtMost } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
@@ -149,8 +149,9 @@ export class Consumer {
   }
 
   async #refuse(received: LeasedMessage, error: unknown): Promise<void> {
-    if (isShortage(error)) {
-      const refusal = `${received.lease.label} did not start and keeps its attempts: ${describeError(error)}`;
+    const full = isSpaceFull(error);
+    if (full || isShortage(error)) {
+      const refusal = `${received.lease.label} ${full ? 'found the space full' : 'did not start'} and keeps its attempts: ${describeError(error)}`;
       this.#pause ??= { refusal, wake: new LinkedController([this.#stop.signal]) };
     } else {
       this.#fatal ??= { error };
@@ -209,6 +210,7 @@ export class Consumer {
 
 /** Errors of the job itself, such as an input without a key or a deadlock, are not refusals: they would recur. */
 export function isRefusal(call: Call, error: unknown): boolean {
+  if (isSpaceFull(error)) return true;
   if (call.started || (error instanceof errors.TimeoutError && 'suspectedCycle' in error.details)) return false;
   const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
   return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);

@@ -5,10 +5,10 @@
  * that it delivered returns to its position in the queue and uses no attempt.
  */
 
-import { AsyncLocalStorage } from 'node:async_hooks';
 import { hasCode, isOutage } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
+import { callStorage } from '../../runtime/call-state.js';
 import { type Instant, now, sleep, uniform } from '../../runtime/clock.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
 import { TimeSlice } from '../../runtime/turns.js';
@@ -25,13 +25,16 @@ const ADMIT_MAX = 64; // the server's limit on the tasks of one request
 /** A message or task, and the resources that admission acquired with it. */
 export type Message = Wire<'ReceivedMessage'> &
   Partial<
-    Pick<Wire<'TaskAdmitted'>, 'grants' | 'consumptions' | 'reservations' | 'requirements' | 'label' | 'retryOf'>
+    Pick<
+      Wire<'TaskAdmitted'>,
+      'grants' | 'consumptions' | 'reservations' | 'requirements' | 'label' | 'retryOf' | 'run'
+    >
   >;
 
 export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
 
 /** The delivery whose handler is running. The consumer sets it. */
-export const handling = new AsyncLocalStorage<LeasedMessage>();
+export const handling = callStorage<LeasedMessage>();
 
 /** A message or task that this client holds until it reports one outcome. */
 export class LeasedMessage {

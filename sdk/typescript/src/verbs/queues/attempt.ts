@@ -9,7 +9,7 @@ import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
 import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
-import type { Call } from '../../operations/call.js';
+import { type Call, interrupts } from '../../operations/call.js';
 import { isRefusal } from '../../operations/queues/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
@@ -23,19 +23,22 @@ import type { QueueDefinition } from './queues.js';
 import type { BudgetRequirement } from './requirements.js';
 import { delayField } from './retries.js';
 import type { Hold } from '../plan.js';
+import type { Run } from '../run.js';
 import { runCall } from '../wrapper.js';
 
 const OUTCOMES: Record<string, string> = { PENDING: ' and will be retried', FAILED: ' and will not be retried' };
 
 export class Attempt {
   readonly #queue: QueueDefinition;
+  readonly #run: Run;
   readonly #address: Address;
   readonly #received: LeasedMessage;
   readonly #call: Call;
   #bills: Bill[] = [];
 
-  constructor(queue: QueueDefinition, address: Address, received: LeasedMessage, call: Call) {
+  constructor(queue: QueueDefinition, run: Run, address: Address, received: LeasedMessage, call: Call) {
     this.#queue = queue;
+    this.#run = run;
     this.#address = address;
     this.#received = received;
     this.#call = call;
@@ -43,7 +46,7 @@ export class Attempt {
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
   async run(): Promise<void> {
-    const [{ run, handler, retries }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const [{ handler, retries }, { message }, call] = [this.#queue, this.#received, this.#call];
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
     if (timeout !== undefined) {
@@ -59,7 +62,7 @@ export class Attempt {
       const work = (): Promise<unknown> =>
         this.#received.start(() => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]));
       await abortable(
-        runCall(run, call, () => this.#begin(), work),
+        runCall(this.#run, call, () => this.#begin(), work),
         timeout?.signal,
       );
     } catch (error) {
@@ -73,7 +76,7 @@ export class Attempt {
   async #begin(): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
-    const bills = (this.#bills = await openBills(this.#queue, this.#address, this.#received, this.#call));
+    const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
     return {
       lease,
       bills,
@@ -110,10 +113,17 @@ export class Attempt {
     const failing = received.fail(error, await this.#nextStep(error));
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
-    if (wasLost) return;
+    if (wasLost || this.#endedWithRequest(error)) return;
     const job = `${received.description} of queue '${this.#queue.name}'`;
     const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
     space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);
+  }
+
+  /** The end of a request is routine. A handler that finishes the run and then throws its own error has still failed. */
+  #endedWithRequest(error: unknown): boolean {
+    const { message, state } = this.#received;
+    if (message.run === undefined || (this.#call.finishedRun && !interrupts(error))) return false;
+    return this.#run.signal.aborted || state === 'CANCELLED' || state === 'EXPIRED';
   }
 
   /** Decides whether and when the job is retried. */
@@ -132,13 +142,14 @@ export class Attempt {
 /** Opens a bill for the budget in this worker's definition of the queue, and for any other that the job requires. */
 async function openBills(
   queue: QueueDefinition,
+  run: Run,
   address: Address,
   received: LeasedMessage,
   call: Call,
 ): Promise<Bill[]> {
   const { space } = received;
   const { reservations = [] } = received.message;
-  const [declared, { id: scopeId }] = [queue.requirements.budget, await queue.run.info()];
+  const [declared, { id: scopeId }] = [queue.requirements.budget, await run.info()];
   const own = address.requirementsReplaced ? undefined : declared;
   const required = await requiredBudgets(received);
   const others = await Promise.all(

@@ -11,7 +11,7 @@ export async function listFailed(
   { scopeId, mailboxId }: Address,
   signal: AbortSignal | undefined,
 ): Promise<TaskFailedError[]> {
-  await space.requireLevel2('listing failed jobs', signal);
+  await space.requireLevel(2, 'listing failed jobs', signal);
   const errors: Error[] = [];
   let cursor: string | undefined;
   do {
@@ -30,7 +30,7 @@ export async function retryFailed(
   { scopeId, mailboxId }: Address,
   signal: AbortSignal | undefined,
 ): Promise<number> {
-  await space.requireLevel2('retrying failed jobs', signal);
+  await space.requireLevel(2, 'retrying failed jobs', signal);
   let retried = 0;
   let cursor: string | undefined;
   do {

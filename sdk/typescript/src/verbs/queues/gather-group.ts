@@ -62,7 +62,12 @@ export class GatherGroup {
   }
 
   /** Creates the group, submits the jobs and returns their IDs. Without `threshold`, the group waits for all jobs. */
-  async submit(address: Address, jobs: readonly JobRequest[], threshold: number | undefined): Promise<string[]> {
+  async submit(
+    address: Address,
+    jobs: readonly JobRequest[],
+    threshold: number | undefined,
+    ttlMs: number | undefined,
+  ): Promise<string[]> {
     const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];
     const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
     const level = await space.featureLevel(this.#signal);
@@ -75,6 +80,7 @@ export class GatherGroup {
       condition,
       threshold,
       callerTaskId,
+      ttlMs,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });

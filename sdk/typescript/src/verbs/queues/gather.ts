@@ -32,7 +32,8 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 interface Source {
   run: Run;
   request(input: unknown): JobRequest;
-  address(signal: AbortSignal): Promise<Address>;
+  ttlMs: number | undefined;
+  submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>): Promise<T>;
 }
 
 export async function gather(queue: Source, given: Iterable<unknown>, options: GatherOptions): Promise<unknown[]> {
@@ -73,12 +74,11 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     const group = new GatherGroup(space, (threshold ?? accept ?? progress) !== undefined, signal);
     const tally = new Tally(space, group, inputs, threshold, options, signal);
     try {
-      return await queue.run.monitor(async () => {
+      return await queue.submitting(signal, (address) => {
         const requests = jobs.map(({ request }) => request);
-        const address = await queue.address(signal);
         return waitingForQueue(address.mailboxId, async () => {
           const fewest = threshold && fewestJobs(jobs, threshold);
-          const ids = await group.submit(address, requests, fewest);
+          const ids = await group.submit(address, requests, fewest, queue.ttlMs);
           const indexesOfJob = new Map(ids.map((id, index) => [id, jobs[index]!.indexes]));
           const target = (): WaitTarget => ({
             groupId: group.id,

@@ -6,7 +6,7 @@
 
 import { type Abortable, checkOptions } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { type ErrorFields, RunstateError, StoppedError, TimeoutError } from '../../errors.js';
+import { type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/queues/deliveries.js';
@@ -27,6 +27,8 @@ export interface Address {
   hasRetryDelay: boolean;
   /** Whether an update of the queue has replaced the requirements that this program declares. */
   requirementsReplaced: boolean;
+  /** Set if the jobs are sent under `use`, so that their handlers work in this run. */
+  useRun: true | undefined;
 }
 
 /** The key, input and label of a job. */
@@ -39,10 +41,10 @@ export interface JobRequest {
 /** Returns the request fields of a job. Feature level 1 has no labels. */
 export function jobFields(
   job: JobRequest,
-  { requirements }: Address,
+  { requirements, useRun }: Address,
   featureLevel: number,
-): JobRequest & Pick<Address, 'requirements'> {
-  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements };
+): JobRequest & Pick<Address, 'requirements' | 'useRun'> {
+  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements, useRun };
 }
 
 export interface ResultOptions extends Abortable {
@@ -72,6 +74,7 @@ export class Job<R = unknown> {
    * @throws TaskFailedError The job failed, expired or was cancelled.
    * @throws StoppedError The run ended before the job did.
    * @throws TimeoutError The job did not end within `timeout`.
+   * @throws NotFoundError The job has been purged. A `ttl` purges it 15 minutes after it has passed.
    */
   async result(options: ResultOptions = {}): Promise<R> {
     const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
@@ -102,7 +105,7 @@ export class Job<R = unknown> {
    */
   async retry(options: Abortable = {}): Promise<this> {
     const [space, { signal }] = [this.#space, checkOptions(options, ['signal'], 'retry')];
-    await space.requireLevel2('retrying a job', signal);
+    await space.requireLevel(2, 'retrying a job', signal);
     const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
     if (isUnfinished(task)) return this;
     const params = { taskId: task.id };
@@ -118,7 +121,14 @@ export class Job<R = unknown> {
   /** Returns the latest generation when it has ended, or when the wait is over. */
   async #latest(wait: Wait): Promise<Task> {
     for (;;) {
-      const task = await waitForTask(this.#space, this.id, wait);
+      const task = await waitForTask(this.#space, this.id, wait).catch((error: unknown) => {
+        if (!(error instanceof NotFoundError)) throw error;
+        throw new NotFoundError(
+          `failed to read job ${this.id}: it has been purged, after its ttl or retention period or with its run; ` +
+            "read results sooner or raise the queue's ttl, or send the input again to run it again",
+          error,
+        );
+      });
       if (task.retriedAs === undefined) return task;
       this.id = task.retriedAs;
     }

@@ -5,16 +5,18 @@
  * same format as in the Python SDK, so producers and workers can use different languages.
  */
 
+import { randomUUID } from 'node:crypto';
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError } from '../../errors.js';
+import { ConfigError, StoppedError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
 import { copyPayload, pack } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
-import { checkAttempts, declare, leaseSeconds } from '../declarations.js';
+import { currentRun, followsUse } from '../current-run.js';
+import { checkAttempts, declare, leaseSeconds, ttlMs } from '../declarations.js';
 import { listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
 import { type Address, Job, jobFields, type JobRequest, type ResultOptions, type TaskFailedError } from './jobs.js';
@@ -37,6 +39,11 @@ export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptio
   key?: ((input: I) => string) | undefined;
   /** Names a job in logs, events, the CLI and the console. The default previews the input, and may show its secrets. */
   label?: ((input: I) => string) | undefined;
+  /**
+   * How long after a job has ended its input still gives that job, up to 365 days. With 0, only unfinished jobs are
+   * shared. Producers apply it, and it needs feature level 3.
+   */
+  ttl?: Duration | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -76,19 +83,20 @@ export interface Queue<I = unknown, R = unknown> {
   /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
   gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
 
-  /** Returns an error for each failed job of this queue in the run and its child runs, unless it was retried. */
+  /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
   failed(options?: Abortable): Promise<TaskFailedError<I, R>[]>;
 
   /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
   retryFailed(options?: Abortable): Promise<number>;
 }
 
-/** The validated definition of a queue. */
+/** The validated definition of a queue. `run` is that of its client, which its workers serve. */
 export class QueueDefinition {
   readonly requirements: Requirements;
   readonly retries: RetryPolicy;
   readonly concurrency: number;
   readonly leaseSeconds: number;
+  readonly ttlMs: number | undefined;
   readonly #attempts: number | undefined;
   readonly #key: AnyFunction | undefined;
   readonly #label: AnyFunction | undefined;
@@ -109,6 +117,7 @@ export class QueueDefinition {
         'lease',
         'key',
         'label',
+        'ttl',
         'backoff',
         'timeout',
         'nonRetryable',
@@ -128,6 +137,7 @@ export class QueueDefinition {
     this.retries = new RetryPolicy(options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
+    this.ttlMs = ttlMs(options.ttl);
   }
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
@@ -142,9 +152,9 @@ export class QueueDefinition {
   }
 
   /** Joins the run and declares the queue. Only a definition with a handler declares the default requirements. */
-  async address(signal: AbortSignal | undefined): Promise<Address> {
-    const { space } = this.run;
-    const { id: scopeId } = await this.run.join(signal);
+  async address(run: Run, signal: AbortSignal | undefined): Promise<Address> {
+    const { space } = run;
+    const { id: scopeId } = await run.identify(signal);
     const requirements = await this.requirements.toWire(space, signal);
     const settings = { maxAttempts: this.#attempts, requirements: this.handler && requirements };
     const queue = await declare(space, 'mailboxes', this.name, settings, signal);
@@ -155,18 +165,35 @@ export class QueueDefinition {
       requirements: requirementsReplaced ? undefined : requirements,
       requirementsReplaced,
       hasRetryDelay: Boolean(queue.retryDelaySeconds),
+      useRun: undefined,
     };
+  }
+
+  /** Calls `submit` with the address for the jobs that the caller sends now. */
+  submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T> {
+    const [run, useRun] = [currentRun(this.run), followsUse(this.run) || undefined];
+    return run.monitor(async () => {
+      if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
+      if (this.ttlMs !== undefined) await run.space.requireLevel(3, `queue '${this.name}' with ttl`, signal);
+      const address = await this.address(run, signal);
+      try {
+        return await submit({ ...address, useRun });
+      } catch (error) {
+        if (error instanceof StoppedError && (await run.info()).key !== undefined) run.signal.throwIfAborted();
+        throw error;
+      }
+    });
   }
 
   async send(input: unknown, { priority, delay, signal }: SendOptions): Promise<Job> {
     const [request, space] = [this.request(input), this.run.space.pin()];
     if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
-    return this.run.monitor(async () => {
-      const address = await this.address(signal);
+    const expiry = this.ttlMs !== undefined && { ttlMs: this.ttlMs, submissionId: randomUUID() };
+    return this.submitting(signal, async (address) => {
       const { scopeId, mailboxId } = address;
       const fields = jobFields(request, address, await space.featureLevel(signal));
-      const body = { ...fields, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
+      const body = { ...fields, ...expiry, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
       const { taskId } = await retryWhileBusy(
         space,
         (options) => space.call('POST /tasks', { body, ...options }),
@@ -229,11 +256,11 @@ export function queue(
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
     async failed(given: Abortable = {}) {
       const { signal } = checkOptions(given, ['signal'], 'failed');
-      return listFailed(run.space.pin(), await definition.address(signal), signal);
+      return listFailed(run.space.pin(), await definition.address(currentRun(run), signal), signal);
     },
     async retryFailed(given: Abortable = {}) {
       const { signal } = checkOptions(given, ['signal'], 'retryFailed');
-      return retryFailed(run.space.pin(), await definition.address(signal), signal);
+      return retryFailed(run.space.pin(), await definition.address(currentRun(run), signal), signal);
     },
   });
   definitions.set(created, definition);

@@ -9,6 +9,7 @@ import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
 import { Attempt } from './attempt.js';
+import { JobRuns } from './job-runs.js';
 import type { Address } from './jobs.js';
 import { definitionOf, type Queue, type QueueDefinition, servedQueues } from './queues.js';
 
@@ -89,13 +90,14 @@ function serveQueue(
 ): Promise<void> {
   const { run, leaseSeconds } = queue;
   let address: Address; // as of the last poll
+  const runs = new JobRuns(run);
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
     endRequested: () => run.endRequested,
     async receive(max, signal) {
       try {
-        address = await queue.address(signal);
+        address = await queue.address(run, signal);
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
@@ -106,6 +108,7 @@ function serveQueue(
         throw error;
       }
     },
-    work: (received, call) => new Attempt(queue, address, received, call).run(),
+    work: (received, call) =>
+      runs.enter(received, (jobRun) => new Attempt(queue, jobRun, address, received, call).run()),
   }).run();
 }

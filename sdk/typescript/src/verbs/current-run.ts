@@ -1,0 +1,36 @@
+/** The current run, which `use` sets for the verbs of every client that is not bound to a run. */
+
+import { ConfigError } from '../errors.js';
+import { outsideCalls } from '../runtime/call-state.js';
+import type { Space } from '../session/space.js';
+import { type Run, usedRun } from './run.js';
+
+/** Returns whether `use` selects the run for a client whose own run is `home`. */
+export function followsUse(home: Run): boolean {
+  return home.isConfigured && usedRun.getStore() !== undefined;
+}
+
+/** Returns the run of a call that begins now. Its requests still go through the client of `home`. */
+export function currentRun(home: Run): Run {
+  if (!followsUse(home)) return home;
+  const used = usedRun.getStore()!;
+  if (used.space === home.space) return used;
+  if (isSameSpace(used.space, home.space)) return used.through(home.space);
+  const where = ({ id, connection }: Space): string => `space ${id} at ${connection.config.transport.endpoints.join()}`;
+  throw new ConfigError(
+    `the current run is in ${where(used.space)}, but this client uses ${where(home.space)}; ` +
+      'pass a run of this client to use(), or bind the call to a run with client.run(name)',
+  );
+}
+
+/** IDs repeat across clusters, so the clients must also share an API key or a node. */
+function isSameSpace(a: Space, b: Space): boolean {
+  const [first, second] = [a.connection.config.transport, b.connection.config.transport];
+  const sameCluster = first.apiKey === second.apiKey || first.endpoints.some((url) => second.endpoints.includes(url));
+  return sameCluster && a.id === b.id;
+}
+
+/** Starts a worker, which outlives any request that starts it and must pass nothing of that on to its handlers. */
+export function outsideUse<T>(task: () => T): T {
+  return usedRun.getStore() === undefined ? task() : outsideCalls(task);
+}
