@@ -113,8 +113,11 @@ export class Attempt {
     const failing = received.fail(error, await this.#nextStep(error));
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
-    if (wasLost || this.#endedWithRequest(error)) return;
     const job = `${received.description} of queue '${this.#queue.name}'`;
+    if (wasLost && this.#call.finishedRun && this.#call.result !== undefined) {
+      space.session.warn(`${job} lost its result, because its lease expired after finish(); call that last`);
+    }
+    if (wasLost || this.#endedWithRequest(error)) return;
     const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
     space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);
   }
