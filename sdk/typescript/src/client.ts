@@ -21,7 +21,7 @@ import { Space } from './session/space.js';
 import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
-import { currentRun, outsideUse } from './verbs/current-run.js';
+import { currentRun } from './verbs/current-run.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
 import { Run, usedRun } from './verbs/run.js';
@@ -176,10 +176,10 @@ export class Runstate implements AsyncDisposable {
    * The worker finishes its current jobs before it resolves. A second Ctrl-C returns them to the queue and exits. If a
    * handler throws, the worker logs the error and the job is retried after the queue's `backoff`.
    *
-   * It serves each queue in the run of its client and the descendants, whatever `use` is around this call.
+   * It serves the current run and its descendants.
    */
   serve(options: ServeOptions = {}): Promise<void> {
-    return outsideUse(() => serve(this.#space.session, options));
+    return serve(this.#space.session, options);
   }
 
   /**

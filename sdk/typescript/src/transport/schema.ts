@@ -431,7 +431,7 @@ export interface components {
             errorCode?: string;
         };
         Consumer: {
-            kind: "BACKLOG" | "FUNCTION" | "QUEUE" | "RUNS";
+            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "QUEUE" | "RUNS";
             scopeId: string;
             run: string;
             runActive: boolean;

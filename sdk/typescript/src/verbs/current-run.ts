@@ -30,7 +30,7 @@ function isSameSpace(a: Space, b: Space): boolean {
   return sameCluster && a.id === b.id;
 }
 
-/** Starts a worker, which outlives any request that starts it and must pass nothing of that on to its handlers. */
+/** Starts a worker, whose handlers must not inherit the context of the call that starts it. */
 export function outsideUse<T>(task: () => T): T {
   return usedRun.getStore() === undefined ? task() : outsideCalls(task);
 }

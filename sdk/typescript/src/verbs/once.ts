@@ -8,7 +8,14 @@
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
 import { isOutage, isSpaceFull, mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
-import { ConfigError, LeaseLostError, NonRetryableError, OnceFailedError, ValidationError } from '../errors.js';
+import {
+  ConfigError,
+  LeaseLostError,
+  NonRetryableError,
+  OnceFailedError,
+  StoppedError,
+  ValidationError,
+} from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
@@ -24,10 +31,10 @@ import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import { operation, type Wire } from '../transport/routes.js';
 import { isOwnSignal } from './context.js';
-import { currentRun } from './current-run.js';
+import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import type { Begun, Hold, Step } from './plan.js';
-import type { Run } from './run.js';
+import { type Run, usedRun } from './run.js';
 import { checkFunction, splitSignal, wrap } from './wrapper.js';
 
 const RETRY_MS = 1000;
@@ -71,6 +78,8 @@ interface Settings {
   attempts: number;
   leaseSeconds: number;
   ttlMs: number | undefined;
+  /** Whether a request calls it, but the key is in a run that other requests share. */
+  shared: boolean;
   /** Throws if the key no longer matches the arguments. */
   checkArguments(): void;
 }
@@ -118,9 +127,10 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
         if (key !== undefined || identify(receiver, args) === id) return;
         throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
       };
+      const shared = usedRun.getStore() !== undefined && !followsUse(home);
       const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
         if (settings.ttlMs !== undefined) await space.requireLevel(3, `once '${name}' with ttl`, signal);
-        return new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, checkArguments });
+        return new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, shared, checkArguments });
       };
       return {
         begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
@@ -341,7 +351,8 @@ class OnceCall {
 
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
-    if (!this.#call.started || this.#call.cancelled || isSpaceFull(error)) {
+    const requestEnded = this.#settings.shared && error instanceof StoppedError; // must not fail the key for others
+    if (!this.#call.started || this.#call.cancelled || requestEnded || isSpaceFull(error)) {
       lease.end();
       return this.#release(token, error, send);
     }

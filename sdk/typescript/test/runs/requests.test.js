@@ -116,6 +116,16 @@ describe('use', { concurrency: true }, () => {
     assert.equal((await rs.scope(await use(acme, () => rs.child()).runId()).status()).parentId, found[1]);
   });
 
+  test('ended requests do not fail a key that they share', async (t) => {
+    const { rs } = await start(t);
+    const fetch = rs.run('cache').once(rs.slots('browser', currentId, { max: 1 }), { name: 'fetch', attempts: 1 });
+    const [ended, active] = [request(rs, 'acme'), request(rs, 'globex')];
+    await ended.stop();
+    const nested = rs.run('cache').once(() => fetch(), { name: 'page', attempts: 1 });
+    await assert.rejects(use(ended, nested), { name: 'StoppedError' });
+    assert.equal(await use(active, nested), await active.runId());
+  });
+
   test('an event stream keeps the run of its call', async (t) => {
     const { rs, proxied } = await start(t);
     const [{ proxy, client }, acme, controller] = [await proxied(), request(rs, 'acme'), new AbortController()];
@@ -150,7 +160,7 @@ describe('a job that is sent under use', { concurrency: true }, () => {
       return [await part(topic), ...(await part.gather([topic]))];
     };
     worker.queue('research', handler, { budget: { name: 'llm', reserve: 1 } });
-    use(request(rs, 'first'), () => serve({}, worker));
+    serve({}, worker);
 
     const [research, acme] = [rs.queue('research'), request(rs, 'acme')];
     assert.deepEqual(await use(acme, () => research('tides')), ['acme', 'acme']);
@@ -169,6 +179,14 @@ describe('a job that is sent under use', { concurrency: true }, () => {
       operations(proxy).filter((route) => /^(PUT \/runs|POST \/scopes$)/.test(route)),
       ['PUT /runs/default'],
     );
+  });
+
+  test('without a run of its own works in the run that was current for serve', async (t) => {
+    const { rs, serve } = await start(t);
+    const service = rs.run('service');
+    rs.queue('where', rs.once(currentId, { name: 'where' }));
+    use(service, () => serve());
+    assert.equal(await service.queue('where')(1), await service.runId());
   });
 
   test('gets its signal when the request ends, which the worker survives and does not log', async (t) => {

@@ -6,17 +6,20 @@ import { Run, usedRun } from '../run.js';
 
 export class JobRuns {
   readonly #home: Run;
+  readonly #isUsed: boolean;
   /** The jobs of one run share it, so that it is polled once. */
   readonly #entered = new Map<string, { run: Run; jobs: number; unlink(): void }>();
 
-  constructor(home: Run) {
+  /** `home` is the worker's run, and `isUsed` says whether `use` selected it. */
+  constructor(home: Run, isUsed: boolean) {
     this.#home = home;
+    this.#isUsed = isUsed;
   }
 
   /** Calls `work` under `use` of the run that came with the job, or else with the worker's own run. */
   async enter({ space, message }: LeasedMessage, work: (run: Run) => Promise<void>): Promise<void> {
     const home = this.#home;
-    if (message.run === undefined) return work(home);
+    if (message.run === undefined) return this.#isUsed ? usedRun.run(home, work, home) : work(home);
     const { id } = message.run;
     if (id === home.knownId) return usedRun.run(home, work, home);
     let entered = this.#entered.get(id);

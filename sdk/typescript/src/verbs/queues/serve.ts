@@ -8,6 +8,8 @@ import { receive } from '../../operations/queues/deliveries.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
+import { currentRun, followsUse, outsideUse } from '../current-run.js';
+import type { Run } from '../run.js';
 import { Attempt } from './attempt.js';
 import { JobRuns } from './job-runs.js';
 import type { Address } from './jobs.js';
@@ -31,20 +33,21 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
   const queues = options.queues === undefined ? servedQueues(session) : servable(options.queues);
   if (queues.length === 0)
     throw new ConfigError("serve: no queue has a handler; define one with queue('name', handler)");
-  queues.forEach(({ run }) => run.signal.throwIfAborted());
+  const served = queues.map((queue) => ({ queue, run: currentRun(queue.run), isUsed: followsUse(queue.run) }));
+  served.forEach(({ run }) => run.signal.throwIfAborted());
   const concurrency = options.concurrency === undefined ? undefined : checkCount(options.concurrency, 'concurrency');
   const shutdownMs = timeoutMs(options.shutdownTimeout, Infinity, 'shutdownTimeout');
 
-  await withController([options.signal], async (stop) => {
+  const work = async (stop: LinkedController): Promise<void> => {
     const force = new LinkedController();
     const removeHandlers = options.handleSignals === false ? undefined : handleSignals(stop, force);
     const shutdown = { shutdownMs, force: force.signal, served: new Set<string>() };
     // An error that keeps one queue from being served stops all of them.
     const outcomes = await Promise.allSettled(
-      queues.map((queue) =>
-        serveQueue(queue, {
+      served.map(({ queue, run, isUsed }) =>
+        serveQueue(queue, run, new JobRuns(run, isUsed), {
           ...shutdown,
-          stop: [stop.signal, queue.run.signal],
+          stop: [stop.signal, run.signal],
           concurrency: concurrency ?? queue.concurrency,
         }).catch((error: unknown) => {
           stop.abort(new StopRequest(`queue '${queue.name}' cannot be served`));
@@ -56,7 +59,8 @@ export async function serve(session: Session, options: ServeOptions): Promise<vo
     // Handlers cannot be cancelled and would keep the process alive, so the signal now gets its default effect.
     if (force.signal.aborted && process.listenerCount('SIGINT') === 0) process.kill(process.pid, 'SIGINT');
     for (const outcome of outcomes) if (outcome.status === 'rejected') throw outcome.reason;
-  });
+  };
+  await outsideUse(() => withController([options.signal], work));
 }
 
 function servable(queues: Iterable<object>): QueueDefinition[] {
@@ -86,11 +90,12 @@ function handleSignals(stop: LinkedController, force: LinkedController): () => v
 
 function serveQueue(
   queue: QueueDefinition,
+  run: Run,
+  runs: JobRuns,
   settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
 ): Promise<void> {
-  const { run, leaseSeconds } = queue;
+  const { leaseSeconds } = queue;
   let address: Address; // as of the last poll
-  const runs = new JobRuns(run);
   return new Consumer(run.space, {
     ...settings,
     label: `queue '${queue.name}'`,
