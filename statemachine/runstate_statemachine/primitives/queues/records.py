@@ -296,6 +296,10 @@ DISPATCH: Dispatch[Message] = Dispatch(
 )
 
 BY_KEY: Unique[Message] = Unique(by=_unique_key, many=True)
+# Tasks that have given up their key, for retries of the request that created them.
+BY_SUBMISSION: Unique[Message] = Unique(
+    by=lambda m: (m.path[-1], m.key, m.submission_id) if m.key_released and m.submission_id else None
+)
 IN_RUN: Ordered[Message] = Ordered(group=lambda m: m.path[-1], order=lambda m: m.number, fixed=True, key=_key)
 PENDING_IN_RUN: Ordered[Message] = Ordered(
     group=lambda m: m.path[-1], order=lambda m: m.number, states=(READY, DELAYED), fixed=True, key=_key
@@ -378,6 +382,7 @@ ENDED_USAGE: Breakdown[Message] = Breakdown(
 INDEXES = (
     DISPATCH,
     BY_KEY,
+    BY_SUBMISSION,
     IN_RUN,
     PENDING_IN_RUN,
     UNSETTLED_IN_QUEUE,

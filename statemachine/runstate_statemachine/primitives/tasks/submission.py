@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
-from runstate_statemachine.primitives.queues.records import BY_KEY, FAILED, Message
+from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import labels
@@ -71,9 +71,11 @@ def find_existing(
 ) -> Message | None:
     """Return the run's task with this key, and extend its retention. Raises CONFLICT if it is in another queue.
 
-    Returns None if the task's TTL has passed, or the caller's shorter one, unless `submission_id` created the task.
+    Returns None if the task's TTL has passed, or the caller's shorter one. A task that `submission_id` created is
+    always returned, even if a later one has taken its key.
     """
-    found = context.rows(MESSAGES).find(BY_KEY, (run.id, key))
+    rows = context.rows(MESSAGES)
+    found = rows.find(BY_SUBMISSION, (run.id, key, submission_id)) or rows.find(BY_KEY, (run.id, key))
     if found is None:
         return None
     if found.mailbox_id == queue.id and ttl_ms is not None:
