@@ -128,7 +128,7 @@ def hold(
     if ttl_ms is not None:
         held = msgspec.structs.replace(held, ttl_ms=ttl_ms, forget_at_ms=None if once is None else once.forget_at_ms)
     elif held.ttl_ms is not UNSET:
-        held = msgspec.structs.replace(held, ttl_ms=UNSET)
+        held = msgspec.structs.replace(held, ttl_ms=UNSET, forget_at_ms=_usual_purge_ms(context, run))
     context.rows(ONCE).put(held)
     _emit(context, "once.acquired", held, attempts=held.attempts, **facts)
     return held
@@ -251,9 +251,14 @@ def _retention_ms(view: View, ttl_ms: int | None) -> int:
     return key_retention_ms(view) if ttl_ms is None else effective_retention_ms(view, ttl_ms + EXPIRED_RETENTION_MS)
 
 
+def _usual_purge_ms(view: View, run: Run) -> int | None:
+    """Return when to purge a key without a TTL that is used now, or None to purge it with its run."""
+    no_deadline = all(ancestor.deadline_ms is None for ancestor in runs.lineage(view, run))
+    return view.wall_now_ms + key_retention_ms(view) if no_deadline else None
+
+
 def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
-    lineage = list(runs.lineage(context, run))
-    no_deadline = all(ancestor.deadline_ms is None for ancestor in lineage)
+    *_, root = runs.lineage(context, run)
     return Once(
         space=context.space,
         scope_id=run.id,
@@ -267,8 +272,8 @@ def _new_record(context: Context, run: Run, key: str, lease: Lease) -> Once:
         result=None,
         last_error=None,
         used_ms=context.wall_now_ms,
-        forget_at_ms=context.wall_now_ms + key_retention_ms(context) if no_deadline else None,
-        root_id=lineage[-1].id if run.parent_id is not None and context.feature_level >= 3 else UNSET,
+        forget_at_ms=_usual_purge_ms(context, run),
+        root_id=root.id if run.parent_id is not None and context.feature_level >= 3 else UNSET,
     )
 
 
