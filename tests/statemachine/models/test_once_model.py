@@ -1,7 +1,8 @@
 """Check `once` against an independent reference model: a key gets one result, whatever happens to its holders.
 
 The model predicts every response. The driver also compares two replicas after every entry, one of them reloaded from a
-snapshot, and checks that rejected operations change no state.
+snapshot, and checks that rejected operations change no state. The contract gives only bounds for when a key with a TTL
+is deleted, so the model checks those and then follows the cluster.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from runstate_statemachine.primitives.once.state import ONCE
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver, Result
 
@@ -21,19 +23,28 @@ MAX_LAPSES = 2
 KEPT_DAYS = 2
 HOUR_MS = 3_600_000  # minimum interval between recorded uses
 DAY_MS = 24 * HOUR_MS
+USUAL_MS = KEPT_DAYS * DAY_MS + HOUR_MS  # retention without a TTL
+EXPIRED_MS = 300_000  # retention after a TTL
 KEYS = ("a", "b")
 NAMES = st.sampled_from(("a", "a", "a", "b"))
 RUNS = st.sampled_from((0, 0, 0, 1))
 SECONDS = st.sampled_from([1, 5, 30])
 LEASE_STEPS_MS = st.sampled_from([0, 1, 999, 1_000, 5_000, 30_000, 60_000])
-WALL_STEPS_MS = st.sampled_from([0, 1, 999, 1_000, HOUR_MS - 1, HOUR_MS, DAY_MS - 1, DAY_MS])
+WALL_STEPS_MS = st.sampled_from(
+    [0, 1, 999, 1_000, EXPIRED_MS - 1, EXPIRED_MS, HOUR_MS - 1, HOUR_MS, DAY_MS - 1, DAY_MS]
+)
 FINGERPRINTS = st.sampled_from([None, "news", "news", "prices"])
+TTLS_MS = st.sampled_from([None, None, None, 0, 0, 1_000, HOUR_MS, 3 * DAY_MS])
 CONTENTS = st.sampled_from([None, 1, "x"])
 
 
 @dataclass
 class Key:
-    """A key as of the last tick. `last` is the call that ended the last lease: its kind, token and content."""
+    """A key as of the last tick. `last` is the call that ended the last lease: its kind, token and content.
+
+    With a TTL, `redirects_ms` is until when a caller with another fingerprint needs the key, and `at_most_ms` is until
+    when such callers and earlier generations may keep it.
+    """
 
     generation: int = 0
     state: str = "OPEN"
@@ -48,6 +59,27 @@ class Key:
     error: str | None = None
     last: tuple[Any, ...] = ()
     fingerprint: str | None = None
+    ttl_ms: int | None = None
+    ended_ms: int = 0
+    redirects_ms: int = 0
+    at_most_ms: int = 0
+
+    @property
+    def ended(self) -> bool:
+        return self.state in ("DONE", "FAILED")
+
+    def expired(self, wall_ms: int) -> bool:
+        return self.ended and self.ttl_ms is not None and self.ended_ms + self.ttl_ms <= wall_ms
+
+    def kept_until_ms(self) -> int:
+        return self.used_ms + retention_ms(self.ttl_ms)
+
+    def clear(self) -> None:
+        self.state, self.attempts, self.lapses, self.error, self.last = "OPEN", 0, 0, None, ()
+
+
+def retention_ms(ttl_ms: int | None) -> int:
+    return USUAL_MS if ttl_ms is None else ttl_ms + EXPIRED_MS
 
 
 @dataclass
@@ -59,6 +91,9 @@ class Run:
     floor: int = 0
     keys: dict[str, Key] = field(default_factory=dict)
 
+    def delete(self, name: str) -> None:
+        self.floor = max(self.floor, self.keys.pop(name).generation)
+
 
 class OnceModel(RuleBasedStateMachine):
     @initialize(deadline_ms=st.sampled_from([None, 3 * DAY_MS]))
@@ -66,15 +101,14 @@ class OnceModel(RuleBasedStateMachine):
         self.driver = Driver(reload_every=3)
         bounds = {"max_hold_seconds": HOLD_MAX_MS // 1000, "max_lapses": MAX_LAPSES, "result_days": KEPT_DAYS}
         self.driver.space = self.driver.new_space("model", **bounds)
-        self.driver.actor = self.driver.key("worker", "work", "read")
+        self.driver.actor = self.driver.key("worker", "work", "read", "admin")
         self.runs: dict[str, Run] = {}
         for deadline in (None, deadline_ms):
             at_ms = None if deadline is None else self.driver.wall_ms + deadline
             made = self.driver.do("scopes.create", deadline=None if at_ms is None else time_text(at_ms))
             self.runs[made["id"]] = Run(at_ms)
         self.tokens: list[tuple[str, str, str]] = []  # run, key, token
-        self.outcomes: dict[tuple[str, str, int], tuple[str, Any]] = {}  # per key, until it is forgotten or purged
-        self.forgotten = 0
+        self.generations: dict[tuple[str, str], int] = {}  # the highest of each key, whatever became of its record
 
     # ------------------------------------------------------------------ effects of time
 
@@ -94,18 +128,27 @@ class OnceModel(RuleBasedStateMachine):
                     self.lapse(key)
                 elif (
                     key.state != "HELD"
-                    and run.deadline_ms is None
-                    and key.used_ms + KEPT_DAYS * DAY_MS + HOUR_MS <= self.driver.wall_ms
+                    and run.deadline_ms is key.ttl_ms is None
+                    and key.kept_until_ms() <= self.driver.wall_ms
                 ):
-                    run.floor = max(run.floor, key.generation)
-                    del run.keys[name]
-                    self.forgotten += 1
+                    run.delete(name)
+
+    def follow_deletions(self) -> None:
+        for run_id, run in self.runs.items():
+            for name, key in list(run.keys.items()):
+                if key.ttl_ms is None or key.state == "HELD":
+                    continue
+                if (run_id, name) in self.driver.first.store.rows(ONCE):
+                    assert self.driver.wall_ms < max(key.kept_until_ms(), key.at_most_ms), "deleted too late"
+                else:
+                    assert self.driver.wall_ms >= max(key.kept_until_ms(), key.redirects_ms), "deleted too early"
+                    run.delete(name)
 
     def lapse(self, key: Key) -> None:
         key.lapses += 1
         key.state, key.last, key.used_ms = "OPEN", (), self.driver.wall_ms
         if key.lapses == MAX_LAPSES:
-            key.state = "FAILED"
+            self.finish(key, "FAILED")
             key.error = f"held {MAX_LAPSES} times in a row by someone who did not renew and did not hand back a result"
 
     def ended(self, run: Run) -> str:
@@ -134,37 +177,73 @@ class OnceModel(RuleBasedStateMachine):
 
     # ------------------------------------------------------------------ calls
 
-    @rule(number=RUNS, name=NAMES, seconds=SECONDS, key_used=st.sampled_from(["", "", "i", "j"]), sent=FINGERPRINTS)
-    def acquire(self, number: int, name: str, seconds: int, key_used: str, sent: str | None) -> None:
+    @rule(
+        number=RUNS,
+        name=NAMES,
+        seconds=SECONDS,
+        key_used=st.sampled_from(["", "", "i", "j"]),
+        sent=FINGERPRINTS,
+        ttl_ms=TTLS_MS,
+    )
+    def acquire(
+        self, number: int, name: str, seconds: int, key_used: str, sent: str | None, ttl_ms: int | None
+    ) -> None:
         self.tick()
         run_id, run = self.run(number)
         idempotency = (key_used + str(len(self.driver.log)), b"f") if key_used else None
         call = {"key": name, "scope_id": run_id, "holder": "ann", "holder_session": "s1", "lease_seconds": seconds}
-        call["fingerprint"] = sent
+        call |= {"fingerprint": sent, "ttl_ms": ttl_ms}
         result = self.driver.do("once.acquire", **call, idempotency=idempotency)
         if self.ended(run):
             assert result.code == self.ended(run)
             return
         key = run.keys.get(name)
         differs = key is not None and len({key.fingerprint, sent} - {None}) == 2
+        if key is not None:
+            self.meet(key, ttl_ms, differs)
         if key is not None and (differs or key.state != "OPEN"):
             mismatch = {"state": "MISMATCH", "attempts": key.attempts, "fingerprint": key.fingerprint}
             assert result.body == (mismatch if differs else self.view(key))
             key.fingerprint = key.fingerprint or sent
-            if self.driver.wall_ms - key.used_ms >= HOUR_MS:
+            if key.ttl_ms is None and self.driver.wall_ms - key.used_ms >= HOUR_MS:
                 key.used_ms = self.driver.wall_ms
             assert not idempotency or not self.driver.do("once.acquire", **call, idempotency=idempotency).replayed
             return
-        self.hold(result, run_id, name, seconds)
+        self.hold(result, run_id, name, seconds, ttl_ms)
         run.keys[name].fingerprint = run.keys[name].fingerprint or sent
         if idempotency:
             again = self.driver.do("once.acquire", **call, idempotency=idempotency)
             assert (again.replayed, again.body) == (True, result.body)
 
-    def hold(self, result: Result, run_id: str, name: str, seconds: int) -> None:
+    @rule(number=RUNS, name=NAMES, ttl_ms=TTLS_MS, content=CONTENTS, wall_ms=WALL_STEPS_MS)
+    def call(self, number: int, name: str, ttl_ms: int | None, content: Any, wall_ms: int) -> None:
+        """Take the steps of a whole call, so that keys go through several generations."""
+        self.acquire(number, name, 30, "", None, ttl_ms)
+        if self.tokens:
+            self.complete(1, content)
+        self.wait(0, wall_ms)
+
+    def meet(self, key: Key, ttl_ms: int | None, differs: bool) -> None:
+        """Apply a caller's TTL to an existing key."""
+        if differs:
+            if key.ttl_ms is not None:
+                key.redirects_ms = max(key.redirects_ms, self.driver.wall_ms + retention_ms(ttl_ms))
+                key.at_most_ms = max(key.at_most_ms, key.redirects_ms + HOUR_MS)
+            return
+        if key.ended and ttl_ms is not None and (key.ttl_ms is None or ttl_ms < key.ttl_ms):
+            key.ttl_ms, key.used_ms, key.redirects_ms, key.at_most_ms = ttl_ms, key.ended_ms, 0, 0
+        if key.expired(self.driver.wall_ms):
+            key.clear()
+
+    def hold(self, result: Result, run_id: str, name: str, seconds: int, ttl_ms: int | None) -> None:
         run = self.runs[run_id]
         key = run.keys.setdefault(name, Key(run.floor))
+        key.ttl_ms, key.at_most_ms = ttl_ms, max(key.at_most_ms, key.kept_until_ms())
+        if ttl_ms is None:
+            key.redirects_ms = 0
         key.generation += 1
+        assert key.generation > self.generations.get((run_id, name), 0), "a generation was issued twice"
+        self.generations[run_id, name] = key.generation
         key.state, key.seconds, key.last = "HELD", seconds, ()
         key.acquired_ms, key.until_ms = self.now(), self.now() + seconds * 1000
         key.token, key.used_ms = result["token"], self.driver.wall_ms
@@ -213,7 +292,7 @@ class OnceModel(RuleBasedStateMachine):
         result = self.driver.do("once.complete", key=name, scope_id=run_id, token=token, result=content)
         key = self.held(run_id, name, token)
         if key is not None:
-            self.finish(run_id, name, key, "DONE", content)
+            self.finish(key, "DONE")
             key.lapses, key.result, key.last = 0, content, ("complete", token, content)
             assert result.body == {"state": "DONE"}
         elif self.remembered(run_id, name, ("complete", token, content)) is not None:
@@ -233,7 +312,7 @@ class OnceModel(RuleBasedStateMachine):
             key.attempts += 1
             key.lapses, key.error, key.last = 0, error, ("fail", token, error, tries)
             if key.attempts >= tries:
-                self.finish(run_id, name, key, "FAILED", error)
+                self.finish(key, "FAILED")
             else:
                 key.state, key.used_ms = "OPEN", self.driver.wall_ms
             assert result.body == {"state": key.state, "attempts": key.attempts}
@@ -263,6 +342,8 @@ class OnceModel(RuleBasedStateMachine):
         key = run.keys.get(name, Key())
         if self.ended(run):
             assert result.code == self.ended(run)
+        elif key.expired(self.driver.wall_ms):
+            assert result.body == {"state": "ABSENT"}
         elif len({key.fingerprint, sent} - {None}) == 2:
             assert result.body == {"state": "MISMATCH", "fingerprint": key.fingerprint}
         elif (failed_only and key.state != "FAILED") or (key.state, key.attempts, key.lapses) == ("OPEN", 0, 0):
@@ -271,13 +352,24 @@ class OnceModel(RuleBasedStateMachine):
             assert result.body == {"state": "HELD"}
         else:
             assert result.body == {"state": "FORGOTTEN", "generation": key.generation}
-            run.keys[name] = Key(key.generation, used_ms=self.driver.wall_ms, fingerprint=key.fingerprint)
-            self.outcomes.pop((run_id, name, self.forgotten), None)
+            key.clear()
+            key.used_ms = self.driver.wall_ms
 
-    def finish(self, run_id: str, name: str, key: Key, state: str, content: Any) -> None:
-        assert (run_id, name, self.forgotten) not in self.outcomes or key.state == "HELD"
-        key.state, key.used_ms = state, self.driver.wall_ms
-        self.outcomes[run_id, name, self.forgotten] = (state, content)
+    def finish(self, key: Key, state: str) -> None:
+        assert not key.ended, "a generation has two outcomes"
+        key.state, key.used_ms, key.ended_ms = state, self.driver.wall_ms, self.driver.wall_ms
+
+    @precondition(lambda self: self.tokens)
+    @rule(number=RUNS, age_ms=st.sampled_from([0, 1_000, HOUR_MS, DAY_MS]))
+    def purge_results(self, number: int, age_ms: int) -> None:
+        run_id, run = self.run(number)
+        if self.ended(run):
+            return
+        assert not self.driver.do("purges.create", scope_id=run_id, results_older_than_seconds=age_ms // 1000).code
+        self.driver.settle_due()
+        for name, key in list(run.keys.items()):
+            if key.state != "HELD" and (key.ended_ms if key.ended else key.used_ms) + age_ms <= self.driver.wall_ms:
+                run.delete(name)
 
     # ------------------------------------------------------------------ time and runs
 
@@ -287,6 +379,7 @@ class OnceModel(RuleBasedStateMachine):
         self.driver.wall_ms += wall_ms
         self.tick()
         self.driver.apply()
+        self.follow_deletions()
 
     @rule(number=RUNS, sure=st.integers(0, 9))
     def cancel(self, number: int, sure: int) -> None:
@@ -302,24 +395,31 @@ class OnceModel(RuleBasedStateMachine):
 
     @invariant()
     def reads_agree(self) -> None:
+        """Every reader gets a key's outcome until it expires, or the key is forgotten or purged."""
         for run_id, run in getattr(self, "runs", {}).items():
             for name in KEYS:
-                answer = self.driver.ask("once.get", key=name, scope_id=run_id)
-                if run.forgotten:
-                    assert answer.code == "NOT_FOUND"
-                    continue
-                found = dict(answer.body)
-                assert ("scopeState" in found) == bool(self.ended(run))
-                found.pop("scopeState", None)
-                assert found == self.view(run.keys.get(name, Key()))
+                key = run.keys.get(name, Key())
+                self.read(run_id, name, key, include_expired=True)
+                self.read(run_id, name, Key() if key.expired(self.driver.wall_ms) else key, include_expired=False)
 
-    @invariant()
-    def an_outcome_stands(self) -> None:
-        """Every caller gets a key's final outcome until the key is forgotten or purged."""
-        for (run_id, name, forgotten), (state, content) in getattr(self, "outcomes", {}).items():
-            if forgotten == self.forgotten and name in self.runs[run_id].keys:
-                answer = self.driver.ask("once.get", key=name, scope_id=run_id)
-                assert (answer["state"], answer["result" if state == "DONE" else "lastError"]) == (state, content)
+    def read(self, run_id: str, name: str, key: Key, include_expired: bool) -> None:
+        answer = self.driver.ask("once.get", key=name, scope_id=run_id, include_expired=include_expired)
+        if self.runs[run_id].forgotten:
+            assert answer.code == "NOT_FOUND"
+            return
+        found = dict(answer.body)
+        assert bool(found.pop("scopeState", None)) == bool(self.ended(self.runs[run_id]))
+        if key.ended and key.ttl_ms is not None:
+            assert found.pop("expiresAt") == time_text(key.ended_ms + key.ttl_ms)
+        assert found == self.view(key)
 
 
 TestOnce = pytest.mark.slow(OnceModel.TestCase)
+
+
+def test_a_key_that_loses_its_ttl_lives_as_long_as_a_run_with_a_deadline() -> None:
+    model = OnceModel()
+    model.begin(deadline_ms=3 * DAY_MS)
+    model.call(number=1, name="a", ttl_ms=0, content=1, wall_ms=0)
+    model.call(number=1, name="a", ttl_ms=None, content=2, wall_ms=USUAL_MS)
+    model.reads_agree()

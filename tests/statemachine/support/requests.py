@@ -40,6 +40,11 @@ SMALL: dict[str, list[Any]] = {
     "eventCount": [1, 50],
     "purgeGraceSeconds": [0, 5],
     "olderThanSeconds": [0, 0, 60],
+    "resultsOlderThanSeconds": [0, 0, 60],
+    "ttlMs": [0, 0, 1_000, 3_600_000, 365 * 86_400_000],
+    "submissionId": ["one", "two", "three"],
+    "tags": [{}, {"customer": "acme"}, {"customer": "acme", "plan": "ü=" * 64}, {"customer": "globex"}],
+    "tag": ["customer=acme", "customer=globex", "customer"],
     "aggregate": ["claim:k", "scope:x", "nonsense"],
     "types": ["claim.acquired,scope.created", "claim.*,task.*", "nothing"],
     "order": ["newest", "oldest"],
@@ -110,6 +115,7 @@ SMALL: dict[str, list[Any]] = {
 }
 # Values for one operation, where a field of the same name means something else in the others.
 OWN: dict[str, dict[str, list[Any]]] = {
+    "spending.list": {"tag": ["customer", "plan"]},
     "holds.acquire": {
         "requirements": [
             {"quotas": [{"name": "nightly", "units": 3}]},
@@ -137,6 +143,12 @@ OWN: dict[str, dict[str, list[Any]]] = {
 }
 # Alternative fields, each with its dependent fields. Most requests use exactly one alternative.
 ALTERNATIVES = {"afterSeconds": [], "at": [], "everySeconds": ["missed"], "cron": ["missed", "timeZone"]}
+# For an operation: a field that is valid only with certain others, and the condition.
+DEPENDENT: dict[str, tuple[str, Callable[[Mapping[str, Any]], bool]]] = {
+    "scopes.create": ("key", lambda sent: "parentId" in sent),
+    "purges.create": ("resultsOlderThanSeconds", lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent),
+    "spending.list": ("tag", lambda sent: sent.get("by") == "tag" and "scopeId" not in sent),
+}
 ODD = [None, True, 0, -1, 1.5, 2**70, "", "\0", ".", "x" * 600, [], {}, "scp_unheard", "2026-01-01T00:00:00", "1e9"]
 IDENTIFYING = {
     "key",
@@ -244,6 +256,9 @@ class Asking:
             found = {name: value for name, value in found.items() if name not in ("amount", "amountMinor")}
             form = random.choice(["amount", "amountMinor", "amountMinor"])
             found[form] = random.choice(SMALL[form])
+        if declared.name in DEPENDENT and random.randrange(8):
+            dependent, fits = DEPENDENT[declared.name]
+            found = {name: value for name, value in found.items() if name != dependent or fits(found)}
         meant = [name for name in ALTERNATIVES if name in found]
         if meant and random.randrange(8):
             kept = random.choice(meant)
