@@ -40,8 +40,10 @@ from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas.state import QUOTAS
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import retries, submission
 from runstate_statemachine.primitives.timers import state as timers
+from runstate_statemachine.runs import handlers as run_handlers
+from runstate_statemachine.runs import state as runs
 
 SYNC_EVERY = 1_000  # the sync bug skips all but one in this many syncs
 
@@ -180,6 +182,45 @@ def replay_a_forget() -> None:
         return recalled
 
     replace(idempotency, "recall", make)
+
+
+@bug
+def ignore_the_ttl() -> None:
+    """A result that has a TTL expires at once."""
+    replace(once, "has_expired", lambda old: lambda view, key: key.expires_at_ms is not None)
+    replace(submission, "has_expired", lambda old: lambda view, task: old(view, _without_ttl(task)))
+
+
+def _without_ttl(task: Message) -> Message:
+    return msgspec.structs.replace(task, ttl_ms=0) if task.ttl_ms else task
+
+
+@bug
+def restart_generations() -> None:
+    """A key whose record was deleted starts again at the first generation."""
+    replace(runs, "raise_generation_floor", lambda old: lambda context, scope_id, generation: None)
+
+
+@bug
+def ignore_the_submission_id() -> None:
+    """A repeated submission creates another task once the TTL of the first has passed."""
+    replace(submission, "find_existing", lambda find: lambda *given: find(*given[:5]))
+
+
+@bug
+def create_a_child_twice() -> None:
+    """A request for a keyed child occasionally misses the existing one, and creates another without the key."""
+
+    def make(find: Callable[[Context, Any], Any]) -> Callable[[Context, Any], Any]:
+        def found(context: Context, request: Any) -> Any:
+            run = find(context, request)
+            if run is None or not request.tags or context.wall_now_ms % 10:
+                return run
+            return runs.add(context, None, None, parent=runs.find(context, request.parent_id))
+
+        return found
+
+    replace(run_handlers, "_find_by_key", make)
 
 
 @bug

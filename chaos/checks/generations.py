@@ -1,6 +1,6 @@
 """Check the generations that forgets and retries start, by comparing worker histories with events and audit records.
 
-The checkers in `workloads/once.py` and `workloads/queue.py` cover the results that callers receive.
+The checkers in the workloads `once`, `queue` and `expiry` cover the results that callers receive.
 """
 
 from collections import Counter, defaultdict
@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Any
 
 from chaos.history import History
-from chaos.workloads import once
+from chaos.workloads import expiry, once
 from chaos.workloads.evidence import Evidence
 from runstate_statemachine.core.audit import ROWS_OF_SPACE_MAX
 
@@ -36,7 +36,7 @@ def check_forgets(evidence: Evidence) -> Iterator[str]:
             done.discard(key)
         elif key in done:
             yield f"{key} was completed twice in one generation"
-        else:
+        elif key not in expiry.TTLS_MS:
             done.add(key)
     calls = {once.key_of(number): found for number, found in once.forgets_by_number(evidence).items()}
     for key in sorted(forgotten.keys() | calls.keys()):
@@ -191,4 +191,5 @@ INVARIANTS: dict[str, Callable[[Evidence], Iterator[str]]] = {
     "earlier generations stay fenced": check_fencing,
     "each forget and retry has an audit record": check_audit,
     "workers forget, retry and time out in every way": check_coverage,
+    "workers reuse expired and purged keys in every way": expiry.check_coverage,
 }

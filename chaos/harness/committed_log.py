@@ -178,7 +178,7 @@ class Replay:
         ended = Counter(e.aggregate_id for e in all_events(self.machine.store) if e.type in ends)
         assert all(count == 1 for count in ended.values()), ended
         made = Counter(
-            decided.arguments["name"]
+            decided.arguments.get("name")
             for decided in self.operations.values()
             if decided.name == "scopes.create" and decided.status < 300 and not decided.replayed
         )

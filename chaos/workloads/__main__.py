@@ -10,12 +10,13 @@ import sys
 from pathlib import Path
 
 from chaos.history import HistoryWriter
-from chaos.workloads import admission, cancel, gather, groups, holds, pool, quota, watch
+from chaos.workloads import admission, cancel, expiry, gather, groups, holds, pool, quota, watch
 from chaos.workloads.queue import declare_flaky_queue, declare_queue
 from chaos.workloads.registry import ROUNDS
 from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
 
-LANES = {"forget": 1, "gather": 1, "groups": 1, "timers": 1}  # concurrent loops per worker; the default is 2
+# Concurrent loops per worker. The default is 2.
+LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -24,7 +25,7 @@ async def prepare(worker: Worker) -> None:
     while not worker.stop.is_set():
         try:
             worker.run = await worker.client.scopes.join(RUN)
-            for workload in (cancel, pool, quota, admission, holds, groups):
+            for workload in (cancel, expiry, pool, quota, admission, holds, groups):
                 await workload.prepare(worker)
             return
         except EXPECTED_ERRORS:

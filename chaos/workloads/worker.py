@@ -43,6 +43,7 @@ class Worker:
         verbs: A client of the same run, for the decorator API.
         flaky_queue: A queue whose jobs often fail or time out.
         task_tokens: The path and token of this worker's last attempt at each task of that queue.
+        expired_tokens: The token with which this worker last completed each `once` key or task key that has a TTL.
     """
 
     def __init__(self, name: str, writer: HistoryWriter, resource_address: str, seed: str) -> None:
@@ -57,6 +58,8 @@ class Worker:
         self.flaky_queue: Queue[int, dict[str, str]]
         self.gather_queue: Queue[str, dict[str, str]]
         self.task_tokens: dict[str, tuple[str, str]] = {}
+        self.quotes_id: str
+        self.expired_tokens: dict[tuple[str, str], str] = {}
         self.budget_number = self.holds_budget_number = 1
         self.crawl: BudgetSettings
         self._resource_address = resource_address
