@@ -23,7 +23,7 @@ from chaos.checks.coverage import check_segments
 from chaos.harness.garbage import collect_garbage, probe_environ
 from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.soak_failures import send_failures
-from chaos.soak_traffic import repeat_calls, send_traffic
+from chaos.soak_traffic import JOBS_PER_REQUEST, repeat_calls, send_traffic
 from runstate_api.cli.client.http import new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 
@@ -55,12 +55,15 @@ def _responses(cluster: LocalCluster) -> Iterator[tuple[dict[str, str], int]]:
             yield sample.labels, int(sample.value)
 
 
-def check_operations(successes: Mapping[str, int]) -> Iterator[str]:
-    """Check that the SDK used the bulk and merged operations, given the number of 200 responses by operation."""
+def check_operations(successes: Mapping[str, int], single_jobs: int = 0) -> Iterator[str]:
+    """Check that the SDK used the bulk and merged operations, given the number of 200 responses by operation.
+
+    `single_jobs` is the number of jobs that were sent alone, and whose results are therefore read alone.
+    """
     for name in REQUIRED_OPERATIONS:
         if not successes.get(name):
             yield f"no {name} request succeeded"
-    if reads := successes.get("tasks.get"):
+    if (reads := successes.get("tasks.get", 0) - single_jobs) > 0:
         yield f"{reads} results were read one by one, instead of arriving with watch events"
 
 
@@ -103,8 +106,8 @@ def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
         totals = future.result()
         counts = ", ".join(f"{number:,} {workload}" for workload, number in sorted(totals.executed.items()))
         print(
-            f"space {name}: {counts}; {totals.input_bytes >> 20:,} MiB of input; ${totals.spent} spent; "
-            f"slowest step {totals.slowest_seconds:.1f} s"
+            f"space {name}: {counts}, {totals.requests:,} requests; {totals.input_bytes >> 20:,} MiB of input; "
+            f"${totals.spent} spent; slowest step {totals.slowest_seconds:.1f} s"
         )
         found = [*totals.problems, *_check_known_results(cluster, options[name], totals.first_questions)]
         problems += [f"space {name}: {problem}" for problem in found]
@@ -114,7 +117,7 @@ def soak(cluster: LocalCluster, seconds: float, reports: Path) -> list[str]:
             successes[labels["operation"]] += number
         if labels["status"] in ("429", "500"):
             problems.append(f"{labels['operation']} returned {labels['status']} {labels['code']} {number} times")
-    problems += check_operations(successes)
+    problems += check_operations(successes, JOBS_PER_REQUEST * sum(one.result().requests for one in running.values()))
     problems += check_segments((node.url, node.metrics_page()) for node in cluster.nodes)
     if set(cluster.pids()) != set(pids):
         problems.append("a node restarted")

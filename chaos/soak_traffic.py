@@ -1,4 +1,4 @@
-"""The SDK traffic of one space in the soak test: queue jobs, stacked decorators and claims, all at the same time."""
+"""The SDK traffic of one space in the soak test: jobs, stacked decorators, claims, requests and expiring results."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import random
 import time
 import zlib
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -14,12 +14,16 @@ from itertools import count
 from typing import Any
 
 import runstate
+from runstate._runtime.loop import run_async
 
 COST = Decimal("0.0004")
 INPUT_BYTES = (20, 500, 4_000, 60_000)
 JOBS_PER_GATHER = 50
+JOBS_PER_REQUEST = 3
 STALL_SECONDS = 15.0
 REPEATED_CALLS = 100
+CUSTOMERS = ("acme", "globex", "initech")
+DELETED_SECONDS = 6 * 60  # an expired `once` result is deleted after five minutes
 FIRST_ID = 1_310_000_000_000_000_000  # above 2^53, as database and social media IDs are
 
 
@@ -32,6 +36,7 @@ class Totals:
 
     requested: Counter[str] = field(default_factory=Counter)
     executed: Counter[str] = field(default_factory=Counter)
+    requests: int = 0
     input_bytes: int = 0
     slowest_seconds: float = 0.0
     spent: Decimal = Decimal(0)
@@ -49,6 +54,8 @@ class _Traffic:
         self.totals = Totals()
         self._ids = count(FIRST_ID)
         self._random = random.Random(1)
+        self._customer_jobs: Counter[str] = Counter()
+        self._expired: deque[tuple[float, int]] = deque()  # when each quote expired, and its ID
         self._handles = runstate.AsyncRunstate(**options)
         self._rs = rs = runstate.Runstate(run="soak", **options)
         rs.setup(budgets={"llm": {"limit": 1_000_000}})
@@ -67,21 +74,48 @@ class _Traffic:
             self.totals.executed["calls"] += 1
             return _answer(question_id)
 
-        self._checksum, self._ask = checksum, ask
+        @rs.queue("answers", ttl=0, budget={"name": "llm", **price})
+        async def answer(question: str) -> str:
+            self.totals.executed["jobs"] += 1
+            context = runstate.context()
+            assert context is not None
+            return f"{question} in {context.run.key} for {context.run.tags['customer']}"
+
+        @rs.once(name="quote", key=str, ttl=0)
+        async def quote(quote_id: int) -> int:
+            self.totals.executed["quotes"] += 1
+            return self.totals.executed["quotes"]
+
+        self._checksum, self._ask, self._answer, self._quote = checksum, ask, answer, quote
 
     async def run(self, is_over: Callable[[], bool]) -> Totals:
         totals, stop = self.totals, asyncio.Event()
         async with self._handles:
             self._run = await self._handles.scopes.join("soak")
             worker = asyncio.create_task(self._rs.aserve(signal=stop))
-            steps = (self._gather, self._call, self._call, self._call, self._claim, self._claim)
+            steps = (
+                self._gather,
+                self._call,
+                self._call,
+                self._call,
+                self._claim,
+                self._claim,
+                self._request,
+                self._expire,
+            )
             await asyncio.gather(*(self._repeat(step, is_over) for step in steps))
             stop.set()
             await asyncio.wait_for(worker, self._stall_seconds)
             budget = await self._run.budget("llm").status()
+        rows = (await self._get("/spending", by="tag", tag="customer"))["spending"]
+        by_customer = {row["name"]: Decimal(row["amount"]) for row in rows if row["kind"] == "TAG"}
+        totals.expect(
+            "money by customer", by_customer, {name: COST * jobs for name, jobs in self._customer_jobs.items()}
+        )
         totals.spent = Decimal(budget["spent"])
         totals.expect("executions", totals.executed, totals.requested)
         totals.expect("money spent", totals.spent, COST * (totals.executed["jobs"] + totals.executed["calls"]))
+        totals.expect("sum of the spending by tag", sum(Decimal(row["amount"]) for row in rows), totals.spent)
         totals.expect("money still reserved", Decimal(budget["reserved"]), 0)
         return totals
 
@@ -126,6 +160,36 @@ class _Traffic:
         async with await self._run.claim("report").acquire(wait=True) as lease:
             self.totals.executed["claims"] += 1
             self.totals.expect("claim generation", lease.generation, self.totals.executed["claims"])
+
+    async def _request(self) -> None:
+        """Serve a request in a run of its own, and open that run again after its end, as a retried request would."""
+        totals, key, customer = self.totals, f"request-{next(self._ids)}", self._random.choice(CUSTOMERS)
+        request = self._rs.child(key=key, tags={"customer": customer})
+        totals.requested["jobs"] += JOBS_PER_REQUEST
+        self._customer_jobs[customer] += JOBS_PER_REQUEST
+        with runstate.use(request):  # the TTL of 0 makes the second job run too
+            answers = [await (await self._answer.asend("why")).aresult() for _ in range(JOBS_PER_REQUEST - 1)]
+            answers += await self._answer.agather(["why"])
+        totals.expect("answers", answers, [f"why in {key} for {customer}"] * JOBS_PER_REQUEST)
+        await request.afinish()
+        totals.expect("run of a repeated request", await self._rs.child(key=key).arun_id(), await request.arun_id())
+        totals.requests += 1
+
+    async def _expire(self) -> None:
+        """Compute a result that expires at once, twice. Check that those of earlier steps have been deleted."""
+        totals, quote_id = self.totals, next(self._ids)
+        for _ in range(2):
+            totals.requested["quotes"] += 1
+            totals.expect("result after the TTL", await self._quote(quote_id), totals.requested["quotes"])
+        self._expired.append((time.monotonic(), quote_id))
+        while self._expired and self._expired[0][0] + DELETED_SECONDS < time.monotonic():
+            key = f"quote:{self._expired.popleft()[1]}"
+            found = await self._get("/once", scopeId=self._run.id, key=key, includeExpired="true")
+            totals.expect(f"state of the expired {key}", found["state"], "OPEN")
+
+    async def _get(self, path: str, **query: str) -> dict[str, Any]:
+        """Send a query that the SDK's public API does not offer."""
+        return (await run_async(self._checksum.run.space.request("GET", path, query=query))).body
 
 
 def _answer(question_id: int) -> str:

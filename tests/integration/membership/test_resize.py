@@ -93,6 +93,7 @@ def test_growing_and_shrinking_loses_no_write_or_lease(cluster: Cluster, tmp_pat
         events = event_counts(agents, node)
         assert [kind for kind in events if kind.endswith(".lapsed")] == []
         assert events["task.succeeded"] == totals.requested["jobs"]
-        assert events["once.completed"] == events["allowance.consumed"] == totals.requested["calls"]
+        assert events["once.completed"] == totals.requested["calls"] + totals.requested["quotes"]
+        assert events["allowance.consumed"] == totals.requested["calls"]
         assert events["claim.acquired"] == totals.requested["claims"] + HELD_CLAIMS
     check_final_state(cluster, requests, load.scope_id, recorded)
