@@ -300,12 +300,13 @@ class Queue(Generic[I, R]):
             label = f"{label[: LABEL_CHARACTERS - 3]}..."
         return {"taskKey": key, "input": packed, **drop_none(label=label)}
 
-    async def address(self, run: Run, *, may_have_ended: bool = False) -> Address:
+    async def address(self, run: Run | None = None, *, may_have_ended: bool = False) -> Address:
         """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.
 
         Only a definition with a handler declares the queue's default requirements. Every producer sends its own with
         each job, unless an update has replaced them.
         """
+        run = run or self.run.current()
         info, space = await run.info(), run.space
         if not may_have_ended or info.key is None:
             run.raise_if_stopped()
