@@ -121,7 +121,7 @@ class Agent:
         reservation = budget["reservationId"]
         settle = {"reservationId": reservation, "workKey": f"settle:{reservation}", "final": True, "amountMinor": "1"}
         end = [
-            {"settleReservation": {**settle, "budgetId": shared.budget}},
+            {"settleReservation": {**settle, "transient": True, "budgetId": shared.budget}},
             {"completeOnce": {"scopeId": shared.run, "key": key, "token": once["token"], "result": RESULT}},
         ]
         _results(await self._post("/calls/end", {"steps": end}), end)
