@@ -85,6 +85,7 @@ def test_full_space_uses_no_attempt_but_spending_is_charged(client, name, monkey
     assert "could not continue and keeps its attempts" in caplog.text
 
 
+@pytest.mark.slow
 def test_records_of_a_service_level_off_over_60_days():
     with runstate.testing.server() as server:
         rs, records = server.client(), []
