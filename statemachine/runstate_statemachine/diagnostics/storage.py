@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import nlargest
+from operator import attrgetter
 from typing import Literal, TypeAlias
 
 from msgspec import UNSET
@@ -15,6 +16,7 @@ from msgspec import UNSET
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, format_duration
+from runstate_statemachine.primitives.budgets import spending
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import ENDED_USAGE, UNSETTLED_USAGE
@@ -33,7 +35,7 @@ HELD_PERMILLE = range(850, 911)  # where the automatic purge holds the usage; it
 ALERT_MS = 7 * DAY_MS  # before the space is full
 
 Unit: TypeAlias = Literal["records", "bytes"]
-ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS", "ENDED_RUNS"]
+ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS", "ENDED_RUNS", "SPENDING", "OTHER"]
 
 _DESCRIPTIONS = {
     "QUEUE": "the finished jobs of queue {name!r} in run {run!r}",
@@ -41,16 +43,20 @@ _DESCRIPTIONS = {
     "FUNCTION": "the results of function {name!r} in run {run!r}",
     "RUNS": "the active child runs of run {run!r}",
     "ENDED_RUNS": "the ended child runs of run {run!r}",
+    "SPENDING": "the spending totals of run {run!r} and its child runs",
 }
 _PURGE = "run `runstate purge {id} --results-older-than 2d`"
-_EXPIRE = f"set `ttl=` on it, or {_PURGE}"
+_EXPIRE = f"set or shorten its `ttl=`, or {_PURGE}"
 _REMEDIES = {
     "QUEUE": _EXPIRE,
     "BACKLOG": "add workers, or set a backlog limit",
     "FUNCTION": _EXPIRE,
     "RUNS": "finish each child run, or give it a deadline",
     "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
+    "SPENDING": f"they are deleted with their runs; {_PURGE}",
 }
+_OTHER_DESCRIPTION = "other records, such as the reservations and stored responses of recent calls"
+_OTHER_REMEDY = "wait 15 minutes, after which most are deleted, or ask the operator to raise the limit"
 
 
 class GetStorage(Request, frozen=True):
@@ -64,13 +70,15 @@ class Consumer(Response, frozen=True):
     BACKLOG: the same for those that have not ended.
     FUNCTION: the `once` keys there that start with `name` and a colon. `name` is empty for keys without a colon.
     RUNS, ENDED_RUNS: the active or ended children of the run `scopeId`, without their contents.
+    SPENDING: the totals of the top-level run `scopeId` and its descendants, by budget and model.
+    OTHER: all records of no such kind. `scopeId` and `run` are null.
 
     `run` is the run's name, or else its ID. `description` and `remedy` are for people.
     """
 
     kind: ConsumerKind
-    scope_id: str
-    run: str
+    scope_id: str | None
+    run: str | None
     run_active: bool
     name: str
     records: int
@@ -158,20 +166,26 @@ class _Forecast:
 
     def consumers(self) -> list[Consumer]:
         """Return the largest consumers of the limit that is reached first."""
-        view, unit, found = self._view, self.limit.unit, []
-        for kind, scope_id, name, usage in nlargest(
-            CONSUMERS_MAX, _parts(view), lambda p: (getattr(p[3], unit), p[:3])
-        ):
-            run = view.rows(RUNS).get(scope_id)
-            if run is None or runs.is_purged(view, run):
-                continue
-            queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
-            label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
-            words = {"name": label, "run": run.name or run.id, "id": run.id}
-            remedy = (_REMEDIES[kind] if active else "run `runstate purge {id}`").format(**words)
-            texts = _DESCRIPTIONS[kind].format(**words), remedy
-            found.append(Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, *texts))
-        return found
+        view, unit, parts = self._view, self.limit.unit, list(_parts(self._view))
+        largest = nlargest(CONSUMERS_MAX, parts, lambda part: (getattr(part[3], unit), part[:3]))
+        found = [one for part in largest if (one := _consumer(view, *part)) is not None]
+        if records := self.records.used - sum(usage.records for *_, usage in parts):
+            size = max(self.bytes.used - sum(usage.bytes for *_, usage in parts), 0)
+            found.append(Consumer("OTHER", None, None, True, "", records, size, _OTHER_DESCRIPTION, _OTHER_REMEDY))
+        return sorted(found, key=attrgetter(unit), reverse=True)
+
+
+def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: Usage) -> Consumer | None:
+    """Describe a part, unless its run is being purged."""
+    run = view.rows(RUNS).get(scope_id)
+    if run is None or runs.is_purged(view, run):
+        return None
+    queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
+    label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
+    words = {"name": label, "run": run.name or run.id, "id": run.id}
+    description = _DESCRIPTIONS[kind].format(**words)
+    remedy = (_REMEDIES[kind] if active else "run `runstate purge {id}`").format(**words)
+    return Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, description, remedy)
 
 
 def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
@@ -182,6 +196,9 @@ def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
         yield "BACKLOG", root_id, queue_id, usage
     for (root_id, prefix), usage in view.rows(once.ONCE).breakdown(once.USAGE, view.space).items():
         yield "FUNCTION", root_id, prefix, usage
+    for root_id, usage in view.rows(spending.BY_RUN).breakdown(spending.USAGE, view.space).items():
+        if root_id != spending.PURGED:
+            yield "SPENDING", root_id, "", usage
     for parent_id, usage in view.rows(RUNS).breakdown(runs.ACTIVE_USAGE, view.space).items():
         if parent_id is not None:
             yield "RUNS", parent_id, "", usage
@@ -227,7 +244,7 @@ def scan(view: View) -> Iterator[Finding]:
         id=view.space,
         name=view.rows(SPACES)[view.space].name,
         message=forecast.text() + cause,
-        scope_id=UNSET if largest is None else largest.scope_id,
+        scope_id=UNSET if largest is None else largest.scope_id or UNSET,
         until=time_text(view.read_now_ms + left_ms) if left_ms else UNSET,
     )
     yield Finding("STORAGE", None, view.space, lambda: alert)

@@ -45,16 +45,28 @@ def test_forecast_extends_the_growth_of_the_last_day_and_names_its_cause(driver)
     assert consumers == [
         ("FUNCTION", "service", "fetch", 42),
         ("RUNS", "service", "", 3),
+        ("OTHER", None, "", 3),  # the API key, the top-level run and the queue
         ("BACKLOG", "service", "steps", 1),
     ]
     (alert,) = alerts(driver)
     assert alert["message"] == (
         "at the rate of the last day, the space will be full in 3 days; the largest part is the results of function "
-        f"'fetch' in run 'service': set `ttl=` on it, or run `runstate purge {service} --results-older-than 2d`"
+        f"'fetch' in run 'service': set or shorten its `ttl=`, or run "
+        f"`runstate purge {service} --results-older-than 2d`"
     )
 
     driver.apply(advance_ms=2 * DAY_MS)
     assert not alerts(driver)
+
+
+def test_spending_totals_of_requests_count_for_their_service(driver):
+    service = driver.do("runs.join", name="service")["id"]
+    budget = driver.do("budgets.create", name="llm", currency="USD", scale=2, limit_minor="100")["id"]
+    for key in "ab":
+        request = driver.do("scopes.create", parent_id=service, key=key)["id"]
+        driver.do("budgets.charge", budget_id=budget, scope_id=request, holder="ann", amount="0.0004", work_key=key)
+    consumers = driver.ask("ops.storage")["consumers"]
+    assert [(one["run"], one["records"]) for one in consumers if one["kind"] == "SPENDING"] == [("service", 2)]
 
 
 def test_large_results_are_ranked_by_bytes(driver):

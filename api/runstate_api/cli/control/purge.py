@@ -130,6 +130,8 @@ def _purge_results(arguments: argparse.Namespace) -> int:
     started = space.change("POST", "/purges", {"scopeId": run["id"], "resultsOlderThanSeconds": seconds})
     purge = wait_until_done(started, space.get)
     children = f", including {_runs(purge['purged'])}" if purge["purged"] else ""
+    if not purge["freedRecords"] and not purge["skipped"]:
+        return report(arguments, purge, f"found no {which}; try a shorter age. {SEE_USAGE}")
     summary = f"purged the {which}{children}; {_freed(purge)}. Task groups are deleted in the background"
     return report(arguments, purge, summary)
 

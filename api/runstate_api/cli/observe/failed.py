@@ -90,7 +90,7 @@ def _run(arguments: argparse.Namespace) -> int:
         (
             task["id"],
             task["queue"],
-            task["runName"] or task["runId"],
+            task.get("runKey") or task["runName"] or task["runId"],
             task["label"],
             task["attempt"],
             f"{age(task['endedAt'], space.now)} ago",

@@ -19,8 +19,9 @@ function limitRow(title, format, used, most, perDay, warn) {
 }
 
 function consumerRow({ kind, scopeId, name, description, records, bytes, remedy }) {
-  const url = kind === 'RUNS' ? to('runs', { parent: scopeId, state: 'ACTIVE' }) : to('runs', scopeId);
-  const cells = [link(url, capitalize(description)), num(records), byteSize(bytes), withCode(capitalize(remedy))];
+  const url = kind === 'RUNS' ? to('runs', { parent: scopeId, state: 'ACTIVE' }) : scopeId && to('runs', scopeId);
+  const title = scopeId ? link(url, capitalize(description)) : capitalize(description);
+  const cells = [title, num(records), byteSize(bytes), withCode(capitalize(remedy))];
   return [`${kind}-${scopeId}-${name}`, cells];
 }
 
@@ -38,7 +39,7 @@ ${alert && banner('A full space rejects new work. Apply the remedies below, or a
 ${section('Limits', table(['Limit', 'Usage', '#Used', '#Growth per day'], limits))}
 ${section('Largest consumers', consumers.length
     ? table(['~Consumer', '#Records', '#Size', '~To reduce it'], consumers.map(consumerRow))
-    : emptyState('No jobs, results or child runs are stored.'), mut(`by ${limitedBy}`))}`;
+    : emptyState('Nothing is stored.'), mut(`by ${limitedBy}`))}`;
 }
 
 export const storage = { title: () => 'Storage', load, show };

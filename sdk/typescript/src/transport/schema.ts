@@ -431,9 +431,9 @@ export interface components {
             errorCode?: string;
         };
         Consumer: {
-            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "QUEUE" | "RUNS";
-            scopeId: string;
-            run: string;
+            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "OTHER" | "QUEUE" | "RUNS" | "SPENDING";
+            scopeId: string | null;
+            run: string | null;
             runActive: boolean;
             name: string;
             records: number;
@@ -537,6 +537,7 @@ export interface components {
             endedAt: string;
             retryable: boolean;
             obstacle?: string;
+            runKey?: string;
         };
         FailedTasks: {
             tasks: components["schemas"]["FailedTask"][];

@@ -27,7 +27,7 @@ from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS, STEP_RECORDS, Run
 from runstate_statemachine.schema.types import COUNT_MAX, Record
-from runstate_statemachine.store.tables import Due, Ordered, Table
+from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Table
 from runstate_statemachine.tenancy.spaces import DAY_MS, effective_retention_ms
 
 MODELS_MAX = 256  # per budget; further models share the record OTHER_MODELS
@@ -227,6 +227,11 @@ def _has_totals(run: Run) -> bool:
 
 # ---------------------------------------------------------------------- tables
 
+
+def _weight(one: Spending) -> int:
+    return 512 + len(one.model) + len(one.path)
+
+
 MODELS: Ordered[Spending] = Ordered(group=lambda s: s.budget_id, order=lambda s: s.model, fixed=True)
 IN_BUDGET: Ordered[Spending] = Ordered(group=lambda s: s.budget_id, order=lambda s: (s.path, s.model), fixed=True)
 IN_RUN: Ordered[Spending] = Ordered(
@@ -241,13 +246,17 @@ IN_SPACE: Ordered[Spending] = Ordered(
 IDLE_FIRST: Ordered[Spending] = Ordered(
     group=lambda s: (s.budget_id, s.path) if s.idle_at_ms else None, order=lambda s: (s.idle_at_ms, s.model)
 )
+# By top-level run.
+USAGE: Breakdown[Spending] = Breakdown(
+    group=lambda s: s.space, part=lambda s: s.path.partition("/")[0], weight=_weight, fixed=True
+)
 
 BY_MODEL = Table(
     "model_spending",
     Spending,
     key=lambda s: (s.budget_id, s.model),
     space=lambda s: s.space,
-    weight=lambda s: 512 + len(s.model),
+    weight=_weight,
     watchable=False,
     indexes=(MODELS, WITHOUT_RUN),
 )
@@ -256,16 +265,16 @@ BY_RUN = Table(
     Spending,
     key=lambda s: (s.budget_id, s.scope_id, s.model),
     space=lambda s: s.space,
-    weight=lambda s: 512 + len(s.model) + len(s.path),
+    weight=_weight,
     watchable=False,
-    indexes=(IN_BUDGET, IN_RUN, WITHOUT_RUN),
+    indexes=(IN_BUDGET, IN_RUN, WITHOUT_RUN, USAGE),
 )
 BY_TAG = Table(
     "tag_spending",
     Spending,
     key=lambda s: (s.budget_id, s.path, s.model),
     space=lambda s: s.space,
-    weight=BY_RUN.weight,
+    weight=_weight,
     indexes=(IN_BUDGET, IN_SPACE, IDLE_FIRST),
     due=(Due("spending.idle", "wall", at=lambda s: s.idle_at_ms or None, run=_move_to_idle),),
 )

@@ -84,6 +84,7 @@ class FailedTask(Response, frozen=True):
     `queue` is the name of its queue. `runId` and `runName` identify the run in which a retry would start it, which
     differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
     why that attempt failed. `retryable` is false if a retry would fail with CONFLICT, and `obstacle` then says why.
+    `runKey` is present if that run has a key.
     """
 
     id: str
@@ -100,6 +101,7 @@ class FailedTask(Response, frozen=True):
     ended_at: str
     retryable: bool
     obstacle: str | UnsetType = UNSET
+    run_key: str | UnsetType = UNSET
 
 
 class FailedTasks(Response, frozen=True):
@@ -162,6 +164,7 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         scope_id=task.scope_id,
         run_id=run.id,
         run_name=run.name,
+        run_key=run.key,
         generation=task.generation or 1,
         attempt=task.attempt,
         error=failure_text(task),

@@ -58,6 +58,7 @@ def test_old_results_are_purged_from_an_active_run_after_a_warning(space):
     assert "including 1 run; freed 2 records" in space.run("purge", "service", "--results-older-than", "2d", "-y").out
     assert [task["taskKey"] for task in space.do("GET", "/tasks")["tasks"]] == ["young"]
     assert remaining(space) == [run]
+    assert "try a shorter age" in space.run("purge", "service", "--results-older-than", "2d", "-y").out
 
 
 @pytest.mark.parametrize(

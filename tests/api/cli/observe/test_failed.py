@@ -41,3 +41,10 @@ def test_a_task_is_shown_by_its_label(space, command):
     shown = space.run(*command).out
     assert "https://example.com/7" in shown
     assert "943c6d3c" not in shown
+
+
+def test_a_request_is_named_by_its_key(space):
+    request, queue = space.child(space.scope("service"), "req-17"), space.queue()
+    space.submit(request, queue)
+    space.fail_next(request, queue, retry=False)
+    assert cells(space.run("failed").out)[0][2] == "req-17"
