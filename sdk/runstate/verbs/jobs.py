@@ -163,7 +163,8 @@ class Job(Generic[R]):
         if _is_unfinished(task):
             raise TimeoutError(
                 f"job {self.id} has not ended within {seconds:g} s and was not cancelled. "
-                "Check that a worker serves its queue, then call result() again or raise timeout=."
+                "Check that a worker serves its queue in its run or an ancestor, then call result() again or raise "
+                "timeout=."
             )
         return task
 

@@ -193,7 +193,7 @@ class Run:
         if self._reopens and (info := cached.info) is not None:
             which = info.id if info.key is None else f"{info.id} (key {info.key!r})"
             raise StoppedError(
-                f"run {which} has ended: {reason}; it accepts no new work, so start a child run with another key"
+                f"run {which} has ended: {reason}; it returns only its existing jobs. For new work, use another key"
             ) from reason
         raise StoppedError(f"the run has ended: {reason}; use runstate.run(name) to start or join another") from reason
 

@@ -86,7 +86,7 @@ export class Job<R = unknown> {
       if (!isUnfinished(task)) return task;
       throw new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
-          'Check that a worker serves its queue, then wait again or raise timeout.',
+          'Check that a worker serves its queue in its run or an ancestor, then wait again or raise timeout.',
       );
     };
     const task = await waitingForQueue(this.#mailboxId, () => waiting(this.#space, wait, untilEnded));
