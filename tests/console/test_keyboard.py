@@ -21,11 +21,16 @@ def test_views_are_reached_by_letters_and_rows_by_j_and_k(console: Screen) -> No
     expect(console.heading).to_contain_text(name)
 
 
-def test_a_run_is_found_by_its_name(console: Screen) -> None:
+def test_a_run_is_found_by_its_name_even_if_enter_comes_before_the_results(console: Screen) -> None:
+    held = []
+    console.page.route("**/scopes?*", lambda route: held.append(route))
     console.page.keyboard.press("/")
     console.page.keyboard.type("market-map-q3")
-    expect(console.dialog.get_by_role("link")).to_have_count(1)
+    expect(console.dialog).to_contain_text("searching…")
     console.page.keyboard.press("Enter")
+    console.page.route("**/scopes?*", lambda route: route.continue_())
+    for route in held:
+        route.continue_()
     expect(console.heading).to_contain_text("market-map-q3")
     expect(console.dialog).to_be_hidden()
 

@@ -14,19 +14,39 @@ const runTarget = (run) => [to('runs', run.id), nameAndKey(run) || run.id, `${ru
 const newestRuns = (filter, wanted, stopped) =>
   scan('scopes', 'scopes', { ...filter, order: 'newest', excludeGroups: true }, wanted, { stopped });
 
+/** The active top-level runs, queues, held tasks and claims, and recent runs, as [link, name, kind]. */
+async function recordTargets() {
+  const [{ roots }, recent, mailboxes, holders] = await Promise.all([
+    activeRoots(), newestRuns({}, RECENT_RUNS), loadQueues(), find('ops/holders'),
+  ]);
+  const held = (holders?.holders ?? []).flatMap(({ holds }) => holds);
+  return [
+    ...roots.map(runTarget),
+    ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),
+    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'task']),
+    ...held
+      .filter((hold) => hold.kind === 'claim')
+      .map((hold) => [to('claims', hold.scopeId, hold.name), hold.name, 'claim']),
+    ...recent.rows.map(runTarget),
+  ];
+}
+
 /** Open the palette. views: [path, title, icon, letter]. */
 export async function goTo(views) {
   const pages = [...views, ['spending', 'Spending'], ['storage', 'Storage']];
   let targets = pages.map(([path, title]) => [to(path), title, 'page']);
   let exact = { text: '', targets: [] }; // the last search on the node
-  const list = (typed) => {
-    const text = typed.trim();
+  const matches = (text) => {
     const id = /^(scp|tsk|msg|mbx)_/.exec(text)?.[1];
-    const found = [
+    return [
       ...(id ? [[to({ scp: 'runs', tsk: 'tasks', msg: 'messages', mbx: 'queues' }[id], text), text, 'ID']] : []),
       ...(exact.text === text ? exact.targets : []),
       ...targets.filter(([, name]) => contains(name, text)),
     ];
+  };
+  const list = (typed) => {
+    const text = typed.trim();
+    const found = matches(text);
     if (!found.length) {
       const status = exact.text === text ? 'none found' : 'searching…';
       found.push([to('runs', { key: text }), `Runs with the key ${text}`, status]);
@@ -56,21 +76,20 @@ export async function goTo(views) {
     setTimeout(search, TYPING_MS, input.value.trim());
   });
   ul.addEventListener('click', (event) => event.target.closest('a') && closeDialog());
-  const [{ roots }, recent, mailboxes, holders] = await Promise.all([
-    activeRoots(), newestRuns({}, RECENT_RUNS), loadQueues(), find('ops/holders'),
-  ]);
-  const held = (holders?.holders ?? []).flatMap(({ holds }) => holds);
-  targets = [
-    ...targets,
-    ...roots.map(runTarget),
-    ...mailboxes.map((mailbox) => [to('queues', mailbox.id), mailbox.name, 'queue']),
-    ...held.filter((hold) => hold.kind === 'task').map((hold) => [to('tasks', hold.id), taskName(hold), 'task']),
-    ...held
-      .filter((hold) => hold.kind === 'claim')
-      .map((hold) => [to('claims', hold.scopeId, hold.name), hold.name, 'claim']),
-    ...recent.rows.map(runTarget),
-  ];
-  if (ul.isConnected) set(ul, list(input.value));
+  const loaded = recordTargets().then((more) => {
+    targets = [...targets, ...more];
+    if (ul.isConnected) set(ul, list(input.value));
+  });
+  // Enter opens the first match. If there is none yet, it waits for the searches.
+  input.addEventListener('keydown', async (event) => {
+    if (event.key !== 'Enter') return;
+    event.preventDefault();
+    const text = input.value.trim();
+    if (!matches(text).length) await Promise.allSettled([loaded]);
+    if (!matches(text).length && exact.text !== text) await search(text);
+    if (input.checkVisibility() && input.value.trim() === text) ul.querySelector('a').click();
+  });
+  await loaded;
 }
 
 export function keysHelp(views, on) {

@@ -67,7 +67,6 @@ export function listen(actions, views) {
     const typing = target.matches('select, textarea, input:not([type=radio], [type=checkbox])');
     const walk = key.startsWith('Arrow') && Object.keys(ARROW_HANDLERS).find((selector) => target.matches(selector));
     if (walk && !(typing && /Left|Right/.test(key))) return handle(() => ARROW_HANDLERS[walk](target, key));
-    if (key === 'Enter' && target.dataset.pal != null) return handle(() => document.querySelector('.pal a')?.click());
     if (key === 'Enter' && target.matches('[role=treeitem]')) return handle(() => target.click());
     if (!on || typing || dialogOpen() || !document.querySelector('.nav')) return;
     const view = Date.now() - g < G_MS && views.find(([, , , letter]) => letter === key);
