@@ -183,7 +183,7 @@ for place in range(0, len(log), 10):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("point", [f"{RECORD}=kill@25", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
+@pytest.mark.parametrize("point", [f"{RECORD}=kill@70", f"{BEFORE_COMMIT}=kill@3", f"{AFTER_COMMIT}=kill@3"])
 def test_kill_during_a_write_leaves_a_complete_snapshot(folder: SnapshotDirectory, point: str) -> None:
     run_ = subprocess.run(
         [sys.executable, "-c", SAVES, str(folder.path), point],
@@ -194,7 +194,7 @@ def test_kill_during_a_write_leaves_a_complete_snapshot(folder: SnapshotDirector
     )
     assert run_.returncode == -signal.SIGKILL, run_.stderr.decode()
     told = [int(line) for line in run_.stdout.split()]
-    assert told
+    assert told, "the kill must come after the first write"
     image = Snapshot("image-1", folder.open("image-1"), OWNER)
     assert image.index == told[-1] + (10 if point.startswith(AFTER_COMMIT) else 0)
     assert same(loaded(image), run(Machine(), history()[: image.index]))
