@@ -157,6 +157,19 @@ def test_retry_after_a_transient_reservation_is_deleted_charges_once(faults, adv
 
 
 @HOLD
+def test_retry_in_doubt_after_a_day_warns_that_it_may_charge_twice(faults, advance_client, caplog, options):
+    with server() as memory:
+        rs = memory.client()
+        with rs.budget("x", reserve=1, limit=9, **options) as call:
+            call.report_cost(3)
+            faults["/settle"] = "lost response"
+        memory.advance("25h")
+        advance_client(25 * 3600)
+        retry(faults)
+        assert "a cost of 3 may be counted twice" in caplog.text
+
+
+@HOLD
 @pytest.mark.parametrize(
     ("level", "seconds", "cost", "transient"), [(3, 0, 1, True), (3, 0, 0, True), (3, 3600, 1, False), (2, 0, 1, False)]
 )

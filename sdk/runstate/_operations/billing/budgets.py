@@ -167,7 +167,7 @@ class Charge:
         except ConflictError as error:
             logger.debug("the hold was settled by a request whose response was lost: %s", error)
         except NotFoundError:
-            if not ((in_doubt or may_be_deleted(first_sent_at)) and await self._is_kept_until_settled()):
+            if not ((in_doubt or may_be_deleted(first_sent_at)) and await self._was_settled(total)):
                 await self.settle(total - charged_at_expiry)
             elif await self._follow_name():
                 await self.settle_expired(reservation_id, total, charged_at_expiry, in_doubt, first_sent_at)
@@ -175,9 +175,13 @@ class Charge:
     def _chargeable(self, total: int) -> int:
         return min(total, MINOR_MAX * money.minor_unit(self.budget["scale"]))
 
-    async def _is_kept_until_settled(self) -> bool:
-        """Return whether the reservation is so recent that it can be gone only if it was settled."""
-        return clock.now() - self._reserved_at < KEPT_SECONDS and await self._space.feature_level() >= 3
+    async def _was_settled(self, amount: int) -> bool:
+        """Return whether an attempt in doubt must have settled a reservation that is gone. Warn if that is unknown."""
+        if clock.now() - self._reserved_at < KEPT_SECONDS and await self._space.feature_level() >= 3:
+            return True
+        text = "budget %r: a cost of %s may be counted twice, because its reservation is gone and an earlier attempt"
+        logger.warning(f"{text} got no response. Compare the spending with your bill.", self.name, money.text(amount))
+        return False
 
     async def _pay(self, payment: _Payment, in_doubt: bool) -> None:
         """Make one attempt to charge one of the reservations, or else the budget itself."""
@@ -217,7 +221,7 @@ class Charge:
             else:
                 return True
         in_doubt = not unsettled and (in_doubt or may_be_deleted(payment.first_sent_at))
-        if not (payment.held and in_doubt and await self._is_kept_until_settled()):
+        if not (payment.held and in_doubt and await self._was_settled(payment.amount)):
             return False
         return not await self._follow_name() or await self._pay_held(payment, in_doubt)
 

@@ -209,7 +209,7 @@ export class Charge implements Account {
     } catch (error) {
       if (error instanceof ConflictError) return; // it was already settled
       if (!(error instanceof NotFoundError)) throw error;
-      if (!(inDoubt && (await this.#isKeptUntilSettled()))) await this.settle(total - charged);
+      if (!(inDoubt && (await this.#wasSettled(total)))) await this.settle(total - charged);
       else if (await this.#followName()) await this.settleExpired(reservationId, total, charged, inDoubt);
     }
   }
@@ -228,9 +228,14 @@ export class Charge implements Account {
     return this.budget.id !== id;
   }
 
-  /** Returns whether the reservation is so recent that it can be gone only if it was settled. */
-  async #isKeptUntilSettled(): Promise<boolean> {
-    return elapsedSince(this.#reservedAt) < KEPT_MS && (await this.space.featureLevel()) >= 3;
+  /** Returns whether an attempt in doubt must have settled a reservation that is gone. Warns if that is unknown. */
+  async #wasSettled(amount: bigint): Promise<boolean> {
+    if (elapsedSince(this.#reservedAt) < KEPT_MS && (await this.space.featureLevel()) >= 3) return true;
+    this.space.session.warn(
+      `budget '${this.name}': a cost of ${formatAmount(amount)} may be counted twice, because its reservation is gone ` +
+        'and an earlier attempt got no response. Compare the spending with your bill.',
+    );
+    return false;
   }
 
   /** Makes one attempt to charge one of the reservations, or else the budget itself. */
@@ -267,7 +272,7 @@ export class Charge implements Account {
       }
     }
     const maybeSettled = payment.held.length > 0 && !ended && (inDoubt || this.#retriedInDoubt);
-    if (!(maybeSettled && (await this.#isKeptUntilSettled()))) return false;
+    if (!(maybeSettled && (await this.#wasSettled(payment.amount)))) return false;
     return !(await this.#followName()) || this.#payHeld(payment, inDoubt);
   }
 

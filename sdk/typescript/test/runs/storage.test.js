@@ -116,6 +116,15 @@ describe('a transient reservation', { concurrency: true }, () => {
   }
 });
 
+test('a retry that cannot tell whether its reservation was settled charges, and warns', async (t) => {
+  const { proxied, warned } = await start(t, { featureLevel: 2 });
+  const { proxy, client } = await proxied();
+  const faults = ['lose-response', json(404, { error: { code: 'NOT_FOUND', message: 'purged' } })];
+  proxy.fault = ({ path }) => (path.endsWith('/settle') ? faults.shift() : undefined);
+  await client.budget('llm', Number, { reserve: 1, limit: 9, cost: Number })(3);
+  assert.equal(warned('a cost of 3 may be counted twice'), 1);
+});
+
 describe('a full space', { concurrency: true }, () => {
   const full = json(507, { error: { code: 'RESOURCE_EXHAUSTED', message: 'full', details: { spaceFull: true } } });
 
