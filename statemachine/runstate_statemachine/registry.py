@@ -20,7 +20,7 @@ _MODULES = {
     "primitives.quotas": ("state", "handlers", "waiter_handlers"),
     "primitives.budgets": ("state", "handlers", "reservation_handlers", "reservations", "spending_handlers"),
     "primitives.barriers": ("state", "handlers"),
-    "primitives.timers": ("state", "cron_scheduling", "handlers"),
+    "primitives.timers": ("state", "cron_scheduling", "handlers", "schedule_handlers"),
     "primitives.work_limits": ("state", "handlers"),
     "primitives.queues": (
         "state",
@@ -31,7 +31,7 @@ _MODULES = {
         "message_handlers",
         "receive_handlers",
     ),
-    "primitives.tasks": ("admission", "failure_handlers", "handlers", "subscriptions"),
+    "primitives.tasks": ("admission", "application_events", "failure_handlers", "handlers", "subscriptions"),
     "primitives.groups": ("state", "handlers", "members", "notifications"),
     "primitives.holds": ("state", "handlers", "lease_handlers"),
     "primitives.calls": ("begin_handlers", "end_handlers"),

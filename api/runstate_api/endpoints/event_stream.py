@@ -26,6 +26,7 @@ from runstate_api.longpoll.client_presence import ClientPresence
 from runstate_api.longpoll.watchers import EndReason, WatchRegistry
 from runstate_api.validation.decoders import QueryDecoder
 from runstate_statemachine.core.declarations import QUERIES, Access, Query
+from runstate_statemachine.core.events import declared_type
 from runstate_statemachine.diagnostics.watch import EventPage, WatchEvents
 from runstate_statemachine.machine import error_outcome
 from runstate_statemachine.schema.errors import ApiError
@@ -130,7 +131,8 @@ class EventStream:
 
 
 def _event(event: Any) -> bytes:
-    return b"id: %b\nevent: %b\ndata: %b\n\n" % (event.event_id.encode(), event.type.encode(), _encode(event))
+    name = declared_type(event.type)  # an application's type could be "error"
+    return b"id: %b\nevent: %b\ndata: %b\n\n" % (event.event_id.encode(), name.encode(), _encode(event))
 
 
 def _heartbeat(page: EventPage) -> bytes:

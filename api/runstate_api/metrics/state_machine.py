@@ -14,6 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from runstate_api.core.replica import Replica
 from runstate_api.core.unsafe_text import escape_label
 from runstate_statemachine.core.declarations import EVENT_TYPES
+from runstate_statemachine.core.events import declared_type
 from runstate_statemachine.machine import ApplyResult
 from runstate_statemachine.schema.errors import ERRORS
 from runstate_statemachine.store.tables import TABLES, Store
@@ -89,7 +90,7 @@ class MachineMetrics:
             self._outcomes[outcome.code] += 1
         store, events = self._replica.machine.store, self._events
         for space, (_, type_, *_) in applied.events:
-            counted = self._label(store, space), type_
+            counted = self._label(store, space), declared_type(type_)
             events[counted] = events.get(counted, 0) + 1
 
     def _label(self, store: Store, space_id: str) -> str:

@@ -38,6 +38,7 @@ _PATTERNS = {
     _pattern(types.Key): 'without U+0000 and other than "." and ".."',
     _pattern(types.Id): "of A-Z, a-z, 0-9, _ and -",
     _pattern(types.NodeId): "of A-Z, a-z, 0-9, _ and -, starting with a letter or digit",
+    _pattern(types.EventType): "of A-Z, a-z, 0-9, _, : and -, starting with a letter; dots are for the cluster's types",
     _pattern(types.Minor): "of 0-9",
     _pattern(types.Exact): 'that is a decimal with at most 12 places, such as "0.0004"',
     _pattern(types.Currency): "of A-Z and a-z",

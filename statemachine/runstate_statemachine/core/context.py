@@ -170,6 +170,10 @@ class Context(View):
         assert self.sequence < 1 << INDEX_SHIFT
         return (entry_number(self.store, self.index) << INDEX_SHIFT) | self.sequence
 
+    def latest_number(self) -> int:
+        """Return the number that was drawn last. After `emit`, it is the event's position."""
+        return (entry_number(self.store, self.index) << INDEX_SHIFT) | self.sequence
+
     def new_id(self, prefix: str) -> str:
         """Return an ID, such as `clm_…`, that sorts by creation time."""
         return f"{prefix}_{self.number():020x}"

@@ -193,6 +193,15 @@ RETENTION = Table(
 # ---------------------------------------------------------------------- reading
 
 
+def cursor_of(position: int) -> str:
+    return f"evt_{position:020x}"
+
+
+def declared_type(type_: str) -> str:
+    """Return one of the cluster's event types unchanged, and "application" for any other."""
+    return type_ if "." in type_ else "application"
+
+
 def events_after(store: Store, space: str, position: int | None = None) -> Iterator[Event]:
     """Yield a space's events after a position, oldest first. None yields all."""
     for chunk in store.rows(EVENTS).ordered(_IN_SPACE, space, after=position):

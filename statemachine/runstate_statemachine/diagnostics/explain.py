@@ -4,7 +4,8 @@ Explanations use the same sums as the operations that grant resources. They are 
 provided that at most SCAN_MAX other waiters or grants are involved.
 
 A message's position counts the ready messages of its queue in its whole run tree, as seen by a worker that polls the
-root run. At most LANES_MAX lanes of the dispatch index are examined.
+root run. At most LANES_MAX lanes of the dispatch index are examined. Of each partition, only the head counts. A task
+behind the head has its position within the partition.
 
 Each reason's message is a lowercase clause without a final period, because the CLI and the console embed it in
 sentences. The CLI rewrites "until TIME" as "for 25s more" and "at TIME" as "in 25s", so both forms must read well.
@@ -34,12 +35,13 @@ from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.holds.resources import API_KINDS, NOUNS
 from runstate_statemachine.primitives.holds.state import Hold
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues import dispatch
+from runstate_statemachine.primitives.queues import dispatch, partitions
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     DISPATCH,
+    IN_PARTITION,
     LEASED,
     PLAIN,
     READY,
@@ -47,8 +49,9 @@ from runstate_statemachine.primitives.queues.records import (
     bucket_key,
     effective_status,
     message_id_of,
+    partition_key,
     ready_order,
-    subtree_partition,
+    subtree_place,
     task_id_of,
     wants_of,
 )
@@ -65,7 +68,20 @@ from runstate_statemachine.schema.types import Id, Request, Response, time_text
 
 LANES_MAX = 1_000  # dispatch lanes examined to compute a queue position
 
-Code: TypeAlias = Literal["LINE", "UNITS", "COOLDOWN", "OWNED", "TAKE", "MONEY", "SLOT", "PAUSED", "DELAYED", "ENDED"]
+Code: TypeAlias = Literal[
+    "LINE",
+    "UNITS",
+    "COOLDOWN",
+    "OWNED",
+    "TAKE",
+    "MONEY",
+    "SLOT",
+    "PAUSED",
+    "DELAYED",
+    "POSTPONED",
+    "PARTITION",
+    "ENDED",
+]
 
 
 class Reason(Response, frozen=True):
@@ -83,6 +99,8 @@ class Reason(Response, frozen=True):
     SLOT: the task's work limit is full.
     PAUSED: the task's queue is paused.
     DELAYED: the task is not ready yet.
+    POSTPONED: its worker postponed the task, which waits for a wake-up or the end of the delay.
+    PARTITION: the task's partition `name` is at its limit, or `ahead` of its tasks must start first.
     ENDED: the task has ended.
 
     `until` estimates when the reason will stop applying, and is absent if that is unknown. For quota UNITS, it is when
@@ -105,12 +123,19 @@ class Reason(Response, frozen=True):
 def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
     """Return a message's queue position (1 for the first, 0 if it is not ready) and why it has not started."""
     status, queue = effective_status(view, message), view.rows(QUEUES)[message.mailbox_id]
+    if status.state == message.state == READY and message.partition and not message.head:
+        ahead = _ahead_in_partition(view, message)
+        return ahead + 1, [*_pause_reasons(queue), *_partition_reasons(view, queue, message, ahead)]
     if status.state == READY:
         before, could_start = _count_ahead(view, queue, message)
         return before + 1, list(_ready_reasons(view, queue, message, before, could_start))
     if status.state == DELAYED:
         until = view.lease_text(message.due_ms)
-        return 0, [Reason("DELAYED", f"it is delayed and becomes ready at {until}", until), *_pause_reasons(queue)]
+        reason = Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)
+        if message.postponed and message.task:
+            text = f"its handler postponed it; it becomes ready at {until}, or earlier with `runstate wake`"
+            reason = Reason("POSTPONED", text, until)
+        return 0, [reason, *_pause_reasons(queue)]
     if status.state == LEASED:
         assert message.lease is not None
         holder, until = message.lease.holder, view.lease_text(message.lease.deadline_ms)
@@ -124,6 +149,29 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
 def _pause_reasons(queue: Queue) -> Iterator[Reason]:
     if queue.paused:
         yield Reason("PAUSED", f"queue {queue.name!r} is paused; resume it with `runstate resume`", name=queue.name)
+
+
+def _ahead_in_partition(view: View, task: Message) -> int:
+    rows, group = view.rows(MESSAGES), (partition_key(task), READY)
+    return rows.count(IN_PARTITION, group) - rows.count(IN_PARTITION, group, IN_PARTITION.order(task)) - 1
+
+
+def _partition_reasons(view: View, queue: Queue, task: Message, ahead: int) -> Iterator[Reason]:
+    rows, key, name = view.rows(MESSAGES), partition_key(task), task.partition
+    first, running = partitions.first(rows, key) or task, partitions.running_count(rows, key)
+    if first.per_partition and running >= first.per_partition:
+        text = f"partition {name!r} has {pluralize(running, 'running job')}, and its limit is {first.per_partition}"
+        yield Reason("PARTITION", text, name=name)
+    if ahead:
+        text = f"{pluralize(ahead, 'job is', 'jobs are')} ahead of it in partition {name!r}"
+        text += f"; the first is {first.task_id}"
+        until = view.lease_text(first.due_ms) if first.state == DELAYED else UNSET
+        if until is not UNSET:
+            text += f", which is {'postponed' if first.postponed else 'delayed'} until {until}"
+        yield Reason("PARTITION", text, until, ahead=ahead, name=name)
+    if first.head:
+        for shortage in queue_resources.shortages(view, *dispatch.bucket_requirements(queue, bucket_key(first))):
+            yield _shortage_reason(view, shortage)
 
 
 def _ready_reasons(view: View, queue: Queue, message: Message, before: int, could_start: int) -> Iterator[Reason]:
@@ -167,7 +215,7 @@ def _count_ahead(view: View, queue: Queue, message: Message) -> tuple[int, int]:
     if message.inbox:
         return index.before(DISPATCH.lane(message), order), 0
     known: ShortageCache = {}
-    at, scanned, before, could_start = subtree_partition(queue.id, message.path[0]), 0, 0, 0
+    at, scanned, before, could_start = subtree_place(queue.id, message.path[0]), 0, 0, 0
     for first_order, bucket in index.buckets(at):
         if first_order >= order or scanned >= LANES_MAX:
             break

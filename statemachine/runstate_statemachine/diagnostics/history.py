@@ -6,9 +6,9 @@ from msgspec import Raw
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.core.events import Event, notable_before
+from runstate_statemachine.core.events import Event, cursor_of, notable_before
 from runstate_statemachine.core.notable_events import NotableKind, classify
-from runstate_statemachine.diagnostics.watch import Aggregate, cursor_of, read_back
+from runstate_statemachine.diagnostics.watch import Aggregate, read_back
 from runstate_statemachine.runs.state import find
 from runstate_statemachine.runs.tombstones import is_or_was_in_subtree
 from runstate_statemachine.schema.errors import NOT_FOUND

@@ -13,8 +13,10 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics import partition_stats
+from runstate_statemachine.diagnostics.partition_stats import PartitionView
 from runstate_statemachine.primitives.queues import activity as queue_activity
-from runstate_statemachine.primitives.queues import dispatch, requirements
+from runstate_statemachine.primitives.queues import dispatch, partitions, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.counts import RUNS_MAX, Counts, counts, failed, first_per_run
@@ -25,7 +27,7 @@ from runstate_statemachine.primitives.queues.records import (
     LEASED_IN_QUEUE,
     PLAIN,
     Message,
-    run_partition,
+    run_place,
     wants_of,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
@@ -83,12 +85,13 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
     firsts = first_per_run(view, queue)
     stats = QueueStats(queue, counts(view, queue, firsts), partial=len(firsts) >= RUNS_MAX, scanned=1 + len(firsts))
     found: dict[BucketKey, ReadyGroup] = {}
+    counted: set[tuple[str, BucketKey]] = set()  # partitions span a run tree
     index, rows = view.rows(MESSAGES).dispatch_index(DISPATCH), view.rows(MESSAGES)
     for first in firsts:
         run = view.rows(RUNS).get(first.scope_id)
         if run is None or runs.effective(view, run) != ACTIVE:
             continue
-        at = run_partition(queue.id, run.id)
+        at = run_place(queue.id, run.id)
         for _, bucket in index.buckets(at):
             if stats.scanned > RUNS_MAX + BUCKETS_MAX:
                 stats.partial = True
@@ -101,6 +104,9 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
             if group is None:
                 group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
             group.count += index.count(at, bucket)
+            if (first.path[0], wants) not in counted:
+                counted.add((first.path[0], wants))
+                group.count += partitions.following(view, rows[key])
             group.since_ms = min(group.since_ms, since_ms)
     stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
     return stats
@@ -186,7 +192,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     `usualMs` is the median duration of recent successful attempts.
     `lastTakenAt` is when a delivery last started or ended, to within a second.
     `untakenSince` is the time since which work could start but no worker has polled.
-    `needs` groups the ready messages by requirements, largest group first.
+    `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
     `partial` is true if the queue was too large to examine completely.
     """
 
@@ -210,7 +216,11 @@ class QueueView(Response, frozen=True, kw_only=True):
 
 
 class QueueNow(QueueView, frozen=True, kw_only=True):
+    """Statistics of one queue. `partitions` has the 20 largest of its `partitionCount` partitions."""
+
     now: str
+    partition_count: int
+    partitions: list[PartitionView]
 
 
 class QueueList(Response, frozen=True):
@@ -223,7 +233,12 @@ class QueueList(Response, frozen=True):
 def get(view: View, request: GetQueueStats) -> QueueNow:
     """Get the statistics of a queue."""
     stats = collect(view, queues.find(view, request.mailbox_id), {})
-    return QueueNow(**msgspec.structs.asdict(_queue_view(view, stats)), now=time_text(view.read_now_ms))
+    return QueueNow(
+        **msgspec.structs.asdict(_queue_view(view, stats)),
+        now=time_text(view.read_now_ms),
+        partition_count=partition_stats.count(view, request.mailbox_id),
+        partitions=partition_stats.largest(view, request.mailbox_id),
+    )
 
 
 @query("ops.queues", "GET /ops/queues", permissions=READ)

@@ -18,7 +18,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from runstate_statemachine.core.context import View, last_number, numbers_lost
 from runstate_statemachine.core.declarations import READ, query
-from runstate_statemachine.core.events import EVENTS, Event, events_after, events_before, floor
+from runstate_statemachine.core.events import EVENTS, Event, cursor_of, events_after, events_before, floor
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import TASK_EVENTS, TASK_FINAL_STATES, Message, message_id_of
 from runstate_statemachine.primitives.tasks.views import TaskView, task_view
@@ -161,10 +161,6 @@ def _aggregate(text: str | None) -> tuple[str, str] | None:
     if not (kind and colon and id_):
         raise ApiError(VALIDATION_FAILED, "aggregate: must have the form type:id, such as claim:KEY")
     return kind, id_
-
-
-def cursor_of(position: int) -> str:
-    return f"evt_{position:020x}"
 
 
 def _position_of(cursor: str) -> int:

@@ -24,6 +24,8 @@ LimitKey: TypeAlias = Annotated[
 ]
 Id: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[A-Za-z0-9_-]+\Z")]
 NodeId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"\A[A-Za-z0-9][A-Za-z0-9_-]*\Z")]
+# The type of an application event. The types of the cluster's events have a dot.
+EventType: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[A-Za-z][A-Za-z0-9_:-]*\Z")]
 Token: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 Text: TypeAlias = Annotated[str, Meta(max_length=4096)]
 LeaseSeconds: TypeAlias = Annotated[int, Meta(ge=1, le=3600)]
@@ -126,6 +128,7 @@ __all__ = [
     "Cursor",
     "DelayMs",
     "DelaySeconds",
+    "EventType",
     "Exact",
     "Id",
     "Incarnation",

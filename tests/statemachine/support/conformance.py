@@ -62,6 +62,8 @@ def conforms(declared: Operation | Query, outcome: Outcome, events: Sequence[str
         if documented and not outcome.code and outcome.status != 202:
             assert outcome.status in success_statuses(declared), f"OpenAPI lacks {outcome.status} for {declared.name}"
         undeclared = set(events) - set(declared.events) - ANY_CHANGE
+        if declared.name == "events.emit":
+            undeclared = {type_ for type_ in undeclared if "." in type_}
         assert not undeclared, f"{declared.name} emitted {undeclared}, which it does not declare"
 
 

@@ -93,6 +93,9 @@ SMALL: dict[str, list[Any]] = {
     "threshold": [1, 1, 2],
     "expectedMembers": [1, 2, 3],
     "taskKey": ["t", "u", "v", "a/b:c%+ ü"],
+    "partition": ["acme", "acme", "globex"],
+    "perPartition": [1, 1, 2],
+    "type": ["progress", "progress", "task.failed"],
     "subscriberId": ["ann", "bob"],
     "workLimit": ["nightly"],
     "model": ["gpt-5", "claude"],
@@ -115,6 +118,7 @@ SMALL: dict[str, list[Any]] = {
 }
 # Values for one operation, where a field of the same name means something else in the others.
 OWN: dict[str, dict[str, list[Any]]] = {
+    "events.emit": {"payload": [{}, {"done": 3}, {"large": msgspec.Raw(b"1e999")}]},
     "spending.list": {"tag": ["customer", "plan"]},
     "holds.acquire": {
         "requirements": [
@@ -143,11 +147,16 @@ OWN: dict[str, dict[str, list[Any]]] = {
 }
 # Alternative fields, each with its dependent fields. Most requests use exactly one alternative.
 ALTERNATIVES = {"afterSeconds": [], "at": [], "everySeconds": ["missed"], "cron": ["missed", "timeZone"]}
-# For an operation: a field that is valid only with certain others, and the condition.
-DEPENDENT: dict[str, tuple[str, Callable[[Mapping[str, Any]], bool]]] = {
-    "scopes.create": ("key", lambda sent: "parentId" in sent),
-    "purges.create": ("resultsOlderThanSeconds", lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent),
-    "spending.list": ("tag", lambda sent: sent.get("by") == "tag" and "scopeId" not in sent),
+# For an operation: the fields that are valid only with certain others, each with its condition.
+DEPENDENT: dict[str, dict[str, Callable[[Mapping[str, Any]], bool]]] = {
+    "scopes.create": {"key": lambda sent: "parentId" in sent},
+    "purges.create": {"resultsOlderThanSeconds": lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent},
+    "spending.list": {"tag": lambda sent: sent.get("by") == "tag" and "scopeId" not in sent},
+    "tasks.submit": {"perPartition": lambda sent: "partition" in sent},
+    "groups.submit": {"perPartition": lambda sent: "partition" in sent},
+    "groups.create": {"name": lambda sent: "parentScopeId" in sent, "fingerprint": lambda sent: "name" in sent},
+    "schedules.declare": {"perPartition": lambda sent: "partition" in sent, "lastTaskKey": lambda sent: False},
+    "events.emit": {"token": lambda sent: "messageId" in sent, "messageId": lambda sent: "token" in sent},
 }
 ODD = [None, True, 0, -1, 1.5, 2**70, "", "\0", ".", "x" * 600, [], {}, "scp_unheard", "2026-01-01T00:00:00", "1e9"]
 IDENTIFYING = {
@@ -257,8 +266,8 @@ class Asking:
             form = random.choice(["amount", "amountMinor", "amountMinor"])
             found[form] = random.choice(SMALL[form])
         if declared.name in DEPENDENT and random.randrange(8):
-            dependent, fits = DEPENDENT[declared.name]
-            found = {name: value for name, value in found.items() if name != dependent or fits(found)}
+            for dependent, fits in DEPENDENT[declared.name].items():
+                found = {name: value for name, value in found.items() if name != dependent or fits(found)}
         meant = [name for name in ALTERNATIVES if name in found]
         if meant and random.randrange(8):
             kept = random.choice(meant)

@@ -315,6 +315,13 @@ export interface components {
         CallsEndRequest: {
             steps: components["schemas"]["EndStep"][];
         };
+        Cancellation: {
+            messageId: string;
+            message: string;
+        };
+        Cancellations: {
+            messages: components["schemas"]["Cancellation"][];
+        };
         Cause: {
             reason: string;
             count: number;
@@ -485,6 +492,9 @@ export interface components {
             releaseHold?: components["schemas"]["HoldSettled"];
             errorCode?: string;
         };
+        EventEmitted: {
+            eventId: string;
+        };
         EventPage: {
             events: components["schemas"]["EventView"][];
             nextCursor: string;
@@ -498,6 +508,13 @@ export interface components {
             createdAt: string;
             payload: unknown;
             task?: components["schemas"]["TaskView"];
+        };
+        EventsEmitRequest: {
+            scopeId: string;
+            type: string;
+            payload?: unknown;
+            messageId?: string | null;
+            token?: string | null;
         };
         Explained: {
             id: string;
@@ -584,6 +601,7 @@ export interface components {
             groupId: string;
             scopeId: string;
             state: "FINALIZED" | "OPEN" | "SEALED";
+            created?: boolean;
         };
         GroupSubmitted: {
             taskId: string;
@@ -609,6 +627,7 @@ export interface components {
             deadline: string | null;
             createdAt: string;
             pending?: number;
+            name?: string;
         };
         GroupsCreateRequest: {
             mailboxId: string;
@@ -619,6 +638,8 @@ export interface components {
             parentScopeId?: string | null;
             callerTaskId?: string | null;
             ttlMs?: number | null;
+            name?: string | null;
+            fingerprint?: string | null;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -637,6 +658,9 @@ export interface components {
             delayMs?: number | null;
             label?: string | null;
             useRun?: boolean;
+            partition?: string | null;
+            perPartition?: number | null;
+            keepPosition?: boolean;
         };
         HandlerRun: {
             id: string;
@@ -890,6 +914,9 @@ export interface components {
             endedAt?: string;
             traceback?: string;
         };
+        MessagesCancellationsRequest: {
+            messageIds: string[];
+        };
         MessagesCompleteManyRequest: {
             messages: components["schemas"]["CompleteMessage"][];
         };
@@ -913,6 +940,10 @@ export interface components {
             delayMs?: number | null;
             traceback?: string | null;
             discardInput?: boolean;
+        };
+        MessagesPostponeRequest: {
+            token: string;
+            delayMs: number;
         };
         MessagesReceiveRequest: {
             scopeId: string;
@@ -979,6 +1010,9 @@ export interface components {
             delayMs?: number | null;
             label?: string | null;
             useRun?: boolean;
+            partition?: string | null;
+            perPartition?: number | null;
+            keepPosition?: boolean;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
@@ -994,6 +1028,9 @@ export interface components {
             delayMs?: number | null;
             label?: string | null;
             useRun?: boolean;
+            partition?: string | null;
+            perPartition?: number | null;
+            keepPosition?: boolean;
         };
         OnceAcquireRequest: {
             scopeId: string;
@@ -1091,6 +1128,13 @@ export interface components {
             spaces: components["schemas"]["Used"];
             retentionDays: number | null;
             payloadBytes: number | null;
+        };
+        PartitionView: {
+            name: string;
+            scopeId: string;
+            waiting: number;
+            running: number;
+            perPartition?: number;
         };
         Permission: "admin" | "read" | "resource_config" | "work";
         PermitWaiterView: {
@@ -1214,6 +1258,8 @@ export interface components {
             needs: components["schemas"]["Wanted"][];
             partial?: boolean;
             now: string;
+            partitionCount: number;
+            partitions: components["schemas"]["PartitionView"][];
         };
         QueueView: {
             mailboxId: string;
@@ -1240,7 +1286,7 @@ export interface components {
             key?: string | null;
         };
         Reason: {
-            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "PAUSED" | "SLOT" | "TAKE" | "UNITS";
+            code: "COOLDOWN" | "DELAYED" | "ENDED" | "LINE" | "MONEY" | "OWNED" | "PARTITION" | "PAUSED" | "POSTPONED" | "SLOT" | "TAKE" | "UNITS";
             message: string;
             until?: string;
             ahead?: number;
@@ -1357,6 +1403,49 @@ export interface components {
         };
         RunsJoinRequest: {
             deadline?: string | null;
+        };
+        ScheduleCancelled: {
+            cancelled: boolean;
+        };
+        ScheduleView: {
+            id: string;
+            name: string;
+            scopeId: string;
+            mailboxId: string;
+            nextFireAt: string | null;
+            everySeconds?: number;
+            cron?: string;
+            timeZone?: string;
+            waitsForTask?: boolean;
+            errorCode?: string;
+            lastTaskId?: string;
+            lastFiredAt?: string;
+        };
+        Schedules: {
+            schedules: components["schemas"]["ScheduleView"][];
+            nextCursor: string | null;
+        };
+        SchedulesCancelRequest: {
+            scopeId: string;
+            mailboxId: string;
+            name: string;
+        };
+        SchedulesDeclareRequest: {
+            scopeId: string;
+            mailboxId: string;
+            name: string;
+            everySeconds?: number | null;
+            cron?: string | null;
+            timeZone?: string | null;
+            input?: unknown;
+            label?: string | null;
+            requirements?: components["schemas"]["Requirements"] | null;
+            partition?: string | null;
+            perPartition?: number | null;
+            ttlMs?: number | null;
+            useRun?: boolean;
+            at?: string | null;
+            lastTaskKey?: string | null;
         };
         ScopeView: {
             id: string;
@@ -1482,6 +1571,14 @@ export interface components {
             retryOf?: string;
             requirements?: components["schemas"]["RequirementsView"];
             run?: components["schemas"]["HandlerRun"];
+            partition?: string;
+            perPartition?: number;
+        };
+        TaskEvent: {
+            eventId: string;
+            type: string;
+            createdAt: string;
+            data: unknown;
         };
         TaskRetried: {
             taskId: string;
@@ -1525,6 +1622,10 @@ export interface components {
             lastHolder?: string;
             ttlMs?: number;
             useRun?: boolean;
+            partition?: string;
+            perPartition?: number;
+            postponed?: boolean;
+            lastEvent?: components["schemas"]["TaskEvent"];
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1555,6 +1656,7 @@ export interface components {
         };
         TasksCancelRequest: {
             reason?: string | null;
+            discardInput?: boolean;
         };
         TasksDetachRequest: {
             subscriberId: string;
@@ -1587,6 +1689,9 @@ export interface components {
             delayMs?: number | null;
             label?: string | null;
             useRun?: boolean;
+            partition?: string | null;
+            perPartition?: number | null;
+            keepPosition?: boolean;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
@@ -1629,6 +1734,7 @@ export interface components {
             cron?: string | null;
             timeZone?: string | null;
             missed?: ("CATCH_UP" | "SKIP") | null;
+            update?: boolean;
         };
         TimersPollRequest: {
             scopeId: string;
@@ -1925,6 +2031,10 @@ export interface components {
                 };
                 response: components["schemas"]["EventPage"];
             };
+            "POST /events": {
+                body: components["schemas"]["EventsEmitRequest"];
+                response: components["schemas"]["EventEmitted"];
+            };
             "GET /failed-tasks": {
                 query: {
                     scopeId?: string;
@@ -2039,6 +2149,10 @@ export interface components {
             "POST /mailboxes/{mailboxId}/resume": {
                 response: components["schemas"]["MailboxSettings"];
             };
+            "POST /messages/cancellations": {
+                body: components["schemas"]["MessagesCancellationsRequest"];
+                response: components["schemas"]["Cancellations"];
+            };
             "POST /messages/complete-many": {
                 body: components["schemas"]["MessagesCompleteManyRequest"];
                 response: components["schemas"]["MessagesCompleted"];
@@ -2059,6 +2173,10 @@ export interface components {
             };
             "POST /messages/{messageId}/nack": {
                 body: components["schemas"]["MessagesNackRequest"];
+                response: components["schemas"]["MessageSettled"];
+            };
+            "POST /messages/{messageId}/postpone": {
+                body: components["schemas"]["MessagesPostponeRequest"];
                 response: components["schemas"]["MessageSettled"];
             };
             "POST /messages/{messageId}/renew": {
@@ -2212,6 +2330,22 @@ export interface components {
                 body: components["schemas"]["RunsJoinRequest"];
                 response: components["schemas"]["ScopeView"];
             };
+            "GET /schedules": {
+                query: {
+                    mailboxId?: string;
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["Schedules"];
+            };
+            "POST /schedules": {
+                body: components["schemas"]["SchedulesDeclareRequest"];
+                response: components["schemas"]["ScheduleView"];
+            };
+            "POST /schedules/cancel": {
+                body: components["schemas"]["SchedulesCancelRequest"];
+                response: components["schemas"]["ScheduleCancelled"];
+            };
             "GET /scopes": {
                 query: {
                     parentId?: string;
@@ -2337,6 +2471,9 @@ export interface components {
             };
             "POST /tasks/{taskId}/retry": {
                 response: components["schemas"]["TaskRetried"];
+            };
+            "POST /tasks/{taskId}/wake": {
+                response: components["schemas"]["TaskView"];
             };
             "POST /timers": {
                 body: components["schemas"]["TimersCreateRequest"];

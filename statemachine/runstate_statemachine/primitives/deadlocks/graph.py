@@ -6,7 +6,8 @@ ended or changed hands no longer leads to its old holder. Whatever is unknown, o
     lease -> all of its waits -> target
     claim, `once` key, running task -> its lease
     pool -> enough of its grants -> their leases
-    pending task -> all of the pools that it requires
+    pending task -> all of the pools that it requires, and its partition
+    partition -> enough of its running tasks -> their leases
     group -> enough of its unfinished tasks
 """
 
@@ -27,12 +28,13 @@ from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.pools import state as pools
-from runstate_statemachine.primitives.queues import records
+from runstate_statemachine.primitives.queues import partitions, records
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 
 LEASE, WAIT = "lease", "wait"  # further kinds of nodes: `id` is the token, and `count` the wait's index in the report
+PARTITION = "partition"  # `id` is a pending task that has a limit per partition
 FREE = Target("free", "")  # a lease that is not blocked
 SAMPLE_SIZE = 32  # of a group's running members, its pending members and its oldest members
 HOLDERS_MAX = 256  # of a pool. Each one searches all others, so the total cost is quadratic.
@@ -60,8 +62,8 @@ def expand(view: View, node: Node, *, suspected: bool) -> Needs:
     if node.kind == ONCE:
         key = view.rows(once.ONCE).get((node.id, node.key))
         return _all_of([_holder(view, key.lease)]) if key and key.state == once.HELD else _NOTHING
-    expander = {POOL: _expand_pool, TASK: _expand_task, GROUP: _expand_group}.get(node.kind)
-    return _NOTHING if expander is None else expander(view, node)
+    expanders = {POOL: _expand_pool, TASK: _expand_task, GROUP: _expand_group, PARTITION: _expand_partition}
+    return expanders[node.kind](view, node) if node.kind in expanders else _NOTHING
 
 
 def _all_of(nodes: list[Node]) -> Needs:
@@ -95,7 +97,17 @@ def _expand_task(view: View, node: Node) -> Needs:
     if task.state == records.LEASED:
         return _all_of([_holder(view, task.lease)])
     requirements = view.rows(QUEUES)[task.mailbox_id].needs if task.needs is None else task.needs
-    return _all_of([Target(POOL, pool_id, count=units) for pool_id, units in requirements.pools])
+    needed = [Target(POOL, pool_id, count=units) for pool_id, units in requirements.pools]
+    return _all_of([*needed, Target(PARTITION, task.id)] if task.per_partition else needed)
+
+
+def _expand_partition(view: View, node: Node) -> Needs:
+    tasks = view.rows(MESSAGES)
+    key, limit = records.partition_key(tasks[node.id]), tasks[node.id].per_partition or 0
+    running = partitions.running_count(tasks, key)
+    if running > HOLDERS_MAX:
+        return _NOTHING
+    return running + 1 - limit, ((Target(TASK, task.id), 1) for task in partitions.running(tasks, key))
 
 
 def _unfinished_task(view: View, node: Node) -> Message | None:
@@ -151,6 +163,8 @@ def label(view: View, node: Node) -> str | None:
     """Return the name of a stuck node for a message, or None if its neighbour in a cycle says the same."""
     if node.kind == LEASE:
         return view.rows(reports.REPORTS)[node.id].label
+    if node.kind == PARTITION:
+        return f"the limit of partition {quote(view.rows(MESSAGES)[node.id].partition or '')}"
     if node.kind == GROUP:
         queue = view.rows(QUEUES)[view.rows(groups.GROUPS)[node.id].mailbox_id]
         return f"a group of jobs of queue {quote(queue.name)}"

@@ -55,6 +55,7 @@ from runstate_statemachine.schema.errors import (
 from runstate_statemachine.schema.types import (
     Id,
     Key,
+    Name,
     Payload,
     Request,
     Response,
@@ -93,6 +94,7 @@ class GroupView(Response, frozen=True):
     deadline: str | None
     created_at: str
     pending: int | UnsetType = UNSET
+    name: str | UnsetType = UNSET
 
 
 def group_view(view: View, group: Group) -> GroupView:
@@ -114,6 +116,7 @@ def group_view(view: View, group: Group) -> GroupView:
         deadline=None if group.deadline_ms is None else time_text(group.deadline_ms),
         created_at=time_text(group.created_at_ms),
         pending=UNSET if status.state == FINALIZED else counts.members - counts.ended,
+        name=group.name,
     )
 
 
@@ -129,6 +132,8 @@ class CreateGroup(Request, frozen=True):
     parent_scope_id: Id | None = None
     caller_task_id: Id | None = None
     ttl_ms: TtlMs | None = None
+    name: Name | None = None
+    fingerprint: Name | None = None
 
 
 class SubmitToGroup(NewTask, frozen=True):
@@ -157,11 +162,15 @@ class GetGroup(Request, frozen=True):
 
 
 class GroupCreated(Response, frozen=True):
-    """A new task group. `scopeId` is the group's own run, in which its tasks are submitted."""
+    """A task group. `scopeId` is the group's own run, in which its tasks are submitted.
+
+    `created` is present for a named group, and is false if it already existed.
+    """
 
     group_id: str
     scope_id: str
     state: State
+    created: bool | UnsetType = UNSET
 
 
 class GroupSubmitted(Response, frozen=True):
@@ -185,7 +194,7 @@ class GroupSubmittedMany(Response, frozen=True):
     "POST /task-groups",
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
-    later_fields={"caller_task_id": 2, "ttl_ms": 3},
+    later_fields={"caller_task_id": 2, "ttl_ms": 3, "name": 3, "fingerprint": 3},
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
     """Create a task group, with its own run for its tasks.
@@ -197,9 +206,20 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
     A handler that will wait for all members passes its own task as `callerTaskId`, so that endless recursion fails.
     With `ttlMs`, the group and its run are purged 15 minutes after that time has passed since its finalization, unless
     one of its tasks has failed.
+
+    If the parent already has a group with this `name`, in any state, the response is that group. Fails with CONFLICT if
+    its queue, condition, threshold, expected members or `fingerprint` differ.
     """
     _validate_threshold(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
+    if request.name is not None:
+        if parent is None:
+            raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
+        if (existing := groups.find_by_name(context, parent.id, request.name)) is not None:
+            _require_same(existing, request)
+            return _created(context, existing, False)
+    elif request.fingerprint is not None:
+        raise ApiError(VALIDATION_FAILED, "fingerprint: requires name")
     if parent is not None:
         runs.require_child_allowed(context, parent, "parentScopeId")
     group = groups.create(
@@ -212,9 +232,28 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         deadline_ms=None if request.deadline is None else time_ms(request.deadline),
         caller_id=request.caller_task_id,
         ttl_ms=request.ttl_ms,
+        name=request.name,
+        fingerprint=request.fingerprint,
     )
     context.mark_created()
-    return GroupCreated(group.id, group.scope_id, effective_status(context, group).state)  # type: ignore[arg-type]
+    return _created(context, group, request.name is not None or UNSET)
+
+
+def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreated:
+    return GroupCreated(group.id, group.scope_id, effective_status(view, group).state, created)  # type: ignore[arg-type]
+
+
+def _require_same(group: Group, request: CreateGroup) -> None:
+    pairs = {
+        "mailboxId": (group.mailbox_id, request.mailbox_id),
+        "condition": (group.condition, request.condition),
+        "threshold": (group.threshold, request.threshold),
+        "expectedMembers": (group.expected, request.expected_members),
+        "fingerprint": (group.fingerprint or None, request.fingerprint),
+    }
+    if differs := [field for field, (has, asked) in pairs.items() if has != asked]:
+        text = f"group {group.name!r} already exists with a different {', '.join(differs)}; use another name"
+        raise ApiError(CONFLICT, text, differs=differs)
 
 
 def _validate_threshold(request: CreateGroup) -> None:
@@ -270,7 +309,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
-    later_fields={"tasks.useRun": 3},
+    later_fields=task_submission.LATER_BULK_FIELDS,
 )
 def submit_many(context: Context, request: SubmitManyToGroup) -> GroupSubmittedMany:
     """Submit up to 256 tasks to a group, each as `POST /task-groups/{groupId}/tasks` does.

@@ -79,6 +79,8 @@ class Group(Record, frozen=True):
         caller_id: ID of the task whose handler waits for all members, if it said so.
         purged: The group's retention period is over, and some of its members have been deleted.
         ttl_ms: For how long the group and its gate are kept after it is finalized, unless a task has failed.
+        name: Identifies the group in its parent run, for as long as its results are kept.
+        fingerprint: The creator's summary of the members of a named group.
     """
 
     id: str
@@ -98,6 +100,8 @@ class Group(Record, frozen=True):
     caller_id: str | UnsetType = UNSET
     purged: bool | UnsetType = UNSET
     ttl_ms: int | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+    fingerprint: str | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
@@ -154,8 +158,15 @@ def create(
     deadline_ms: int | None,
     caller_id: str | None = None,
     ttl_ms: int | None = None,
+    name: str | None = None,
+    fingerprint: str | None = None,
 ) -> Group:
-    """Create a group and its gate. The parent, if there is one, must be active and able to take another child."""
+    """Create a group and its gate. The parent, if there is one, must be active and able to take another child.
+
+    With a `name`, `find_by_name` must have returned None.
+    """
+    if parent is not None and (old := context.rows(GROUPS).find(BY_NAME, (parent.id, name))) is not None:
+        context.rows(GROUPS).put(msgspec.structs.replace(old, name=UNSET))
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=GROUP_FINALIZED, ends_as=COMPLETED)
     group = context.rows(GROUPS).put(
         Group(
@@ -172,6 +183,8 @@ def create(
             created_at_ms=context.wall_now_ms,
             caller_id=UNSET if caller_id is None else caller_id,
             ttl_ms=UNSET if ttl_ms is None else ttl_ms,
+            name=name or UNSET,
+            fingerprint=fingerprint or UNSET,
         )
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}
@@ -271,6 +284,8 @@ def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
         gate = runs.end(context, gate, COMPLETED, GROUP_FINALIZED)
     if decided.forget_at_ms is not None:  # retain the task results as long as the group
         runs.retain_until(context, gate, decided.forget_at_ms, shorten=ttl_ms is not UNSET)
+    elif group.name is not UNSET:  # a caller can rejoin it until an ancestor's deadline
+        runs.retain_until(context, gate, max(run.deadline_ms or 0 for run in runs.lineage(context, gate)))
     return decided
 
 
@@ -323,6 +338,14 @@ def find(view: View, group_id: str) -> Group:
     return group
 
 
+def find_by_name(view: View, parent_id: str, name: str) -> Group | None:
+    """Return the run's group with this name, unless its results have been purged."""
+    group = view.rows(GROUPS).find(BY_NAME, (parent_id, name))
+    if group is None or group.purged or group.scope_id not in view.rows(RUNS) or runs.is_hidden(view, group.scope_id):
+        return None
+    return group
+
+
 def reload(view: View, member: Member) -> tuple[Group, Member]:
     """Return the current records of a member's group and of the member."""
     return view.rows(GROUPS)[member.group_id], view.rows(MEMBERS)[member.group_id, member.task_id]
@@ -349,6 +372,7 @@ def _on_wall_deadline(context: Context, group: Group) -> None:
         context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=context.wall_now_ms + 1, purged=purged))
 
 
+BY_NAME: Unique[Group] = Unique(by=lambda g: None if g.name is UNSET else (g.parent_id, g.name))
 BY_GATE: Unique[Group] = Unique(by=lambda g: g.scope_id)
 IN_RUN: Ordered[Group] = Ordered(group=lambda g: g.owning_run_id, order=lambda g: g.id)
 
@@ -357,8 +381,8 @@ GROUPS = Table(
     Group,
     key=lambda g: g.id,
     space=lambda g: g.space,
-    weight=lambda g: 512,
-    indexes=(BY_GATE, IN_RUN),
+    weight=lambda g: 512 + len(g.name or "") + len(g.fingerprint or ""),
+    indexes=(BY_NAME, BY_GATE, IN_RUN),
     due=(
         Due(
             "groups.over",

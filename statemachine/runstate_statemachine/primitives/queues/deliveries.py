@@ -23,6 +23,7 @@ from runstate_statemachine.primitives.queues.records import (
     COMPLETED,
     DELIVERED,
     LEASED,
+    POSTPONED,
     READY,
     REJECTED,
     RETRIED,
@@ -62,7 +63,8 @@ def deliver(
     agent_limit.require_capacity(context, holder, session)
     before = _previous_attempt(message)
     lease = leases.grant(context, message.id, message.last_lease_generation + 1, holder, session, seconds)
-    leased = context.rows(MESSAGES).put(
+    leased = lifecycle.transition(
+        context,
         msgspec.structs.replace(
             message,
             state=LEASED,
@@ -72,7 +74,9 @@ def deliver(
             grants=taken.grants,
             reservations=taken.reservations,
             returned=b"",
-        )
+            postponed=UNSET,
+            woken=UNSET,
+        ),
     )
     context.delivered_id = message.id
     emit(context, DELIVERED, leased, **before)
@@ -133,12 +137,26 @@ def fail(
         if discard_input and message.task:
             report["payload"] = b""
         return lifecycle.give_up(context, message, reason or (ATTEMPTS if retry else REJECTED), **report)
-    if delay_ms is None:
+    if message.woken:
+        delay_ms = 0
+    elif delay_ms is None:
         delay_ms = _retry_delay_ms(context, queue, message)
     message = lifecycle.put_back(context, message, delay_ms, **report)
     facts: dict[str, Any] = {} if error is None else {"error": error}
     emit(context, RETRIED, message, delayMs=delay_ms, **facts)
     return message
+
+
+def postpone(context: Context, message: Message, delay_ms: int, returned: bytes) -> Message:
+    """End a delivery without using its attempt. The message is ready after the delay, or at once if it was woken."""
+    assert message.state == LEASED, message
+    if (pending := cancellation_reason(context, message)) is not None:
+        return lifecycle.finish(context, message, CANCELLED, pending, returned=returned)
+    delay_ms = 0 if message.woken else delay_ms
+    emit(context, POSTPONED, message, delayMs=delay_ms)
+    return lifecycle.put_back(
+        context, message, delay_ms, attempt=message.attempt - 1, returned=returned, postponed=True, suspect=UNSET
+    )
 
 
 def _retry_delay_ms(context: Context, queue: Queue, message: Message) -> int:

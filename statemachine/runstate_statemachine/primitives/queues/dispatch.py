@@ -2,7 +2,7 @@
 
 A WORK queue delivers by priority, then in the order in which messages became ready. An INBOX delivers only the oldest
 unsettled message of each run. Admission also requires that all of a task's resources are available. A plain receive
-ignores requirements. A paused queue delivers nothing.
+ignores requirements. A paused queue delivers nothing. Of a partition, only the head can be selected.
 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
@@ -18,9 +18,9 @@ from typing import Any, TypeAlias
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import Offer
+from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues import suspects
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, subtree_topic, topic
 from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
@@ -29,9 +29,9 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
     SuspectBucket,
     effective_status,
-    run_partition,
-    subtree_partition,
-    tree_partition,
+    run_place,
+    subtree_place,
+    tree_place,
     wants_of,
 )
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements, Shortage, ShortageCache
@@ -49,9 +49,9 @@ OFFERED_MAX = 1_000  # maximum count of an offer
 BucketKey: TypeAlias = Any  # the result of `records.bucket_key`
 
 
-def partition(queue: Queue, scope_id: str, descendants: bool) -> object:
-    """Return the dispatch partition for a worker that polls a run, with or without its descendants."""
-    return subtree_partition(queue.id, scope_id) if descendants else run_partition(queue.id, scope_id)
+def place(queue: Queue, scope_id: str, descendants: bool) -> object:
+    """Return the dispatch place for a worker that polls a run, with or without its descendants."""
+    return subtree_place(queue.id, scope_id) if descendants else run_place(queue.id, scope_id)
 
 
 def require_run(view: View, scope_id: str) -> Run:
@@ -74,7 +74,7 @@ def next_message(
     if queue.paused:
         return None
     rows = view.rows(MESSAGES)
-    index, at = rows.dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
+    index, at = rows.dispatch_index(DISPATCH), place(queue, scope_id, descendants)
     best: tuple[Any, Message] | None = None
     skipped = 0
     known: ShortageCache = {}
@@ -102,7 +102,7 @@ def next_message(
 def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendants: bool, admission: bool) -> Offer:
     """Return how many long polls could be served now, starting with that of `worker`, and when to check again."""
     rows = view.rows(MESSAGES)
-    index, at = rows.dispatch_index(DISPATCH), partition(queue, scope_id, descendants)
+    index, at = rows.dispatch_index(DISPATCH), place(queue, scope_id, descendants)
     topics: dict[Topic, None] = dict.fromkeys(
         (subtree_topic(queue.id, scope_id), queues.topic(queue.id), *lineage_topics(view, scope_id))
     )
@@ -130,6 +130,9 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
             available = 1  # the next worker in the node's queue may be running one
         else:
             available = index.lane_count(at, bucket) if queue.mode == INBOX else index.count(at, bucket)
+            if len(view.rows(partitions.PARTITIONS)):
+                _, first_key = next(index.heads(at, bucket))
+                available += partitions.following(view, rows[first_key])
         count += min((available, *times.values()))
         if shared is not None:
             times = {resource: max(shared[resource], often) for resource, often in times.items() if resource in shared}
@@ -164,7 +167,7 @@ def check_bucket_limit(view: View, queue: Queue, root_id: str) -> None:
 
     Delayed and leased tasks count too, because the limit is not checked when they become ready again.
     """
-    if view.rows(MESSAGES).dispatch_index(DISPATCH).kinds(tree_partition(queue.id, root_id)) > BUCKETS_MAX:
+    if view.rows(MESSAGES).dispatch_index(DISPATCH).kinds(tree_place(queue.id, root_id)) > BUCKETS_MAX:
         raise ApiError(
             RESOURCE_EXHAUSTED,
             f"requirements: queue {queue.name!r} has reached the limit of {BUCKETS_MAX} distinct requirements and "

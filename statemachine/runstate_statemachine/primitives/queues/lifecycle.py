@@ -25,8 +25,8 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import activity as queue_activity
+from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
-from runstate_statemachine.primitives.queues import suspects
 from runstate_statemachine.primitives.queues.records import (
     ATTEMPTS,
     CANCELLED,
@@ -50,6 +50,7 @@ from runstate_statemachine.primitives.queues.records import (
     SUCCEEDED,
     TASK_FINAL_STATES,
     UNSETTLED,
+    WOKEN,
     Message,
     cancellation_reason,
     dispatch_topics,
@@ -59,7 +60,7 @@ from runstate_statemachine.primitives.queues.records import (
     lease_expiry_error,
     message_id_of,
     size,
-    subtree_partition,
+    subtree_place,
     weight,
 )
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
@@ -89,7 +90,7 @@ TASK_END_GROUP_EVENTS = (
 
 TaskEndedHook = Callable[[Context, Message], None]
 # Replicas must agree on this order: the group hook branches on how many records the entry has changed so far.
-TASK_ENDED_ORDER = ("subscriptions", "groups")
+TASK_ENDED_ORDER = ("subscriptions", "groups", "schedules")
 _TASK_ENDED_HOOKS: dict[str, TaskEndedHook] = {}
 
 
@@ -98,6 +99,17 @@ def on_task_ended(name: str, hook: TaskEndedHook) -> None:
     assert name in TASK_ENDED_ORDER, name
     assert name not in _TASK_ENDED_HOOKS, name
     _TASK_ENDED_HOOKS[name] = hook
+
+
+def transition(context: Context, message: Message) -> Message:
+    """Store a message whose state has changed, and return its current record."""
+    rows = context.rows(MESSAGES)
+    if message.partition is UNSET:
+        return rows.put(message)
+    unused_turn = UNSET if message.state == LEASED else message.turn
+    task = rows.put(msgspec.structs.replace(message, head=UNSET, turn=UNSET))
+    partitions.update(context, rows, task, unused_turn)
+    return rows[task.id] if task.state == READY else task
 
 
 # ---------------------------------------------------------------------- unsuccessful deliveries
@@ -125,8 +137,8 @@ def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) 
     """End the delivery and return the message to its original queue position, to be redelivered after the delay."""
     _end_delivery(context, message)
     state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, 0)
-    return context.rows(MESSAGES).put(
-        msgspec.structs.replace(message, state=state, due_ms=due_ms, grants=(), reservations=(), **changes)
+    return transition(
+        context, msgspec.structs.replace(message, state=state, due_ms=due_ms, grants=(), reservations=(), **changes)
     )
 
 
@@ -156,9 +168,9 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
 # ---------------------------------------------------------------------- final states
 
 
-def cancel(context: Context, message: Message, reason: str) -> Message:
-    """Cancel an unsettled message, even if it is leased."""
-    return finish(context, message, CANCELLED, reason)
+def cancel(context: Context, message: Message, reason: str, *, keep_input: bool = False) -> Message:
+    """Cancel an unsettled message, even if it is leased. A task that keeps its input can be retried."""
+    return finish(context, message, CANCELLED, reason, keep_input=keep_input)
 
 
 def expire(context: Context, message: Message) -> Message:
@@ -188,7 +200,9 @@ def catch_up(context: Context, message: Message) -> Message:
     return _make_ready(context, message)
 
 
-def finish(context: Context, message: Message, state: str, reason: str, **changes: Any) -> Message:
+def finish(
+    context: Context, message: Message, state: str, reason: str, *, keep_input: bool = False, **changes: Any
+) -> Message:
     """Move a message to a final state. This is the only function that does so."""
     assert message.state in UNSETTLED or message.state == DEAD, message
     assert state in (TASK_FINAL_STATES if message.task else MESSAGE_FINAL_STATES), state
@@ -197,12 +211,14 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
     facts = {"reason": reason} if reason else {}
     if changes.get("error") is not None and context.feature_level >= 2:
         facts["error"] = changes["error"]
-    if state != FAILED or context.feature_level < 2:  # a failed task keeps both, for inspection and for a retry
+    # A failed task keeps both, for inspection and for a retry.
+    if not keep_input and (state != FAILED or context.feature_level < 2):
         changes |= {"payload": b"", "traceback": UNSET}
     _end_delivery(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)
-    ended = context.rows(MESSAGES).put(
+    ended = transition(
+        context,
         msgspec.structs.replace(
             message,
             state=state,
@@ -214,7 +230,7 @@ def finish(context: Context, message: Message, state: str, reason: str, **change
             ended_at_ms=context.wall_now_ms,
             forget_at_ms=_retained_until_ms(context, message, state),
             **changes,
-        )
+        ),
     )
     emit(context, state, ended, held=message.state == LEASED, **facts)
     if ended.task:
@@ -275,7 +291,19 @@ def _on_lease_deadline(context: Context, message: Message) -> None:
 
 def _make_ready(context: Context, message: Message) -> Message:
     assert message.state == DELAYED, message
-    return context.rows(MESSAGES).put(msgspec.structs.replace(message, state=READY, due_ms=0))
+    return transition(context, msgspec.structs.replace(message, state=READY, due_ms=0))
+
+
+def wake(context: Context, task: Message) -> Message:
+    """End a task's delay or, if it is running, the one that may follow. A ready task will start anyway."""
+    if task.state == DELAYED:
+        task = _make_ready(context, msgspec.structs.replace(task, ready_ms=min(task.ready_ms, context.lease_now_ms)))
+    elif task.state == LEASED and not task.woken:
+        task = context.rows(MESSAGES).put(msgspec.structs.replace(task, woken=True))
+    else:
+        return task
+    emit(context, WOKEN, task, held=False)
+    return task
 
 
 def _on_wall_deadline(context: Context, message: Message) -> None:
@@ -321,7 +349,7 @@ def topic(message_id: str) -> Topic:
 
 def subtree_topic(mailbox_id: str, scope_id: str) -> Topic:
     """Return the topic that is notified when a message may have become deliverable in the run or its descendants."""
-    return (MESSAGES.name, subtree_partition(mailbox_id, scope_id))
+    return (MESSAGES.name, subtree_place(mailbox_id, scope_id))
 
 
 # ---------------------------------------------------------------------- table and cleanup
@@ -431,7 +459,7 @@ def build(
 
 def add(context: Context, message: Message, **facts: Any) -> Message:
     """Add a new record to its queue. Its key must be "" or unused in its run. `facts` go into the event."""
-    context.rows(MESSAGES).put(message)
+    message = transition(context, message)
     emit(context, SENT, message, **facts)
     return message
 

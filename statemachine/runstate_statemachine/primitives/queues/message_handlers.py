@@ -1,4 +1,4 @@
-"""API operations that send and read messages, and that complete (ack), nack or renew a delivery.
+"""API operations that send and read messages, and that complete (ack), nack, postpone or renew a delivery.
 
 An ack or nack is idempotent: a retry with the same token and content gets the same response until the message is
 redelivered. Any other request with an outdated token fails with STALE_CLAIM, as does any request after the message was
@@ -187,6 +187,16 @@ class NackMessage(Request, frozen=True):
     discard_input: bool = False
 
 
+class PostponeMessage(Request, frozen=True):
+    message_id: Id
+    token: Token
+    delay_ms: Annotated[int, Meta(ge=0, le=31_536_000_000)]
+
+
+class ListCancellations(Request, frozen=True):
+    message_ids: Annotated[list[Id], Meta(min_length=1, max_length=1_000)]
+
+
 class RenewMessage(Request, frozen=True):
     message_id: Id
     token: Token
@@ -222,6 +232,17 @@ class MessagesCompleted(Response, frozen=True):
     """The results for a prefix of the request's messages, in the same order."""
 
     messages: list[Completion]
+
+
+class Cancellation(Response, frozen=True):
+    """A message that no worker should process further. `message` is the error that a renewal would get."""
+
+    message_id: str
+    message: str
+
+
+class Cancellations(Response, frozen=True):
+    messages: list[Cancellation]
 
 
 class MessageRenewed(Response, frozen=True):
@@ -375,6 +396,34 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
 
 
 @operation(
+    "messages.postpone",
+    "POST /messages/{messageId}/postpone",
+    idempotent=True,
+    urgent=True,
+    errors=(STALE_CLAIM,),
+    events=(
+        "message.postponed",
+        "message.cancelled",
+        "task.postponed",
+        "task.cancelled",
+        *RELEASE_EVENTS,
+        *TASK_END_GROUP_EVENTS,
+    ),
+    since=3,
+)
+def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
+    """Return a message or task to its queue for `delayMs`, without using an attempt.
+
+    Its resources are released as by a nack. A task that was woken during this delivery is ready at once.
+    """
+    digest = _digest("postpone", request.delay_ms)
+    message = _find_by_token(context, request)
+    if not _is_retry(context, message, digest):
+        message = deliveries.postpone(context, _require_leased(context, message), request.delay_ms, digest)
+    return _settled_response(message)
+
+
+@operation(
     "messages.renew",
     "POST /messages/{messageId}/renew",
     idempotent=True,
@@ -402,7 +451,27 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     return MessageRenewed(context.lease_text(lease.deadline_ms), lease.generation)
 
 
-def _find_by_token(view: View, request: CompleteMessage | NackMessage | RenewMessage) -> Message:
+@query("messages.cancellations", "POST /messages/cancellations")
+def cancellations(view: View, request: ListCancellations) -> Cancellations:
+    """List those of the given messages and tasks that were cancelled or whose deadline has passed.
+
+    A worker asks about its deliveries, so that it can stop them before their next renewal. Unknown IDs are ignored.
+    """
+    found = []
+    for message in map(view.rows(MESSAGES).get, request.message_ids):
+        if message is not None and runs.is_visible(view, message):
+            status = effective_status(view, message)
+            if status.state in (CANCELLED, EXPIRED):
+                found.append(Cancellation(message.id, leases.stale(_end_of_delivery(message, status)).message))
+    return Cancellations(found)
+
+
+def find_leased(view: View, message_id: str, token: str) -> Message:
+    """Return the message if the token is that of its current delivery. Raises STALE_CLAIM."""
+    return _require_leased(view, _find_by_token(view, RenewMessage(message_id, token)))
+
+
+def _find_by_token(view: View, request: CompleteMessage | NackMessage | PostponeMessage | RenewMessage) -> Message:
     """Return the message if the token is that of its last delivery, which may have ended. Raises STALE_CLAIM."""
     message = view.rows(MESSAGES).get(request.message_id)
     if message is None or message.lease is None or message.lease.token != request.token:
@@ -431,6 +500,8 @@ def _end_of_delivery(message: Message, status: MessageStatus) -> str:
         return f"the {noun}'s deadline has passed"
     if message.returned == UNDELIVERED:
         return "the delivery was rolled back"
+    if message.postponed:
+        return f"the {noun} was postponed"
     if message.returned:
         return f"the {noun} was already completed or nacked"
     return "the lease expired" if message.attempt else "the message was requeued"

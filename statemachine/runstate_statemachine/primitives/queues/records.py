@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeAlias
 
 from msgspec import UNSET, UnsetType
 
@@ -50,6 +50,19 @@ RESULT_BYTES = 4_096  # extra storage charged to each unsettled task, for its fu
 PLAIN = ""  # bucket key of plain messages, which admission skips
 UNDELIVERED = b"undelivered"  # value of `Message.returned` after a rollback
 
+Turn: TypeAlias = tuple[int, int]  # a lease time and a sequence number
+PartitionKey: TypeAlias = tuple[str, str, str]  # queue ID, ID of the top-level run, name
+TaskNeeds: TypeAlias = tuple[ResourceRequirements | None, str]
+
+
+class LastEvent(Record, frozen=True):
+    """The latest application event of a task. `at_ms` is wall time, and `data` is JSON."""
+
+    position: int
+    type: str
+    at_ms: int
+    data: bytes
+
 
 class Message(Record, frozen=True):
     """A message or task. The attribute names are persisted.
@@ -61,7 +74,7 @@ class Message(Record, frozen=True):
         priority: Higher priorities are delivered first.
         ready_ms: Lease time at which the message first becomes ready. It determines FIFO order.
         inbox: Whether the queue's mode is INBOX.
-        payload: JSON. Cleared when the message reaches a final state other than FAILED.
+        payload: JSON. Cleared in a final state, unless the task can be retried.
         deadline_ms: Wall time at which the message expires.
         needs: The task's own resource requirements, or None to use the queue's.
         limit_id: ID of the task's work limit, or "".
@@ -92,6 +105,13 @@ class Message(Record, frozen=True):
         ttl_ms: For how long the task keeps its key after it has ended.
         submission_id: Identifies the request that created a task with a TTL, so that a retry does not run it again.
         use_run: Whether the handler works in the task's run instead of the worker's.
+        partition: The name of the task's partition (see `partitions`).
+        per_partition: The task starts only while fewer tasks of its partition are running.
+        head: Whether the task is the one of its partition that may start next.
+        turn: Its position among the heads of the queue's partitions.
+        postponed: Whether the worker postponed the last delivery.
+        woken: Whether the task was woken during its last delivery, which must therefore end without a delay.
+        last_event: The latest application event that a worker emitted for the task.
     """
 
     id: str
@@ -135,6 +155,13 @@ class Message(Record, frozen=True):
     ttl_ms: int | UnsetType = UNSET
     submission_id: str | UnsetType = UNSET
     use_run: bool | UnsetType = UNSET
+    partition: str | UnsetType = UNSET
+    per_partition: int | UnsetType = UNSET
+    head: bool | UnsetType = UNSET
+    turn: Turn | UnsetType = UNSET
+    postponed: bool | UnsetType = UNSET
+    woken: bool | UnsetType = UNSET
+    last_event: LastEvent | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -185,18 +212,18 @@ def wants_of(bucket: Any) -> Any:
     return bucket.wants if isinstance(bucket, SuspectBucket) else bucket
 
 
-def subtree_partition(mailbox_id: str, scope_id: str) -> tuple[str, str]:
-    """Return the dispatch partition of a queue's ready messages in a run and its descendants."""
+def subtree_place(mailbox_id: str, scope_id: str) -> tuple[str, str]:
+    """Return the dispatch place of a queue's ready messages in a run and its descendants."""
     return mailbox_id, scope_id
 
 
-def run_partition(mailbox_id: str, scope_id: str) -> tuple[str, str, None]:
-    """Return the dispatch partition of a queue's ready messages in exactly one run."""
+def run_place(mailbox_id: str, scope_id: str) -> tuple[str, str, None]:
+    """Return the dispatch place of a queue's ready messages in exactly one run."""
     return mailbox_id, scope_id, None
 
 
-def tree_partition(mailbox_id: str, root_id: str) -> tuple[str, str]:
-    """Return the partition in which a queue's distinct task requirements are counted: a whole run tree."""
+def tree_place(mailbox_id: str, root_id: str) -> tuple[str, str]:
+    """Return the place in which a queue's distinct task requirements are counted: a whole run tree."""
     return mailbox_id, root_id
 
 
@@ -207,13 +234,15 @@ def _key(_: str, number: int) -> str:
 def _lane(message: Message) -> tuple[object, ...] | None:
     if message.inbox:
         return message.mailbox_id, message.path[-1]
-    if message.state != READY:
+    if message.state != READY or (message.partition is not UNSET and not message.head):
         return None
     return message.mailbox_id, message.path[-1], _dispatch_bucket(message)
 
 
 def _order(message: Message) -> tuple[int, int, int]:
     """Return the sort key that determines delivery order."""
+    if message.turn is not UNSET:
+        return -message.priority, *message.turn
     number = message.place or message.number
     return (0, 0, number) if message.inbox else (-message.priority, message.ready_ms, number)
 
@@ -221,7 +250,7 @@ def _order(message: Message) -> tuple[int, int, int]:
 def _bucket(message: Message) -> Placement | None:
     if message.state != READY:
         return None
-    return _partitions(message.mailbox_id, message.path), _dispatch_bucket(message)
+    return _places(message.mailbox_id, message.path), _dispatch_bucket(message)
 
 
 def _dispatch_bucket(message: Message) -> Hashable:
@@ -229,15 +258,27 @@ def _dispatch_bucket(message: Message) -> Hashable:
 
 
 @lru_cache(maxsize=1_024)
-def _partitions(mailbox_id: str, path: tuple[str, ...]) -> tuple[tuple[str | None, ...], ...]:
-    """Return the partitions that list a run's ready messages. Cached, so that the messages share one tuple."""
-    return run_partition(mailbox_id, path[-1]), *[subtree_partition(mailbox_id, scope_id) for scope_id in path]
+def _places(mailbox_id: str, path: tuple[str, ...]) -> tuple[tuple[str | None, ...], ...]:
+    """Return the places that list a run's ready messages. Cached, so that the messages share one tuple."""
+    return run_place(mailbox_id, path[-1]), *[subtree_place(mailbox_id, scope_id) for scope_id in path]
+
+
+def partition_key(task: Message) -> PartitionKey:
+    assert task.partition is not UNSET, task
+    return task.mailbox_id, task.path[0], task.partition
+
+
+def _partition_and_state(task: Message) -> tuple[PartitionKey, str] | None:
+    if task.partition is UNSET:
+        return None
+    holds_back = task.state == DELAYED and task.per_partition == 1 and task.due_ms > task.ready_ms
+    return partition_key(task), READY if holds_back else task.state
 
 
 def _counted_bucket(message: Message) -> Placement | None:
     if not message.task:
         return None
-    return (tree_partition(message.mailbox_id, message.path[0]),), bucket_key(message)
+    return (tree_place(message.mailbox_id, message.path[0]),), bucket_key(message)
 
 
 def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
@@ -271,14 +312,17 @@ def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
     )
 
 
-def bucket_key(message: Message) -> str | tuple[ResourceRequirements | None, str]:
-    """Return what admission requires: PLAIN for a plain message, otherwise (requirements, work limit ID).
+def bucket_key(message: Message) -> str | TaskNeeds:
+    """Return what admission requires: PLAIN for a plain message, otherwise `task_needs`."""
+    return task_needs(message) if message.task else PLAIN
+
+
+def task_needs(task: Message) -> TaskNeeds:
+    """Return a task's (requirements, work limit ID).
 
     The requirements are None if the queue's apply. The ID is "" if the task has no work limit or already holds a slot.
     """
-    if not message.task:
-        return PLAIN
-    return message.needs, "" if message.slot else message.limit_id
+    return task.needs, "" if task.slot else task.limit_id
 
 
 def weight(message: Message) -> int:
@@ -287,6 +331,10 @@ def weight(message: Message) -> int:
     size += (
         len(message.outcome or b"") + 24 * len(message.path) + len(message.label or "") + len(message.traceback or "")
     )
+    if message.partition is not UNSET:
+        size += len(message.partition)
+    if message.last_event is not UNSET:
+        size += len(message.last_event.data)
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
@@ -295,6 +343,10 @@ DISPATCH: Dispatch[Message] = Dispatch(
     lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, states=UNSETTLED
 )
 
+# By partition and state. A delayed task that holds back its partition is listed as READY.
+IN_PARTITION: Ordered[Message] = Ordered(
+    group=_partition_and_state, order=lambda m: (-m.priority, m.ready_ms, m.number), states=UNSETTLED
+)
 BY_KEY: Unique[Message] = Unique(by=_unique_key, many=True)
 # Tasks that have given up their key, for retries of the request that created them.
 BY_SUBMISSION: Unique[Message] = Unique(
@@ -381,6 +433,7 @@ ENDED_USAGE: Breakdown[Message] = Breakdown(
 
 INDEXES = (
     DISPATCH,
+    IN_PARTITION,
     BY_KEY,
     BY_SUBMISSION,
     IN_RUN,
@@ -413,13 +466,14 @@ INDEXES = (
 def size(message: Message) -> int:
     """Return the length of the values that can be large."""
     texts = len(message.error or "") + len(message.traceback or "") + len(message.reason)
-    return len(message.payload) + len(message.outcome or b"") + texts
+    event = 0 if message.last_event is UNSET else len(message.last_event.data)
+    return len(message.payload) + len(message.outcome or b"") + texts + event
 
 
 def dispatch_topics(message: Message) -> list[tuple[str, str]]:
     """Return the (queue, run) topics to notify if this change may have made a message deliverable."""
     if message.state in (READY, CANCELLED, EXPIRED) or message.inbox:
-        return [subtree_partition(message.mailbox_id, scope_id) for scope_id in message.path]
+        return [subtree_place(message.mailbox_id, scope_id) for scope_id in message.path]
     return []
 
 
@@ -437,6 +491,7 @@ event_types(
     message_delivered="a message was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
     "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
     message_retried="a message was returned to its queue for redelivery, by a nack or a rollback",
+    message_postponed="a worker returned a message to its queue for `delayMs`, without using an attempt",
     message_lapsed="a worker's lease on a message expired",
     message_completed="a worker acknowledged a message as processed",
     message_dead="a message became a dead letter; `reason` says why",
@@ -448,6 +503,8 @@ event_types(
     task_started="a task was delivered to a worker; `attempt` counts its deliveries. On a redelivery, "
     "`previousHolder` is the previous worker and `previousEnd` is RETURNED (nack) or LAPSED (lease expired)",
     task_retried="a task was returned to its queue for redelivery, by a nack (with its `error`) or a rollback",
+    task_postponed="a worker returned a task to its queue for `delayMs`, without using an attempt",
+    task_woken="a client woke a delayed or running task",
     task_lapsed="a worker's lease on a task expired",
     task_succeeded="a worker completed a task",
     task_failed="a task failed and gets no further attempt; `reason` says why, and `error` is the last attempt's",
@@ -457,10 +514,12 @@ event_types(
 
 
 SENT, DELIVERED, RETRIED, LEASE_EXPIRED, REQUEUED = "sent", "delivered", "retried", "lapsed", "requeued"
+POSTPONED, WOKEN = "postponed", "woken"
 MESSAGE_EVENTS = {
     SENT: "message.sent",
     DELIVERED: "message.delivered",
     RETRIED: "message.retried",
+    POSTPONED: "message.postponed",
     LEASE_EXPIRED: "message.lapsed",
     COMPLETED: "message.completed",
     DEAD: "message.dead",
@@ -473,6 +532,8 @@ TASK_EVENTS = {
     SENT: "task.submitted",
     DELIVERED: "task.started",
     RETRIED: "task.retried",
+    POSTPONED: "task.postponed",
+    WOKEN: "task.woken",
     LEASE_EXPIRED: "task.lapsed",
     SUCCEEDED: "task.succeeded",
     FAILED: "task.failed",

@@ -102,6 +102,8 @@ class TaskAdmitted(Response, frozen=True):
     retry_of: str | UnsetType = UNSET
     requirements: RequirementsView | UnsetType = UNSET
     run: HandlerRun | UnsetType = UNSET
+    partition: str | UnsetType = UNSET
+    per_partition: int | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -227,6 +229,8 @@ def _admit(
         if with_requirements and taken.reservations
         else UNSET,
         run=run,
+        partition=task.partition,
+        per_partition=task.per_partition,
     )
 
 

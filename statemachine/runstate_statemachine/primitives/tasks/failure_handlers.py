@@ -193,8 +193,8 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     A task in a group's run is retried in the nearest ancestor that is not a group's run, and the group is unaffected.
     If that run has a task with the key that is pending, running or succeeded, that task is the successor.
 
-    Fails with CONFLICT if the task is not FAILED, the run has ended, the task's deadline has passed, or its input
-    was not kept, as at feature level 1.
+    From feature level 3, a task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any
+    other state, the run has ended, the task's deadline has passed, or its input was not kept, as at feature level 1.
     """
     successor, created = retries.retry(context, lifecycle.find_task(context, request.task_id))
     if created:

@@ -1,4 +1,4 @@
-"""API operations that submit, read, cancel and subscribe to tasks.
+"""API operations that submit, read, cancel, wake and subscribe to tasks.
 
 Workers get tasks through `admission`. A running task is a delivered message, so they renew, complete and nack it
 through `queues.message_handlers`.
@@ -110,6 +110,11 @@ class ListTasks(Request, frozen=True):
 class CancelTask(Request, frozen=True):
     task_id: Id
     reason: Text | None = None
+    discard_input: bool = False
+
+
+class WakeTask(Request, frozen=True):
+    task_id: Id
 
 
 class JoinTask(Request, frozen=True):
@@ -165,6 +170,11 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     `workLimit` names a work limit of the run or an ancestor. `subscriberId` also subscribes to the task. `label` names
     the task for people, and defaults to a short preview of the input.
 
+    Tasks with the same `partition` in one queue and run tree start in order, and partitions take turns within a
+    priority. The task starts only while fewer than `perPartition` tasks of its partition are running. With 1, it also
+    holds back the later ones while it waits for a retry. A delayed task takes its position when the delay ends or, with
+    `keepPosition`, at once.
+
     Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
     required resource or the work limit does not exist.
     """
@@ -183,7 +193,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
-    later_fields={"tasks.ttlMs": 3, "tasks.submissionId": 3, "tasks.useRun": 3},
+    later_fields={"tasks.ttlMs": 3, "tasks.submissionId": 3, **task_submission.LATER_BULK_FIELDS},
 )
 def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
     """Submit up to 256 tasks to one run and queue, each as `POST /tasks` does.
@@ -225,11 +235,13 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     urgent=True,
     errors=(NOT_FOUND,),
     events=task_submission.ENDED_EVENTS,
+    later_fields={"discard_input": 3},
 )
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task immediately, even if it is running.
 
-    A task that has already ended is unchanged.
+    A task that has already ended is unchanged. From feature level 3, the task keeps its input for a retry, unless
+    `discardInput` is true.
     """
     if request.reason in RESERVED_REASONS:
         raise ApiError(
@@ -238,8 +250,27 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
         )
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
     if task.state in UNSETTLED:
-        task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER)
+        keep_input = context.feature_level >= 3 and not request.discard_input
+        task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER, keep_input=keep_input)
     return task_view(context, task)
+
+
+@operation(
+    "tasks.wake",
+    "POST /tasks/{taskId}/wake",
+    when_full=True,
+    errors=(NOT_FOUND,),
+    events=("task.woken", *task_submission.ENDED_EVENTS),
+    since=3,
+)
+def wake(context: Context, request: WakeTask) -> TaskView:
+    """End the delay of a task.
+
+    If the task is running, a nack or postponement of that delivery has no delay. A task that is ready or has ended is
+    unchanged.
+    """
+    task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
+    return task_view(context, lifecycle.wake(context, task))
 
 
 @operation(

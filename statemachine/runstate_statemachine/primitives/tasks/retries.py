@@ -1,4 +1,4 @@
-"""Retry a failed task as a new generation.
+"""Retry a failed task as a new generation. From feature level 3, the same applies to one that a client cancelled.
 
 A final state never changes, so a retry creates a new task with the same key and input. The failed task stays FAILED and
 names its successor. Each generation therefore has its own ID, tokens and result. Lease generations continue from those
@@ -26,6 +26,7 @@ from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
+    CANCELLED,
     FAILED,
     SUCCEEDED,
     TASKS_IN_QUEUE,
@@ -43,7 +44,7 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import ACTIVE, RUNS, Run
 from runstate_statemachine.schema.errors import CONFLICT, ApiError
 
-event_types(task_resubmitted="a failed task was retried as a new generation; `retriedAs` is the task that replaces it")
+event_types(task_resubmitted="a failed or cancelled task was retried; `retriedAs` is its new generation")
 
 _SUBMIT_AGAIN = "submit its input again with another key or in a new run"
 
@@ -94,6 +95,8 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message], 
             label=task.label,
             ttl_ms=task.ttl_ms,
             use_run=task.use_run,
+            partition=task.partition,
+            per_partition=task.per_partition,
         ),
         generation=generation,
         retry_of=task.id,
@@ -101,7 +104,7 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message], 
     )
     for old in replaced:  # first, because one of them holds the key
         _link(context, old, successor.id, run, generation)
-    lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
+    successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
     dispatch.check_bucket_limit(context, queue, successor.path[0])
     return successor
 
@@ -158,8 +161,10 @@ def can_retry_in(view: View, scope_id: str) -> bool:
 
 def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
-    if task.state != FAILED:
-        return f"it is {state_of(view, task)}, and only a FAILED task can be retried"
+    if task.state == CANCELLED and not task.payload:
+        return f"it is CANCELLED, and its input was not kept; {_SUBMIT_AGAIN}"
+    if task.state not in (FAILED, CANCELLED):
+        return f"it is {state_of(view, task)}, and only a FAILED task or one that a client cancelled can be retried"
     if not task.payload:
         return (
             f"its input was not kept, because it failed at feature level 1 or was imported without it; {_SUBMIT_AGAIN}"

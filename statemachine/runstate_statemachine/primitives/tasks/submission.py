@@ -7,7 +7,9 @@ has its own ID, and its lease generations continue from those of the key.
 
 from __future__ import annotations
 
-from msgspec import UNSET, UnsetType
+from typing import Annotated, TypeAlias
+
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
@@ -15,12 +17,12 @@ from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
-from runstate_statemachine.primitives.queues.state import Queue
+from runstate_statemachine.primitives.queues.state import INBOX, Queue
 from runstate_statemachine.primitives.tasks import labels
 from runstate_statemachine.primitives.tasks.labels import Label
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs.state import Run
-from runstate_statemachine.schema.errors import CONFLICT, ApiError
+from runstate_statemachine.schema.errors import CONFLICT, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import (
     NULL,
     DelayMs,
@@ -34,7 +36,18 @@ from runstate_statemachine.schema.types import (
     time_ms,
 )
 
-LATER_SUBMIT_FIELDS = {**LATER_FIELDS, "label": 2, "delay_ms": 2, "use_run": 3}
+PerPartition: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000)]
+
+LATER_SUBMIT_FIELDS = {
+    **LATER_FIELDS,
+    "label": 2,
+    "delay_ms": 2,
+    "use_run": 3,
+    "partition": 3,
+    "per_partition": 3,
+    "keep_position": 3,
+}
+LATER_BULK_FIELDS = {"tasks.useRun": 3, "tasks.partition": 3, "tasks.perPartition": 3, "tasks.keepPosition": 3}
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
     "task.cancelled",
@@ -52,6 +65,7 @@ class NewTask(Request, frozen=True, kw_only=True):
     """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
+    `POST /tasks` describes the other fields.
     """
 
     task_key: Key
@@ -64,6 +78,21 @@ class NewTask(Request, frozen=True, kw_only=True):
     delay_ms: DelayMs | None = None
     label: Label | None = None
     use_run: bool = False
+    partition: Name | None = None
+    per_partition: PerPartition | None = None
+    keep_position: bool = False
+
+
+def check_partition(queue: Queue, new: NewTask) -> None:
+    """Raise VALIDATION_FAILED if the task's partition fields cannot apply."""
+    if new.partition is None:
+        if new.per_partition is not None:
+            raise ApiError(VALIDATION_FAILED, "perPartition: requires partition")
+    elif queue.mode == INBOX:
+        raise ApiError(
+            VALIDATION_FAILED,
+            f"partition: queue {queue.name!r} is an INBOX, which has no partitions; use a WORK queue and a limit of 1",
+        )
 
 
 def find_existing(
@@ -124,6 +153,7 @@ def submit(
 
     Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
     """
+    check_partition(queue, new)
     required = None if new.requirements is None else requirements.resolve(context, new.requirements)
     limit_id = "" if new.work_limit is None else work_limits.find_nearest(context, run, new.work_limit).id
     backlog.require_capacity_in_run(context, queue, run, new.priority)
@@ -145,7 +175,9 @@ def submit(
         ttl_ms=UNSET if ttl_ms is None else ttl_ms,
         submission_id=submission_id or UNSET,
         use_run=new.use_run or UNSET,
+        partition=new.partition or UNSET,
+        per_partition=new.per_partition or UNSET,
     )
-    lifecycle.add(context, task)
+    task = lifecycle.add(context, replace(task, ready_ms=context.lease_now_ms) if new.keep_position else task)
     dispatch.check_bucket_limit(context, queue, task.path[0])
     return task

@@ -7,14 +7,15 @@ from typing import Literal, TypeAlias
 from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import View
+from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
-    FAILED,
     LEASED,
     SUCCEEDED,
     TASK_FINAL_STATES,
     TASK_STATE_NAMES,
+    LastEvent,
     Message,
     MessageStatus,
     effective_status,
@@ -27,6 +28,15 @@ from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.schema.types import NULL, Response, time_text
 
 State: TypeAlias = Literal["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
+
+
+class TaskEvent(Response, frozen=True):
+    """An application event of a task."""
+
+    event_id: str
+    type: str
+    created_at: str
+    data: Raw
 
 
 class TaskView(Response, frozen=True):
@@ -47,11 +57,13 @@ class TaskView(Response, frozen=True):
     `label` names the task for people.
     `generation` is 1, and one higher for each retry. `retryOf` is the failed task that this one replaces, and
     `retriedAs` is the task that replaces this one.
-    `traceback` is that of the last failed attempt, and `input` is that of a FAILED task. Only `GET /tasks/{taskId}`
-    returns these two.
+    `traceback` is that of the last failed attempt, and `input` is that of an ended task that kept it. Only
+    `GET /tasks/{taskId}` returns these two.
 
     From feature level 3:
-    `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs` and `useRun` are as submitted.
+    `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs`, `useRun`, `partition` and `perPartition`
+    are as submitted. `postponed` is true if the worker asked for the current delay. `lastEvent` is the latest
+    application event.
     """
 
     id: str
@@ -84,6 +96,10 @@ class TaskView(Response, frozen=True):
     last_holder: str | UnsetType = UNSET
     ttl_ms: int | UnsetType = UNSET
     use_run: bool | UnsetType = UNSET
+    partition: str | UnsetType = UNSET
+    per_partition: int | UnsetType = UNSET
+    postponed: bool | UnsetType = UNSET
+    last_event: TaskEvent | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -108,11 +124,11 @@ def failure_text(task: Message) -> str:
 
 
 def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, detailed: bool = False) -> TaskView:
-    """Return the API representation of a task. `detailed` adds the traceback, and the input of a failed task."""
+    """Return the API representation of a task. `detailed` adds the traceback, and an input kept for a retry."""
     current = view.feature_level >= 2
     status = effective_status(view, task)
     running = task.lease if status.state == LEASED else None
-    last = task.lease if task.attempt and view.feature_level >= 3 else None
+    last = task.lease if (task.attempt or task.postponed) and view.feature_level >= 3 else None
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
     ended = status.state in TASK_FINAL_STATES
     succeeded = NULL if task.outcome is None else Raw(task.outcome)
@@ -142,9 +158,17 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         retry_of=UNSET if task.retry_of is UNSET else task_id_of(task.retry_of),
         retried_as=UNSET if task.retried_as is UNSET else task_id_of(task.retried_as),
         traceback=task.traceback if detailed else UNSET,
-        input=Raw(task.payload) if detailed and task.state == FAILED and task.payload else UNSET,
+        input=Raw(task.payload) if detailed and task.state in TASK_FINAL_STATES and task.payload else UNSET,
         started_at=UNSET if last is None else time_text(last.since_ms),
         last_holder=UNSET if last is None else last.holder,
         ttl_ms=task.ttl_ms,
         use_run=task.use_run,
+        partition=task.partition,
+        per_partition=task.per_partition,
+        postponed=task.postponed if status.state == DELAYED else UNSET,
+        last_event=UNSET if task.last_event is UNSET else _event_view(task.last_event),
     )
+
+
+def _event_view(event: LastEvent) -> TaskEvent:
+    return TaskEvent(cursor_of(event.position), event.type, time_text(event.at_ms), Raw(event.data))

@@ -36,7 +36,9 @@ class Scheduled(Response, frozen=True):
     state: str | None
 
 
-@operation("timers.schedule", access=Access.SYSTEM, idempotent=True, events=("timer.fired", "timer.cancelled"))
+@operation(
+    "timers.schedule", access=Access.SYSTEM, idempotent=True, events=("timer.cancelled", *timers.SCHEDULE_EVENTS)
+)
 def schedule(context: Context, request: ScheduleTimer) -> Scheduled:
     """Set the next time of a cron timer. A past time fires immediately, and no time ends the timer.
 

@@ -1,7 +1,7 @@
 """Operations and queries on timers: create, declare by name, ack, cancel, get and poll.
 
 A name is unique within its run. The first declaration arms the timer, and later ones return it with its original time,
-until it is cancelled. The node that receives the request computes the first time of a cron expression; see
+until it is updated or cancelled. The node that receives the request computes the first time of a cron expression; see
 `recurrence`.
 
 Queries return the token of a firing. Timers are the only primitive whose tokens can be read.
@@ -166,6 +166,7 @@ class DeclareTimer(CreateTimer, frozen=True, kw_only=True):
     """Declare a named timer. Without a time or schedule, only look it up."""
 
     name: Name
+    update: bool = False
 
 
 ERRORS = (NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED)
@@ -195,10 +196,20 @@ def _look_up(view: View, request: DeclareTimer) -> TimerView | None:
             raise ApiError(NOT_FOUND, f"there is no timer named {request.name!r} in run {run.id}")
         return None
     if names_a_time:
-        if timers.is_replaceable(view, timer):
+        if timers.is_replaceable(view, timer) or (request.update and _changes_times(timer, request)):
             return None
         _require_same(view, timer, _recurrence(request))
     return timer_view(view, timer)
+
+
+def _changes_times(timer: Timer, request: DeclareTimer) -> bool:
+    """Return whether an update changes the timer. `afterSeconds` does not restart an unchanged interval."""
+    if timer.recurrence != _recurrence(request):
+        return True
+    if request.at is None:
+        return timer.recurrence is None
+    shift_ms = time_ms(request.at) - timer.fire_at_ms
+    return bool(shift_ms if request.every_seconds is None else shift_ms % (request.every_seconds * 1000))
 
 
 def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
@@ -207,7 +218,8 @@ def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
     differs = sorted(field for field in {**fields, **requested} if fields.get(field) != requested.get(field))
     if differs:
         what = ", ".join(f"{field} is {repr(fields[field]) if field in fields else 'not set'}" for field in differs)
-        message = f"timer {timer.name!r} already exists with different settings: {what}; use those or another name"
+        remedy = "use those or another name" if view.feature_level < 3 else "to change it, set `update` to true"
+        message = f"timer {timer.name!r} already exists with different settings: {what}; {remedy}"
         if view.feature_level < 3 and timer.state == CANCELLED:
             message = (
                 f"timer {timer.name!r} was cancelled, and keeps its name below feature level 3; use another name, or "
@@ -222,8 +234,9 @@ def _require_same(view: View, timer: Timer, asked: Recurrence | None) -> None:
     idempotent=True,
     lookup=_look_up,
     errors=(*ERRORS, CONFLICT),
-    events=EVENTS,
+    events=(*EVENTS, "timer.changed"),
     server_fields=("first_ms",),
+    later_fields={"update": 3},
 )
 def declare(context: Context, request: DeclareTimer) -> TimerView:
     """Get a timer of a run by name, or create it.
@@ -231,8 +244,20 @@ def declare(context: Context, request: DeclareTimer) -> TimerView:
     An existing timer keeps its original time, whatever time the request gives. Fails with NOT_FOUND if the timer does
     not exist and no time is given, and with CONFLICT if it exists with a different recurrence. From feature level 3, a
     request with a time replaces a cancelled timer with a new one, which has a new ID.
+
+    With `update`, an existing timer takes the request's time or recurrence, and keeps its ID and its unacknowledged
+    firings. That fails with CONFLICT if the timer has fired and is, or would become, a one-shot timer with that firing.
     """
-    return _arm(context, request, request.name)
+    timer = timers.find_by_name(context, request.scope_id, request.name)
+    if timer is None or timers.is_replaceable(context, timer):
+        return _arm(context, request, request.name)
+    runs.require_active(context, request.scope_id)
+    requested, failed = _recurrence(request), f"failed to update timer {timer.name!r}"
+    if timer.state != ARMED:
+        raise ApiError(CONFLICT, f"{failed}: it has already fired; use another name")
+    if requested is None and context.rows(FIRINGS).count(timers.OF_TIMER, timer.id):
+        raise ApiError(CONFLICT, f"{failed} to fire only once: acknowledge its firings or cancel it first")
+    return timer_view(context, timers.change(context, timer, requested, _fire_at(context, request, requested)))
 
 
 def _arm(context: Context, request: CreateTimer, name: str | None) -> TimerView:

@@ -11,20 +11,29 @@ feature level 3, a new timer can take the name of a cancelled one, which is then
 
 A recurring timer stays ARMED until it is cancelled or its run ends. Its next time (see `recurrence`) is either known,
 or awaiting computation by the leader (`after_ms`), or paused until a firing is acked.
+
+A *schedule* is a recurring timer that submits a task in place of each firing, and whose name belongs to a queue. If its
+previous task is unfinished, it skips the time and pauses until that task ends.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
-from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core import cleanup_hooks, steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.queues import backlog, lifecycle
+from runstate_statemachine.primitives.queues.records import Message, task_id_of
+from runstate_statemachine.primitives.timers import scheduled_tasks
 from runstate_statemachine.primitives.timers.recurrence import CATCH_UP, Recurrence, facts, next_occurrence
+from runstate_statemachine.primitives.timers.scheduled_tasks import ScheduledTask
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
@@ -50,6 +59,7 @@ class Timer(Record, frozen=True):
         firings: How many times the timer has fired.
         spent: A recurring timer has fired for `fire_at_ms`, and its next time is not known yet.
         after_ms: The leader must supply the first cron time after this one. A spent timer without it is paused.
+        task: What the timer submits, if it is a schedule.
     """
 
     id: str
@@ -66,6 +76,11 @@ class Timer(Record, frozen=True):
     firings: int = 0
     spent: bool = False
     after_ms: int | None = None
+    task: ScheduledTask | UnsetType = UNSET
+
+    @property
+    def paused(self) -> bool:
+        return self.state == ARMED and self.spent and self.after_ms is None
 
 
 class Firing(Record, frozen=True):
@@ -82,19 +97,39 @@ class Firing(Record, frozen=True):
 
 def next_fire_ms(timer: Timer) -> int | None:
     """Return the wall time at which the timer fires next, or None if that is unknown or it never fires again."""
-    return timer.fire_at_ms if timer.state == ARMED and not timer.spent else None
+    if timer.state != ARMED or timer.spent:
+        return None
+    return timer.fire_at_ms if timer.task is UNSET else max(timer.fire_at_ms, timer.task.retry_at_ms)
+
+
+def _size(timer: Timer) -> int:
+    return 0 if timer.task is UNSET else len(timer.task.template)
 
 
 def weight(timer: Timer) -> int:
     """Return the size in bytes that the timer is charged to its space."""
     cron = None if timer.recurrence is None else timer.recurrence.cron
-    return 512 + len(timer.name or "") + sum(map(len, timer.acked_tokens)) + len(cron or "")
+    return 512 + len(timer.name or "") + sum(map(len, timer.acked_tokens)) + len(cron or "") + _size(timer)
 
 
 # ---------------------------------------------------------------------- indexes
 
-BY_NAME: Unique[Timer] = Unique(
-    by=lambda t: None if t.name is None or t.forget_at_ms is not None else (t.scope_id, t.name)
+
+def _unique_name(timer: Timer) -> tuple[str, ...] | None:
+    if timer.name is None or timer.forget_at_ms is not None:
+        return None
+    return (timer.scope_id, timer.name) if timer.task is UNSET else (timer.scope_id, timer.name, timer.task.mailbox_id)
+
+
+BY_NAME: Unique[Timer] = Unique(by=_unique_name)
+SCHEDULES_IN_SPACE: Ordered[Timer] = Ordered(
+    group=lambda t: None if t.task is UNSET else t.space, order=lambda t: t.id, states=(ARMED,)
+)
+SCHEDULES_IN_QUEUE: Ordered[Timer] = Ordered(
+    group=lambda t: None if t.task is UNSET else t.task.mailbox_id, order=lambda t: t.id, states=(ARMED,)
+)
+AWAITING_TASK: Unique[Timer] = Unique(
+    by=lambda t: (t.scope_id, t.task.last_key) if t.task is not UNSET and t.paused else None
 )
 IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id, order=lambda t: t.id)
 ARMED_IN_RUN: Ordered[Timer] = Ordered(group=lambda t: t.scope_id if t.state == ARMED else None, order=lambda t: t.id)
@@ -111,10 +146,15 @@ END_EVENTS = {ACKED: "timer.acked", CANCELLED: "timer.cancelled", EXPIRED: "time
 ACK_TIMEOUT_MS = 7 * 86_400_000  # how long a firing can be acked
 RETENTION_MS = 7 * 86_400_000  # how long a timer is kept once it has ended and holds no name
 ACKS_KEPT = 16  # latest acked tokens kept per timer, to recognize retries
+RESUBMIT_MS = 60_000  # after which a schedule repeats a rejected submission
+SCHEDULE_EVENTS = ("timer.fired", "timer.skipped", "timer.delayed", "task.submitted", *backlog.SWEPT_EVENTS)
 
 event_types(
     timer_created="a timer was created",
-    timer_fired="a timer fired",
+    timer_changed="a timer or a queue's schedule was updated",
+    timer_fired="a timer fired; for a queue's schedule, `taskId` is the task that it submitted",
+    timer_skipped="a queue's schedule skips this time, and further ones until its previous task `taskId` ends",
+    timer_delayed="a queue's schedule could not submit its task, and tries again every minute; `errorCode` says why",
     timer_acked="a client acknowledged a timer's firing, so polls no longer return it",
     timer_cancelled="a timer was cancelled by a client or by the end of its run, or its schedule has no further times",
     timer_expired="a timer's firing was not acknowledged within seven days",
@@ -124,12 +164,19 @@ event_types(
 # ---------------------------------------------------------------------- transitions
 
 
-def arm(context: Context, run: Run, name: str | None, fire_at_ms: int, recurrence: Recurrence | None = None) -> Timer:
+def arm(
+    context: Context,
+    run: Run,
+    name: str | None,
+    fire_at_ms: int,
+    recurrence: Recurrence | None = None,
+    task: ScheduledTask | UnsetType = UNSET,
+) -> Timer:
     """Create a timer in an active run. It fires immediately if its time has passed.
 
     If another timer has the name, it must be replaceable.
     """
-    if name is not None and (replaced := find_by_name(context, run.id, name)) is not None:
+    if name is not None and task is UNSET and (replaced := find_by_name(context, run.id, name)) is not None:
         assert is_replaceable(context, replaced), replaced
         context.rows(TIMERS).put(msgspec.structs.replace(replaced, forget_at_ms=_retention_end_ms(context)))
     timer = Timer(
@@ -141,10 +188,23 @@ def arm(context: Context, run: Run, name: str | None, fire_at_ms: int, recurrenc
         fire_at_ms=fire_at_ms,
         created_at_ms=context.wall_now_ms,
         recurrence=recurrence,
+        task=task,
     )
     context.rows(TIMERS).put(timer)
     _emit(context, "timer.created", timer, fire_at_ms, **facts(recurrence))
     return _fire(context, timer) if fire_at_ms <= context.wall_now_ms else timer
+
+
+def change(context: Context, timer: Timer, recurrence: Recurrence | None, fire_at_ms: int | None) -> Timer:
+    """Store an armed timer of an active run with a new recurrence and, if one is given, a new next time."""
+    assert timer.state == ARMED, timer
+    timer = msgspec.structs.replace(timer, recurrence=recurrence)
+    if fire_at_ms is not None:
+        paused = recurrence is not None and not _can_fire_again(context, timer, recurrence)
+        timer = msgspec.structs.replace(timer, fire_at_ms=fire_at_ms, spent=paused, after_ms=None)
+    context.rows(TIMERS).put(timer)
+    _emit(context, "timer.changed", timer, timer.fire_at_ms, **facts(recurrence))
+    return _fire(context, timer) if not timer.spent and timer.fire_at_ms <= context.wall_now_ms else timer
 
 
 def set_next(context: Context, timer: Timer, fire_at_ms: int | None) -> Timer:
@@ -162,6 +222,8 @@ def _fire(context: Context, timer: Timer) -> Timer:
     assert (timer.state, timer.spent) == (ARMED, False), timer
     now_ms, at_ms, number = context.wall_now_ms, timer.fire_at_ms, timer.firings + 1
     assert at_ms <= now_ms, (timer, now_ms)
+    if timer.task is not UNSET:
+        return context.rows(TIMERS).put(_submit(context, timer, timer.task))
     token = context.token(timer.id, number)
     context.rows(FIRINGS).put(Firing(timer.space, timer.scope_id, timer.id, number, token, at_ms, now_ms))
     fired = msgspec.structs.replace(timer, fired_at_ms=now_ms, firings=number)
@@ -176,6 +238,32 @@ def _fire(context: Context, timer: Timer) -> Timer:
     return fired
 
 
+def _submit(context: Context, timer: Timer, scheduled: ScheduledTask) -> Timer:
+    """Submit the task of a schedule that is due, and return the timer to store."""
+    assert timer.recurrence is not None, timer
+    now_ms, at_ms = context.wall_now_ms, timer.fire_at_ms
+    cleared = msgspec.structs.replace(scheduled, error_code="", retry_at_ms=0)
+    last_id = scheduled_tasks.last_id(context, timer.scope_id, scheduled)
+    if last_id is not None and not context.rows(lifecycle.MESSAGES).is_settled(last_id):
+        _emit(context, "timer.skipped", timer, at_ms, taskId=task_id_of(last_id))
+        return msgspec.structs.replace(timer, spent=True, task=cleared)
+    task = steps.run_step(context, partial(scheduled_tasks.submit, timer.scope_id, scheduled), at_ms)
+    if isinstance(task, ApiError):
+        if task.error.code != scheduled.error_code:
+            _emit(context, "timer.delayed", timer, at_ms, errorCode=task.error.code)
+        delayed = msgspec.structs.replace(scheduled, error_code=task.error.code, retry_at_ms=now_ms + RESUBMIT_MS)
+        return msgspec.structs.replace(timer, task=delayed)
+    _emit(context, "timer.fired", timer, at_ms, taskId=task.task_id)
+    submitted = msgspec.structs.replace(cleared, last_key=task.key)
+    fired = msgspec.structs.replace(timer, fired_at_ms=now_ms, firings=timer.firings + 1, task=submitted)
+    return _schedule_next(fired, timer.recurrence, now_ms)
+
+
+def _on_task_ended(context: Context, task: Message) -> None:
+    if (timer := context.rows(TIMERS).find(AWAITING_TASK, (task.path[-1], task.key))) is not None:
+        _resume(context, timer)
+
+
 def _can_fire_again(context: Context, timer: Timer, recurrence: Recurrence) -> bool:
     """Return whether the timer may have another unacked firing. In a full space, each timer is limited to one."""
     waiting = context.rows(FIRINGS).count(OF_TIMER, timer.id)
@@ -186,7 +274,9 @@ def _schedule_next(timer: Timer, recurrence: Recurrence, after_ms: int) -> Timer
     """Return the timer with its first time after `after_ms`, or marked for the leader to compute a cron time."""
     if recurrence.every_seconds is None:
         return msgspec.structs.replace(timer, spent=True, after_ms=after_ms)
-    next_ms = next_occurrence(recurrence.every_seconds, timer.fire_at_ms, after_ms)
+    next_ms = timer.fire_at_ms  # still ahead only if the timer was updated while it was paused
+    if next_ms <= after_ms:
+        next_ms = next_occurrence(recurrence.every_seconds, next_ms, after_ms)
     return msgspec.structs.replace(timer, fire_at_ms=next_ms, spent=False, after_ms=None)
 
 
@@ -202,10 +292,9 @@ def ack(context: Context, timer: Timer, firing: Firing) -> Timer:
 
 
 def _resume(context: Context, timer: Timer) -> Timer:
-    """Store a timer after one of its firings is removed. A paused timer resumes at its first time after now."""
+    """Store a timer after one of its firings or tasks is done. If paused, it resumes at its first time after now."""
     assert timer.recurrence is not None, timer
-    held = timer.state == ARMED and timer.spent and timer.after_ms is None
-    if held and not run_has_ended(context, timer) and _can_fire_again(context, timer, timer.recurrence):
+    if timer.paused and not run_has_ended(context, timer) and _can_fire_again(context, timer, timer.recurrence):
         timer = _schedule_next(timer, timer.recurrence, context.wall_now_ms)
     return context.rows(TIMERS).put(timer)
 
@@ -227,7 +316,7 @@ def _stop(context: Context, timer: Timer) -> Timer:
 def _end(context: Context, timer: Timer, state: str) -> Timer:
     """Move a timer to a final state. Every timer ends here."""
     assert timer.state in (ARMED, FIRED), timer
-    forget_at_ms = _retention_end_ms(context) if timer.name is None else None
+    forget_at_ms = _retention_end_ms(context) if timer.name is None or timer.task is not UNSET else None
     ended = msgspec.structs.replace(timer, state=state, forget_at_ms=forget_at_ms, after_ms=None)
     context.rows(TIMERS).put(ended)
     _emit(context, END_EVENTS[state], ended, ended.fire_at_ms)
@@ -268,6 +357,8 @@ def _purge(context: Context, timer: Timer) -> None:
 
 def _emit(context: Context, type_: str, timer: Timer, fire_at_ms: int, **more: Any) -> None:
     aggregate = ("timer", timer.id)
+    if timer.task is not UNSET:
+        more["mailboxId"] = timer.task.mailbox_id
     context.emit(type_, aggregate, timer.scope_id, name=timer.name, fireAt=time_text(fire_at_ms), **more)
 
 
@@ -334,7 +425,8 @@ TIMERS = Table(
     key=lambda t: t.id,
     space=lambda t: t.space,
     weight=weight,
-    indexes=(BY_NAME, IN_RUN, ARMED_IN_RUN, AWAITING_SCHEDULE),
+    size=_size,
+    indexes=(BY_NAME, IN_RUN, ARMED_IN_RUN, AWAITING_SCHEDULE, SCHEDULES_IN_SPACE, SCHEDULES_IN_QUEUE, AWAITING_TASK),
     due=(
         Due("timers.fire", "wall", at=next_fire_ms, run=_on_due),
         Due("timers.forget", "wall", at=lambda t: t.forget_at_ms, run=_purge),
@@ -372,4 +464,5 @@ def _remove(context: Context, scope_id: str, budget: int) -> int:
     return budget - left
 
 
+lifecycle.on_task_ended("schedules", _on_task_ended)
 cleanup_hooks.register_run("timers", end=_end_run, remove=_remove)

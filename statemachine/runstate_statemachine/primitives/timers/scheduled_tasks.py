@@ -1,0 +1,69 @@
+"""The task that a timer submits when it is a queue's schedule. From feature level 3.
+
+The task's key contains the scheduled time, so no time is submitted twice, even by a schedule that was created again.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+import msgspec
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.core.declarations import request_decoder
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import BY_KEY, Message
+from runstate_statemachine.primitives.queues.state import QUEUES, Queue
+from runstate_statemachine.primitives.tasks import submission
+from runstate_statemachine.primitives.tasks.submission import NewTask
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.types import Record, time_text
+from runstate_statemachine.tenancy import spaces
+
+
+class ScheduledTask(Record, frozen=True):
+    """What a schedule submits, and how its last submission went.
+
+    Attributes:
+        template: A `NewTask` as JSON, whose key lacks the time. It names its resources, which may be created again.
+        last_key: The key of the last task, which a retry of that task keeps.
+        error_code: Why the submission for the current time was rejected, or "".
+        retry_at_ms: The wall time at which that submission is tried again.
+    """
+
+    mailbox_id: str
+    template: bytes
+    ttl_ms: int | None
+    last_key: str = ""
+    error_code: str = ""
+    retry_at_ms: int = 0
+
+    @property
+    def new_task(self) -> NewTask:
+        decoded: NewTask = request_decoder(NewTask)(self.template)
+        return decoded
+
+
+def key_prefix(queue: Queue, name: str) -> str:
+    """Return the start of a schedule's task keys. The names are hashed, because together they can exceed a key."""
+    return f"schedule:{blake2b(msgspec.json.encode([queue.name, name]), digest_size=12).hexdigest()}:"
+
+
+def last_id(view: View, scope_id: str, scheduled: ScheduledTask) -> str | None:
+    """Return the message ID of a schedule's last task, unless it has been purged."""
+    found: str | None = view.rows(MESSAGES).find_key(BY_KEY, (scope_id, scheduled.last_key))
+    return found
+
+
+def submit(scope_id: str, scheduled: ScheduledTask, context: Context, at_ms: int) -> Message:
+    """Submit the task for a scheduled time to an active run. Raises the errors of `tasks.submit`."""
+    new, time = scheduled.new_task, time_text(at_ms)
+    new = replace(new, task_key=new.task_key + time, input=Raw(f'"{time}"') if new.input is UNSET else new.input)
+    if (existing := context.rows(MESSAGES).find(BY_KEY, (scope_id, new.task_key))) is not None:
+        return existing
+    if (full := spaces.full_error(context)) is not None:
+        raise full
+    run, queue = context.rows(RUNS)[scope_id], context.rows(QUEUES)[scheduled.mailbox_id]
+    return submission.submit(context, run, queue, new, scheduled.ttl_ms)
