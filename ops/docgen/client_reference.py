@@ -19,8 +19,8 @@ from ops.docgen.markdown import GENERATED_NOTE
 # `Blocking*` classes are omitted because they mirror the async ones.
 SECTIONS = {
     "Context, jobs and status": (
-        "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff Job RunEvent "
-        "RunState WorkerStatus Waiting RunStatus"
+        "context use RunInfo RunContext BudgetContext LimitContext Signal OnceFunction Queue Backoff RetryLater "
+        "Job JobStatus RunEvent RunState WorkerStatus Waiting RunStatus"
     ),
     "LLM metering": "Meter MeteredCall",
     "Clients": "AsyncRunstate resolve_config Options Config",
@@ -57,7 +57,7 @@ SECTIONS = {
 # Members that only the SDK itself uses, although their names have no underscore.
 INTERNAL_MEMBERS = {"Options.changed", "Queue.address", "Queue.task"}
 # Classes that users instantiate. The SDK creates all the others.
-CONSTRUCTED = {"AsyncRunstate", "Backoff", "Meter"}
+CONSTRUCTED = {"AsyncRunstate", "Backoff", "Meter", "RetryLater"}
 MAX_SIGNATURE_WIDTH = 100
 
 INTRODUCTION = """\

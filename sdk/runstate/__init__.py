@@ -25,6 +25,7 @@ import logging as _logging
 import typing as _typing
 
 from runstate._operations.billing.charges import report_cost, report_units
+from runstate._operations.consuming.delays import RetryLater
 from runstate.client import Runstate, use
 from runstate.codes import map_error
 from runstate.config import Config, resolve_config
@@ -81,11 +82,12 @@ from runstate.units import to_minor as decimal_to_minor
 from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
-from runstate.verbs.jobs import Job
+from runstate.verbs.events import RunEvent
+from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import Backoff
-from runstate.verbs.watching import RunEvent, RunState, RunStatus, Waiting, WorkerStatus
+from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
 _default = Runstate()
@@ -115,6 +117,8 @@ purge = _default.purge
 apurge = _default.apurge
 events = _default.events
 aevents = _default.aevents
+emit = _default.emit
+aemit = _default.aemit
 status = _default.status
 astatus = _default.astatus
 setup = _default.setup
@@ -186,6 +190,7 @@ __all__ = [
     "GroupsAPI",
     "InternalError",
     "Job",
+    "JobStatus",
     "LeaseLostError",
     "LimitContext",
     "MailboxRef",
@@ -201,6 +206,7 @@ __all__ = [
     "RateLimitError",
     "ResourceExhaustedError",
     "ResultTooLargeError",
+    "RetryLater",
     "RunContext",
     "RunEvent",
     "RunInfo",
@@ -226,6 +232,7 @@ __all__ = [
     "Waiting",
     "WorkerStatus",
     "__version__",
+    "aemit",
     "aevents",
     "afinish",
     "apurge",
@@ -242,6 +249,7 @@ __all__ = [
     "configure",
     "context",
     "decimal_to_minor",
+    "emit",
     "events",
     "finish",
     "is_runstate_error",

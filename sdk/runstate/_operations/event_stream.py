@@ -81,6 +81,12 @@ async def next_page(
     return await _run_until_set(stop, fetch() if cursor is None else retry_transient(fetch))
 
 
+async def oldest_page(space: Space, query: Mapping[str, Any], stop: Event | None) -> Page | None:
+    """Like `next_page`, but start at the oldest retained event and do not wait."""
+    reply = await _run_until_set(stop, retry_transient(lambda: space.request("GET", "/events", query=query)))
+    return None if reply is None else reply.body
+
+
 async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T | None:
     """Return the result of `call`, or cancel it and return None as soon as the event is set."""
     stop = Flag()

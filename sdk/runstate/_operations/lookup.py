@@ -24,7 +24,7 @@ KEY_CHARACTERS = 512
 
 
 class Omitted(Enum):
-    """The default of `key=`. It is not None, so that a tenant that is missing by mistake shares no limit."""
+    """The default of an argument for which None is a value. A `key=` that is None by mistake must share no limit."""
 
     OMITTED = "OMITTED"
 

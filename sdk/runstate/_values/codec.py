@@ -33,9 +33,12 @@ _warning_lock = threading.Lock()
 class Codec:
     """Converts the results or the inputs of one function. It is thread-safe and can be pickled."""
 
-    def __init__(self, role: Literal["result", "input"], function: Callable[..., Any] | None, annotation: Any) -> None:
+    def __init__(
+        self, role: Literal["result", "input"], function: Callable[..., Any] | None, annotation: Any, noun: str = ""
+    ) -> None:
+        """`noun` replaces the role in messages about values that belong to no function."""
         self._role = role
-        self._subject = f"the {role}" if function is None else f"the {role} of {function_name(function)}()"
+        self._subject = f"the {noun or role}" if function is None else f"the {role} of {function_name(function)}()"
         self._annotation = _describe(annotation)
         self._shape: Shape = ANY
         self._pending = None if function is None or annotation is MISSING else (annotation, Site(function, annotation))
@@ -203,3 +206,5 @@ def _describe(annotation: Any) -> str:
 
 PLAIN = Codec("input", None, MISSING)
 """For a queue without a handler: encodes typed values, restores nothing and never warns."""
+
+EVENT_DATA = Codec("input", None, MISSING, "data of the event")

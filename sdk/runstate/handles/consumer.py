@@ -15,6 +15,7 @@ from typing import Any
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.consumer import Consumer
+from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, Source, State, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
@@ -55,6 +56,8 @@ class MailboxConsumer(Consumer):
                 try:
                     with _track_handler(self._handler, received):
                         await await_handler(invoke(handler, delivery.data, delivery))
+                except RetryLater:
+                    raise
                 except Exception as error:
                     with _guard_on_error(error):
                         if self._on_error is not None and inspect.isawaitable(said := self._on_error(error, delivery)):
@@ -81,6 +84,8 @@ class BlockingMailboxConsumer(MailboxConsumer):
             try:
                 with _track_handler(self._handler, received):
                     call_handler(loop, self._handler, delivery.data, delivery)
+            except RetryLater:
+                raise
             except Exception as error:
                 if self._on_error is not None:
                     with _guard_on_error(error):
@@ -117,6 +122,8 @@ def _guard_on_error(error: Exception) -> Iterator[None]:
 def _reporting_failure(delivery: DeliveryView) -> Iterator[None]:
     try:
         yield
+    except RetryLater:
+        pass  # the delivery's block has postponed it
     except Exception as error:
         if is_refusal(error):
             raise

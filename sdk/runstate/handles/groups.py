@@ -73,9 +73,11 @@ class GroupStatus(_GroupFields, total=False):
         rejected: The number of tasks that were rejected or ended without success.
         pending: The number of tasks that have not ended. Absent once the group is finalized.
         outcome, outcomeReason: See `GroupDecision`.
+        name: The name of a group from `gather(name=...)`.
     """
 
     pending: int
+    name: str
 
 
 class _Groups:

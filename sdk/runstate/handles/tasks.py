@@ -66,7 +66,10 @@ class TaskStatus(_TaskFields, total=False):
             ends.
         label, generation: A short form of the input, and 1 plus the number of times the task's key was retried.
         retriedAs, retryOf: The IDs of the next and the previous generation.
-        input, traceback: The input of a failed task, and the worker's traceback of the last error.
+        input, traceback: The input of a failed or cancelled task, and the worker's traceback of the last error.
+        partition, perPartition: The task's partition, and how many tasks of it may run at once.
+        postponed: Present while the delay comes from `RetryLater`.
+        lastEvent: The latest event that its handler has emitted, with `eventId`, `type`, `createdAt` and `data`.
     """
 
     holder: str
@@ -84,6 +87,10 @@ class TaskStatus(_TaskFields, total=False):
     retryOf: str
     input: Any
     traceback: str
+    partition: str
+    perPartition: int
+    postponed: bool
+    lastEvent: dict[str, Any]
 
 
 class _Ticket:
@@ -99,6 +106,10 @@ class _Ticket:
     async def _post(self, action: str, **body: Any) -> TaskStatus:
         reply = await self._space.request("POST", f"/tasks/{quote_segment(self.id)}/{action}", drop_none(**body))
         return cast(TaskStatus, reply.body)
+
+    async def _wake(self) -> TaskStatus:
+        await self._space.require_feature_level(3, "waking a task")
+        return await self._post("wake")
 
     async def _wait(
         self, waits: Callable[[Mapping[str, Any]], bool], timeout_ms: float, what: str, **query: Any
@@ -171,6 +182,13 @@ class TaskTicket(_Ticket):
         """
         return await run_async(self._post("cancel", reason=reason), shield=True)
 
+    async def wake(self) -> TaskStatus:
+        """End the task's delay, and return its status. Requires feature level 3.
+
+        If the task is running, the delay with which that attempt ends is skipped. A ready or ended task is unchanged.
+        """
+        return await run_async(self._wake())
+
     async def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task, and return its status.
 
@@ -203,6 +221,10 @@ class BlockingTaskTicket(_Ticket):
     def cancel(self, reason: str | None = None) -> TaskStatus:
         """Cancel the task. See `TaskTicket.cancel`."""
         return run_sync(self._post("cancel", reason=reason), shield=True)
+
+    def wake(self) -> TaskStatus:
+        """End the task's delay. See `TaskTicket.wake`."""
+        return run_sync(self._wake())
 
     def join(self, subscriber_id: str, scope_id: str) -> TaskStatus:
         """Subscribe to the task. See `TaskTicket.join`."""

@@ -21,6 +21,7 @@ from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
+from runstate.errors import ConfigError
 
 TIMEOUT_MS = 30_000
 
@@ -142,7 +143,12 @@ class _Timers:
         self._space = space
         self.scope_id = scope_id
 
-    async def _arm(self, name: str | None, at: Moment | None, **when: Any) -> Timer:
+    async def _arm(self, name: str | None, at: Moment | None, update: bool, **when: Any) -> Timer:
+        if update:
+            if name is None:
+                raise ConfigError("update=True changes a named timer; pass name=")
+            await self._space.require_feature_level(3, f"update=True of timer {name!r}")
+            when["update"] = True
         return await arm(self._space, self.scope_id, name, drop_none(at=timestamps.to_rfc3339(at, "at"), **when))
 
     def _cancel_abandoned(self, timer: Timer) -> None:
@@ -162,6 +168,7 @@ class TimersAPI(_Timers):
         cron: str | None = None,
         time_zone: str | None = None,
         missed: Missed | None = None,
+        update: bool = False,
     ) -> TimerHandle:
         """Create a timer, or return the existing one with the same name.
 
@@ -176,13 +183,17 @@ class TimersAPI(_Timers):
             time_zone: The time zone for `cron`, such as `"Europe/Berlin"`. Defaults to UTC.
             missed: The policy for scheduled times that pass while a firing is unacknowledged: `SKIP` (the default)
                 drops them, and `CATCH_UP` fires them late.
+            update: Give the existing timer with this `name` the new schedule. Requires feature level 3.
 
         Raises:
-            ConflictError: A timer with this name exists with different recurrence settings.
+            ConfigError: `update` is given without `name`.
+            ConflictError: A timer with this name exists with different recurrence settings. With `update`, it is a
+                one-off timer that has fired.
         """
         call = self._arm(
             name,
             at,
+            update,
             afterSeconds=after_seconds,
             everySeconds=every_seconds,
             cron=cron,
@@ -210,11 +221,13 @@ class BlockingTimersAPI(_Timers):
         cron: str | None = None,
         time_zone: str | None = None,
         missed: Missed | None = None,
+        update: bool = False,
     ) -> BlockingTimerHandle:
         """Create a timer, or return the existing one with the same name. See `TimersAPI.create`."""
         call = self._arm(
             name,
             at,
+            update,
             afterSeconds=after_seconds,
             everySeconds=every_seconds,
             cron=cron,

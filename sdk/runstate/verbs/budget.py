@@ -202,7 +202,9 @@ class _BlockHooks(_BudgetHooks):
     async def begin(self) -> None:
         await super().begin()
         outer = self.context
-        self.context = BudgetContext(outer.run, outer.signal, outer.attempt, outer.key, _bill=self.bills[0])
+        self.context = BudgetContext(
+            outer.run, outer.signal, outer.attempt, outer.key, outer.job_id, _bill=self.bills[0]
+        )
 
 
 class BudgetVerbs(Verbs):

@@ -35,15 +35,18 @@ class RunContext:
 
     Attributes:
         run: The run that the work belongs to.
-        signal: Set when the run ends or the work loses its lease. Check it regularly in long-running code.
+        signal: Set when the run ends or the work loses its lease, as a cancelled job does. Check it regularly in
+            long-running code.
         attempt: The attempt number, starting at 1.
         key: The deduplication key under `once` or in a queue handler, and otherwise `None`.
+        job_id: The ID of the job that is being handled, for `Queue.job`. `None` outside a queue handler.
     """
 
     run: RunInfo
     signal: Signal
     attempt: int = 1
     key: str | None = None
+    job_id: str | None = None
 
 
 class _Frame:

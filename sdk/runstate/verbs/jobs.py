@@ -7,23 +7,27 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from datetime import datetime
+from typing import Any, Generic, Literal, TypeVar
 
 from runstate._operations import deadlocks
 from runstate._operations.consuming.intake import waiting_for_queue
-from runstate._operations.long_poll import poll_while
+from runstate._operations.long_poll import poll_while, retry_transient
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread
+from runstate._runtime.timestamps import from_rfc3339
 from runstate._session.session import Space
+from runstate._transport.retrying import drop_none, quote_segment
 from runstate._values import payloads
 from runstate._values.codec import PLAIN, Codec
 from runstate.errors import NotFoundError, RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
 from runstate.signals import Signal
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunInfo
+from runstate.verbs.events import RunEvent, last_event
 
 R = TypeVar("R")
 
@@ -63,6 +67,9 @@ class Address:
         return fields
 
 
+Locate = Callable[[], Awaitable[Address]]
+
+
 @dataclass(frozen=True)
 class JobCodecs:
     """The codecs of a queue's inputs and results."""
@@ -79,8 +86,31 @@ class JobCodecs:
 _UNTYPED = JobCodecs()
 
 
+@dataclass(frozen=True)
+class JobStatus:
+    """The state of a job's latest generation.
+
+    Attributes:
+        id: The job's ID.
+        state: `"delayed"` covers `send(delay=)`, backoff and `RetryLater`. The last four states are final.
+        attempt: The number of attempts that the job has used, including a running one.
+        partition: The job's partition, or `None`.
+        delayed_until: When the delay ends, or `None` in other states.
+        error: Why the job ended without a result. Otherwise the error of its last failed attempt, or `None`.
+        event: The latest event that its handler has emitted, or `None`.
+    """
+
+    id: str
+    state: Literal["waiting", "delayed", "running", "succeeded", "failed", "cancelled", "expired"]
+    attempt: int
+    partition: str | None
+    delayed_until: datetime | None
+    error: str | None
+    event: RunEvent | None
+
+
 class Job(Generic[R]):
-    """A handle for a job, returned by `Queue.send`. It can be pickled.
+    """A handle for a job, returned by `Queue.send` and `Queue.job`. It can be pickled.
 
     Producers that send the same input in the same run get handles for the same job.
 
@@ -88,10 +118,14 @@ class Job(Generic[R]):
         id: The ID of the job's task. It changes when the handle finds that the job was retried.
     """
 
-    def __init__(self, space: Space, id: str, queue_id: str = "", codecs: JobCodecs = _UNTYPED) -> None:
+    def __init__(
+        self, space: Space, id: str, queue_id: str = "", codecs: JobCodecs = _UNTYPED, queue_name: str = ""
+    ) -> None:
+        """Without `queue_id`, the handle checks on first use that the job is in the queue `queue_name`."""
         self.id = id
         self._space = space
         self._queue_id = queue_id
+        self._queue_name = queue_name
         self._codecs = codecs
 
     def result(self, timeout: Duration | None = None) -> R:
@@ -122,13 +156,13 @@ class Job(Generic[R]):
         return result
 
     def retry(self) -> Job[R]:
-        """Run a failed job again, as a new generation with all its attempts. Return this handle.
+        """Run a failed or cancelled job again, as a new generation with all its attempts. Return this handle.
 
         Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
         `gather` call runs again in the run that made the call.
 
         Raises:
-            ConflictError: The job succeeded, expired or was cancelled, or its run has ended.
+            ConflictError: The job succeeded or expired, it was cancelled by its `gather`, or its run has ended.
             ConfigError: The cluster is at feature level 1.
         """
         run_sync(self._retry())
@@ -139,27 +173,107 @@ class Job(Generic[R]):
         await run_async(self._retry())
         return self
 
-    async def _latest(self, until: float) -> Task:
-        """Return the latest generation when it has ended, or at the loop time `until`."""
+    def status(self) -> JobStatus:
+        """Return the job's current state, without waiting.
+
+        Raises:
+            NotFoundError: The job was deleted, after its queue's `ttl` or with its run.
+        """
+        return run_sync(self._status())
+
+    async def astatus(self) -> JobStatus:
+        """Async version of `status`."""
+        return await run_async(self._status())
+
+    def wake(self) -> JobStatus:
+        """End the job's delay, and return its status. Requires feature level 3.
+
+        If the handler is running, the delay with which that attempt ends is skipped, so a wake is never lost. Nothing
+        changes if the job is ready to start or has ended.
+        """
+        return run_sync(self._change("wake"))
+
+    async def awake(self) -> JobStatus:
+        """Async version of `wake`."""
+        return await run_async(self._change("wake"))
+
+    def cancel(self, reason: str | None = None) -> JobStatus:
+        """Cancel the job for all its producers, unless it has ended, and return its status. Requires feature level 3.
+
+        Within 3 seconds, an async handler is cancelled and a synchronous one gets its `context().signal` set. A
+        synchronous `once` function has its own signal, and continues. `retry` runs a cancelled job again.
+
+        Args:
+            reason: The text that the handler's signal, `status` and `result` report.
+        """
+        return run_sync(self._change("cancel", reason=reason), shield=True)
+
+    async def acancel(self, reason: str | None = None) -> JobStatus:
+        """Async version of `cancel`."""
+        return await run_async(self._change("cancel", reason=reason), shield=True)
+
+    async def _status(self) -> JobStatus:
+        await self._check_queue()
+        return _job_status(await self._follow(self._read))
+
+    async def _change(self, action: str, **body: Any) -> JobStatus:
+        """Wake or cancel the latest generation. Earlier ones have ended, so the request does not affect them."""
+
+        async def post(path: str) -> Task:
+            return (await self._space.request("POST", f"{path}/{action}", drop_none(**body))).body
+
+        await self._space.require_feature_level(3, f"job.{action}()")
+        await self._check_queue()
+        return _job_status(await self._follow(post))
+
+    async def _check_queue(self) -> None:
+        if self._queue_id or not self._queue_name:
+            return
+        queue_id = (await self._follow(self._read))["mailboxId"]
+
+        async def read_name() -> str:
+            return str((await self._read(f"/mailboxes/{queue_id}"))["name"])
+
+        name = await self._space.session.cache.get((self._space.id, "queue name", queue_id), read_name)
+        if name != self._queue_name:
+            raise NotFoundError(
+                f"job {self.id} belongs to queue {name!r}, not to {self._queue_name!r}; call job() on that queue",
+                status=404,
+            )
+        self._queue_id = queue_id
+
+    async def _read(self, path: str) -> Task:
+        return (await self._space.request("GET", path)).body
+
+    async def _follow(self, request: Callable[[str], Awaitable[Task]]) -> Task:
+        """Call `request` with the path of each generation from `id` on, and return the latest."""
         while True:
-            with deadlocks.waiting(self._space, {"taskId": self.id}, until - asyncio.get_running_loop().time()):
-                try:
-                    task = await poll_while(self._space, f"/tasks/{self.id}", _is_unfinished, until)
-                except NotFoundError as error:
-                    raise NotFoundError(
-                        f"job {self.id} no longer exists: its queue's ttl= or the retention period has passed, or it "
-                        "was purged. Send its input again, and read results sooner or raise ttl=.",
-                        status=error.status,
-                        request_id=error.request_id,
-                        details=error.details,
-                    ) from error
+            try:
+                task = await request(f"/tasks/{quote_segment(self.id)}")
+            except NotFoundError as error:
+                problem = "no longer exists:" if self._queue_id else "does not exist: the ID is wrong,"
+                raise NotFoundError(
+                    f"job {self.id} {problem} its queue's ttl= or the retention period has passed, or it was purged. "
+                    "Send its input again, and read results sooner or raise ttl=.",
+                    status=error.status,
+                    request_id=error.request_id,
+                    details=error.details,
+                ) from error
             if "retriedAs" not in task:
                 return task
             self.id = task["retriedAs"]
 
     async def _wait(self, seconds: float) -> Task:
+        time = asyncio.get_running_loop().time
+        until = time() + seconds
+
+        async def poll(path: str) -> Task:
+            with deadlocks.waiting(self._space, {"taskId": self.id}, until - time()):
+                return await poll_while(self._space, path, _is_unfinished, until)
+
+        await retry_transient(self._check_queue, until)
         with waiting_for_queue(self._queue_id):
-            task = await self._latest(asyncio.get_running_loop().time() + seconds)
+            task = await self._follow(poll)
         if _is_unfinished(task):
             raise TimeoutError(
                 f"job {self.id} has not ended within {seconds:g} s and was not cancelled. "
@@ -170,7 +284,8 @@ class Job(Generic[R]):
 
     async def _retry(self) -> None:
         await self._space.require_feature_level(2, "retrying a job")
-        if not _is_unfinished(await self._latest(asyncio.get_running_loop().time())):
+        await self._check_queue()
+        if not _is_unfinished(await self._follow(self._read)):
             self.id = (await self._space.request("POST", f"/tasks/{self.id}/retry")).body["taskId"]
 
     def __repr__(self) -> str:
@@ -184,6 +299,22 @@ def parse_timeout(timeout: Duration | None) -> float:
 
 def _is_unfinished(task: Task) -> bool:
     return task["state"] not in TERMINAL_STATES
+
+
+def _job_status(task: Task) -> JobStatus:
+    until = from_rfc3339(task["delayedUntil"]) if "delayedUntil" in task else None
+    state = task["state"].lower()
+    if state == "pending":
+        state = "waiting" if until is None else "delayed"
+    error = _failure_text(task) if state == "failed" else task.get("outcomeReason") or task.get("lastError")
+    return JobStatus(task["id"], state, task["attempt"], task.get("partition"), until, error, last_event(task))
+
+
+def _failure_text(task: Task) -> str:
+    reason: str = task.get("outcomeReason") or "failed"
+    if reason == "attempts_exhausted" and task.get("lastError"):
+        return f"no attempts are left; last error: {task['lastError']}"
+    return reason.removeprefix(HANDLER_ERROR_PREFIX)
 
 
 async def job_result(space: Space, codecs: JobCodecs, task: Task, signal: Signal | None = None) -> Any:
@@ -204,9 +335,7 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
     if reason == "scope_cancelled":
         return StoppedError(f"job {job_id} was cancelled because its run ended; send it again in a new run")
     failed = task["state"] == "FAILED"
-    message = reason.removeprefix(HANDLER_ERROR_PREFIX) if failed else f"job {job_id} is {task['state']}: {reason}"
-    if failed and reason == "attempts_exhausted" and task.get("lastError"):
-        message = f"no attempts are left; last error: {task['lastError']}"
+    message = _failure_text(task) if failed else f"job {job_id} is {task['state']}: {reason}"
     error = TaskFailedError(message, job_id=job_id, reason=reason)
     error.job = Job(space, job_id, task["mailboxId"], codecs)
     error.label, error.attempts, error.traceback = task.get("label"), task["attempt"], task.get("traceback")
@@ -215,6 +344,7 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
         with suppress(RunstateError):  # an input that cannot be restored may be why the job failed
             error.input = payloads.unpack(space.session.config.payload_store, error.input)
             error.input = codecs.input.decode(error.input)
+    if failed and "input" in task:
         error.__cause__ = RecordedFailure(
             f"job {job_id} ({error.label}) failed on attempt {error.attempts}. After you fix the cause, call "
             f"`error.job.retry()` or run `runstate retry {job_id}`.\n{error.traceback or ''}".rstrip()

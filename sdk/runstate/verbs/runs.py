@@ -313,7 +313,7 @@ class Run:
         if outer is None:
             return RunContext(await self.join(), self.signal)
         if self.is_used and (info := await self.join()).id != outer.run.id:
-            return RunContext(info, AnyOf([outer.signal, self.signal]), outer.attempt, outer.key)
+            return RunContext(info, AnyOf([outer.signal, self.signal]), outer.attempt, outer.key, outer.job_id)
         return outer
 
     def __reduce__(self) -> tuple[Any, ...]:

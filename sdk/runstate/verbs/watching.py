@@ -1,11 +1,10 @@
-"""The `events` and `status` verbs: follow a run's events and read its current state."""
+"""The `events`, `emit` and `status` verbs: follow a run's events, add to them, and read its current state."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
 
 from runstate._operations.event_stream import (
     WAIT_SECONDS,
@@ -13,8 +12,8 @@ from runstate._operations.event_stream import (
     BlockingEvents,
     FetchPage,
     Page,
-    WatchedEvent,
     next_page,
+    oldest_page,
 )
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event
@@ -23,26 +22,10 @@ from runstate._transport.retrying import drop_none
 from runstate.errors import AuthError
 from runstate.handles.diagnostics import RunDetails, fetch_run_details
 from runstate.handles.events import BlockingEventsAPI, join_types
+from runstate.verbs.events import RunEvent, emit, event_fields, run_event
 from runstate.verbs.runs import Run, Verbs
 
 _STATES = {"ACTIVE": "running", "CANCELLED": "stopped", "COMPLETED": "finished", "EXPIRED": "expired"}
-
-
-@dataclass(frozen=True)
-class RunEvent:
-    """An event of a run, yielded by `runstate.events()`.
-
-    Attributes:
-        id: The event's ID. IDs increase over time.
-        type: The event type, such as `"task.failed"`.
-        at: When the event happened.
-        data: The payload, whose fields depend on the type.
-    """
-
-    id: str
-    type: str
-    at: datetime
-    data: dict[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -110,13 +93,11 @@ def _page_fetcher(run: Run, types: str | Iterable[str] | None, stop: Event | Non
 
     async def ask(cursor: str | None) -> Page | None:
         query = drop_none(types=wanted, scopeId=(await run.info()).id)
+        if cursor == "start":
+            return await oldest_page(run.space, query, stop)
         return await next_page(run.space, query, cursor, WAIT_SECONDS, stop)
 
     return ask
-
-
-def _event(event: WatchedEvent) -> RunEvent:
-    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), event["payload"] or {})
 
 
 async def _status(run: Run) -> RunStatus:
@@ -156,15 +137,16 @@ class RunEvents(BlockingEventsAPI):
         self._run = run
 
     def __call__(
-        self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
+        self, *, types: str | Iterable[str] | None = None, signal: Event | None = None, after: str | None = None
     ) -> BlockingEvents[RunEvent]:
-        """Iterate over new events of the run and its descendants, in order and without gaps or duplicates.
+        """Iterate over the events of the run and its descendants, in order and without gaps or duplicates.
 
-        The iterator starts at the time of this call. That of `aevents` starts at its first iteration step.
+        Without `after`, it starts at the time of this call, and `aevents` at its first iteration step.
 
         Args:
             types: Only events of these types, such as `"task.failed"`. Defaults to all.
             signal: An `asyncio.Event` or `threading.Event` that ends the iteration.
+            after: The `cursor` of an event to resume after, or `"start"` for all retained events of the run.
 
         Raises:
             CursorExpiredError: The reader fell so far behind that the next events are no longer retained. Call
@@ -174,11 +156,11 @@ class RunEvents(BlockingEventsAPI):
             for event in runstate.events(types=["task.failed"]):
                 print(event.at, event.data)
         """
-        return BlockingEvents(_page_fetcher(self._run.current(), types, signal), _event, None)
+        return BlockingEvents(_page_fetcher(self._run.current(), types, signal), run_event, after)
 
 
 class WatchVerbs(Verbs):
-    """Mixin that adds `events` and `status` to `Runstate`."""
+    """Mixin that adds `events`, `emit` and `status` to `Runstate`."""
 
     @property
     def events(self) -> RunEvents:
@@ -186,10 +168,37 @@ class WatchVerbs(Verbs):
         return RunEvents(self._run)
 
     def aevents(
-        self, *, types: str | Iterable[str] | None = None, signal: Event | None = None
+        self, *, types: str | Iterable[str] | None = None, signal: Event | None = None, after: str | None = None
     ) -> AsyncEvents[RunEvent]:
-        """Async version of `events()`, for `async for`. It starts at the first iteration step."""
-        return AsyncEvents(_page_fetcher(self._run.current(), types, signal), _event, None)
+        """Async version of `events()`, for `async for`. Without `after`, it starts at the first iteration step."""
+        return AsyncEvents(_page_fetcher(self._run.current(), types, signal), run_event, after)
+
+    def emit(self, type: str, data: object = None) -> str:
+        """Add an application event to the run, and return its cursor. Requires feature level 3.
+
+        In a queue handler, the event also names the job, and `Job.status` shows the latest one. Each event is a
+        replicated write, so use it for progress, not for every token of a stream.
+
+        Args:
+            type: Up to 64 letters, digits, `_`, `:` and `-`, starting with a letter.
+            data: A mapping, a dataclass or a model, of at most 4,096 bytes as JSON. Readers get a `dict`.
+
+        Raises:
+            ConfigError: The type is invalid, or the data is not a JSON object.
+            ValidationError: The data is too large.
+            LeaseLostError: The calling handler has lost its job, for example because that was cancelled.
+            StoppedError: The run has ended.
+
+        Example:
+            runstate.emit("progress", {"read": 3, "total": 8})
+        """
+        with (run := self._run.current()).monitor():
+            return run_sync(emit(run, event_fields(type, data)))
+
+    async def aemit(self, type: str, data: object = None) -> str:
+        """Async version of `emit`."""
+        with (run := self._run.current()).monitor():
+            return await run_async(emit(run, event_fields(type, data)))
 
     def status(self) -> RunStatus:
         """Return the run's state, its workers and its waiters. This also works after the run has ended."""

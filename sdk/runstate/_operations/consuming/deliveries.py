@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
@@ -18,8 +19,9 @@ from typing import Any
 
 from runstate import _native
 from runstate._operations.background_retry import send_with_retries
+from runstate._operations.consuming.delays import RetryLater
 from runstate._runtime.loop import private_loop
-from runstate._runtime.reporting import user_frames
+from runstate._runtime.reporting import report, user_frames
 from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
@@ -122,7 +124,8 @@ class LeasedMessage:
     async def give_up(self, error: BaseException, **retry: Any) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
 
-        `retry` holds further fields of the nack, such as its delay. Only the first call has an effect.
+        `retry` holds further fields of the nack, such as its delay. RetryLater postpones the message instead. Only the
+        first call has an effect.
         """
         state = self.advance(State.ENDED)
         if state is State.RECEIVED:
@@ -133,10 +136,19 @@ class LeasedMessage:
         lost, failed = self.lease.is_lost and self.lease.signal.reason is not error, isinstance(error, Exception)
         if not failed:  # a handler thread may still be running, and must see the loss
             self.lease.lose(LeaseLostError("its worker stopped, and returned it to its queue"))
+        if isinstance(error, RetryLater):
+            try:
+                await self.space.require_feature_level(3, "RetryLater")
+            except RunstateError as unsupported:
+                report(f"failed to postpone {self.lease.label}, so it uses an attempt: {unsupported}")
+                error = unsupported.with_traceback(error.__traceback__)
         fields = {"retry": True, "error": format_error(error) if failed else None, **retry}
         if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
             fields["traceback"] = format_traceback(error)
-        returning = self._return("take-back") if state is State.INTERRUPTED else self._return("nack", **fields)
+        if isinstance(error, RetryLater):
+            returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000))
+        else:
+            returning = self._return("take-back") if state is State.INTERRUPTED else self._return("nack", **fields)
         if lost:
             private_loop().spawn(returning)  # another worker may already have it
         else:
@@ -162,7 +174,7 @@ class LeasedMessage:
         await send_with_retries(send, f"failed to return {self.lease.label} to its queue, so its lease will expire")
 
     async def finish(self, how: str, **fields: Any) -> None:
-        """Report the outcome, unless one was already reported. `how` is `complete`, `nack` or `take-back`.
+        """Report the outcome, unless that is done. `how` is `complete`, `nack`, `postpone` or `take-back`.
 
         Raises LeaseLostError if the lease is lost. After any other error, the call can be retried.
         """

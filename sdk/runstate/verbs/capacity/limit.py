@@ -169,7 +169,7 @@ class _TakeHooks(StackableHooks):
         outer = self.context = await self._run.context()
         bill = await self._acquire()
         if self._block:
-            self.context = LimitContext(outer.run, outer.signal, outer.attempt, outer.key, _bill=bill)
+            self.context = LimitContext(outer.run, outer.signal, outer.attempt, outer.key, outer.job_id, _bill=bill)
 
     async def _acquire(self) -> Bill | None:
         await self._limit.take(self._run, self._units, self._key)

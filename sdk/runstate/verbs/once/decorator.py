@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
+from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.refusals import space_full_error
 from runstate._operations.once import HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.loop import run_async, run_sync
@@ -35,7 +36,7 @@ from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.calls.hooks import StackableHooks, StoredResult
 from runstate.verbs.calls.stacks import Layer
-from runstate.verbs.context import RunContext
+from runstate.verbs.context import RunContext, context
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import CallKey, KeyMaker
 from runstate.verbs.runs import Run, used_run
@@ -254,7 +255,8 @@ class _OnceHooks(StackableHooks):
 
     def _set_context(self) -> None:
         signal = AnyOf([self.lease.signal, self._run.signal])
-        self.context = RunContext(self._info, signal, self._held.attempts - self._held.unstarted + 1, self._key.text)
+        attempt, outer = self._held.attempts - self._held.unstarted + 1, context()
+        self.context = RunContext(self._info, signal, attempt, self._key.text, None if outer is None else outer.job_id)
 
     async def _reopen(self, target: dict[str, Any]) -> bool:
         """Forget a failed key if the caller is a retried job, and return whether to acquire it again."""
@@ -305,7 +307,8 @@ class _OnceHooks(StackableHooks):
         if self.lease.is_lost:
             return  # this caller no longer holds the key
         request_ended = self._is_shared and isinstance(error, StoppedError)  # must not fail the key for other requests
-        if request_ended or frameworks.is_control_flow(error) or space_full_error(error):
+        is_control_flow = isinstance(error, RetryLater) or frameworks.is_control_flow(error)
+        if request_ended or is_control_flow or space_full_error(error):
             await self.abandon(error)
             return
         if not isinstance(error, Exception):  # a cancellation must not use an attempt, so let the lease expire soon

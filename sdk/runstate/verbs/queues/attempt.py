@@ -3,6 +3,8 @@
 If the handler raises, exceeds its time limit or cannot read its input, the job is retried after a delay. It fails
 without a retry if the error is final, or if its result can never be stored: repeating finished work would only pay for
 it again. The budget is charged whether or not the result is recorded.
+
+RetryLater is no failure: it postpones the job.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from typing import Any
 
 from runstate._operations import call_tracking
 from runstate._operations.billing.charges import Bill
+from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.consuming.deliveries import LeasedMessage, State, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
@@ -70,7 +73,7 @@ class Attempt(CallHooks):
         self._stop_storing = signal
         if "run" in job:
             signal = AnyOf([signal, run.signal])
-        self.context = RunContext(address.run, signal, job["attempt"], job["taskKey"])
+        self.context = RunContext(address.run, signal, job["attempt"], job["taskKey"], job["taskId"])
         self.progress = call_tracking.Progress()
         # The consumer renews the lease. Only budgets, a timer and reporting a lost lease need the private loop.
         has_budget = job["reservations"] or queue.settings.requirements.budget is not None
@@ -90,6 +93,9 @@ class Attempt(CallHooks):
             await run_async(self._give_up(error), shield=True)
             if not isinstance(error, Exception) or is_refusal(error):
                 raise
+            if isinstance(error, RetryLater):
+                _drop_tracebacks(error)
+                return
             full = space_full_error(error)
             if full is None and not self.lease.is_lost:  # the renewer logs lost leases, and `_time_out` a timeout
                 self._report(error)

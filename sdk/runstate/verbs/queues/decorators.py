@@ -13,6 +13,7 @@ from runstate.errors import ConfigError
 from runstate.signals import Flag
 from runstate.units import Duration, check_count
 from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
+from runstate.verbs.queues.partitions import Partitioning
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
 from runstate.verbs.queues.retries import Backoff, ErrorTypes, RetryPolicy
 from runstate.verbs.queues.worker import serve
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
         timeout: Duration | None
         non_retryable: ErrorTypes | None
         ttl: Duration | None
+        partition: Callable[[I], str | int] | None
+        per_partition: int | None
 
 
 class QueueVerbs(Verbs):
@@ -73,6 +76,8 @@ class QueueVerbs(Verbs):
         timeout: Duration | None = None,
         non_retryable: ErrorTypes | None = None,
         ttl: Duration | None = None,
+        partition: Callable[[Any], str | int] | None = None,
+        per_partition: int | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -102,6 +107,10 @@ class QueueVerbs(Verbs):
             non_retryable: The exception classes that fail a job without a retry, like `NonRetryableError`.
             ttl: How long an input refers to its job after that has ended, such as `"1h"`. Sending it later runs it
                 again. With 0, only unfinished jobs are deduplicated. At most 365 days. Requires feature level 3.
+            partition: Computes a job's partition from its input, such as a customer's name or number. Within a
+                priority, partitions take turns, and each is FIFO. Producers must declare it. Requires feature level 3.
+            per_partition: The number of jobs of one partition that run at once, on all workers together. With 1, their
+                order holds through retries and `RetryLater`. Producers must declare it. By default, there is no limit.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -122,6 +131,7 @@ class QueueVerbs(Verbs):
             label,
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
             parse_ttl_ms(ttl),
+            Partitioning.from_arguments(partition, per_partition),
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.verbs.jobs import Address, Task
+from runstate.verbs.jobs import Locate, Task
 
 PAGE_SIZE = 50  # also the number of concurrent reads
-
-Locate = Callable[[], Awaitable[Address]]
 
 
 async def list_failed(space: Space, locate: Locate) -> list[Task]:

@@ -22,7 +22,9 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
+from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.lease_guard import is_async
+from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime.definitions import define
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.sync_bridge import in_a_loop, run_coroutine
@@ -34,11 +36,12 @@ from runstate.errors import ConfigError, StoppedError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
-from runstate.verbs.jobs import Address, Job, JobCodecs, ajob_error
-from runstate.verbs.queues import failed_jobs
+from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
+from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall, Need, Progress
 from runstate.verbs.queues.gather_group import Group
-from runstate.verbs.queues.retries import RetryPolicy, delay_fields, parse_delay
+from runstate.verbs.queues.partitions import Partitioning
+from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
@@ -71,6 +74,7 @@ class Settings:
     label: Callable[[Any], str] | None
     retries: RetryPolicy
     ttl_ms: int | None = None
+    partitioning: Partitioning | None = None
 
 
 class Queue(Generic[I, R]):
@@ -126,15 +130,80 @@ class Queue(Generic[I, R]):
             TimeoutError: The queue stayed full.
             StoppedError: The run has ended.
         """
-        schedule, task = _parse_schedule(priority, delay), self.task(input)
+        order, task = _parse_order(priority, delay), self.task(input)
         with (run := self.run.current()).monitor():
-            return run_sync(self._submit(run, task, *schedule))
+            return run_sync(self._submit(run, task, *order))
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
-        schedule, task = _parse_schedule(priority, delay), await self._atask(input)
+        order, task = _parse_order(priority, delay), await self._atask(input)
         with (run := self.run.current()).monitor():
-            return await run_async(self._submit(run, task, *schedule))
+            return await run_async(self._submit(run, task, *order))
+
+    def job(self, id: str) -> Job[R]:
+        """Return a handle for the job with this ID, without sending a request. The job can be in any run.
+
+        The handle's methods raise `NotFoundError` if this queue has no such job.
+
+        Args:
+            id: The value of `Job.id` or `context().job_id`.
+        """
+        return Job(self.run.space, check_name(id, "job"), codecs=self.codecs, queue_name=self.name)
+
+    def schedule(
+        self,
+        name: str,
+        *,
+        cron: str | None = None,
+        every: Duration | None = None,
+        time_zone: str | None = None,
+        input: I | Omitted = OMITTED,
+    ) -> None:
+        """Make the cluster send a job at recurring times, until the run ends. Requires feature level 3.
+
+        Declaring the same name again updates the schedule, so every process can call this at its start. A firing is
+        skipped while the previous job is unfinished. Each firing is a new job, even with the same input.
+
+        Args:
+            name: The schedule's name, unique for this queue in the run.
+            cron: A five-field cron expression, such as `"0 3 * * *"`.
+            every: An interval in whole seconds, such as `"10m"`, instead of `cron`. The first job follows one interval.
+            time_zone: The time zone for `cron`, such as `"Europe/Berlin"`. Defaults to UTC.
+            input: The handler's argument. By default, it is the scheduled time: an RFC 3339 string, or a `datetime` if
+                the handler is annotated with that. A queue with partitions then uses `name` as the partition.
+
+        Raises:
+            ConfigError: An argument is invalid, or not exactly one of `cron` and `every` is given.
+            ValidationError: The cluster rejected the cron expression, the interval or the time zone.
+            StoppedError: The run has ended.
+        """
+        fields = schedules.parse(name, cron, every, time_zone)
+        task = None if isinstance(input, Omitted) else self.task(input)
+        with (run := self.run.current()).monitor():
+            run_sync(self._schedule(run, fields, task))
+
+    async def aschedule(
+        self,
+        name: str,
+        *,
+        cron: str | None = None,
+        every: Duration | None = None,
+        time_zone: str | None = None,
+        input: I | Omitted = OMITTED,
+    ) -> None:
+        """Async version of `schedule`."""
+        fields = schedules.parse(name, cron, every, time_zone)
+        task = None if isinstance(input, Omitted) else await self._atask(input)
+        with (run := self.run.current()).monitor():
+            await run_async(self._schedule(run, fields, task))
+
+    def unschedule(self, name: str) -> bool:
+        """End a schedule, and return whether it existed. A job that it has already sent continues."""
+        return run_sync(schedules.cancel(self.run.space, self._locator(), name))
+
+    async def aunschedule(self, name: str) -> bool:
+        """Async version of `unschedule`."""
+        return await run_async(schedules.cancel(self.run.space, self._locator(), name))
 
     def failed(self) -> list[TaskFailedError]:
         """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
@@ -298,7 +367,10 @@ class Queue(Generic[I, R]):
             label = json.dumps(data)
         if label is not None and len(label) > LABEL_CHARACTERS:
             label = f"{label[: LABEL_CHARACTERS - 3]}..."
-        return {"taskKey": key, "input": packed, **drop_none(label=label)}
+        fields = {"taskKey": key, "input": packed, **drop_none(label=label)}
+        if (partitioning := self.settings.partitioning) is not None:
+            fields |= partitioning.fields(partitioning.name_of(input))
+        return fields
 
     async def address(self, run: Run | None = None, *, may_have_ended: bool = False) -> Address:
         """Join the run and declare the queue. Runs on the private loop. `may_have_ended` applies to a run with a key.
@@ -317,7 +389,7 @@ class Queue(Generic[I, R]):
         has_delay = bool(queue.get("retryDelaySeconds"))
         return Address(info, queue["id"], {} if replaced else needs, has_delay, replaced, self.run.is_replaced)
 
-    def _locator(self) -> failed_jobs.Locate:
+    def _locator(self) -> Locate:
         return functools.partial(self.address, self.run.current(), may_have_ended=True)
 
     async def _destination(self, run: Run, *, may_have_ended: bool = False) -> Address:
@@ -326,6 +398,8 @@ class Queue(Generic[I, R]):
             await run.space.require_feature_level(3, f"sending a job to queue {self.name!r} under `use`")
         if self.settings.ttl_ms is not None:
             await run.space.require_feature_level(3, f"ttl= of queue {self.name!r}")
+        if self.settings.partitioning is not None:
+            await run.space.require_feature_level(3, f"partition= of queue {self.name!r}")
         return await self.address(run, may_have_ended=may_have_ended)
 
     async def _submit(self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
@@ -344,6 +418,15 @@ class Queue(Generic[I, R]):
                 run.raise_if_stopped()
             raise
         return Job(space, submitted["taskId"], address.mailbox_id, self.codecs)
+
+    async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:
+        if task is not None:
+            fields |= task
+            del fields["taskKey"]  # each firing gets its own
+        elif self.settings.partitioning is not None:
+            fields |= self.settings.partitioning.fields(fields["name"])
+        fields |= drop_none(ttlMs=self.settings.ttl_ms)
+        await schedules.declare(run.space, functools.partial(self.address, run), fields)
 
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Pickle by reference, like a function, if the queue replaces its handler as a module attribute."""
@@ -398,7 +481,7 @@ def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue
     return created
 
 
-def _parse_schedule(priority: int, delay: Duration | None) -> tuple[int, float]:
+def _parse_order(priority: int, delay: Duration | None) -> tuple[int, float]:
     seconds = 0.0 if delay is None else parse_delay(delay, "delay")
     return check_count(priority, "priority", -PRIORITY_MAX, PRIORITY_MAX), seconds
 

@@ -8,11 +8,10 @@ import random
 from dataclasses import dataclass
 from typing import Any, Union
 
+from runstate._operations.consuming.delays import parse_delay
 from runstate._session.session import Space
 from runstate.errors import ConfigError, DeadlockError, NonRetryableError, OnceFailedError, TimeoutError
 from runstate.units import Duration, parse_duration
-
-DELAY_SECONDS_MAX = 365 * 86_400  # the cluster's limit
 
 ErrorTypes = Union[type[Exception], tuple[type[Exception], ...]]  # noqa: UP007  evaluated on Python 3.10
 
@@ -57,14 +56,6 @@ class Backoff:
 
     def __repr__(self) -> str:
         return f"Backoff({self._initial:g}, factor={self._factor:g}, max={self._max:g}, jitter={self._jitter})"
-
-
-def parse_delay(value: Duration, what: str) -> float:
-    """Return a delay in seconds. Raises ConfigError if it is invalid or longer than the cluster accepts."""
-    seconds = parse_duration(value, what)
-    if seconds > DELAY_SECONDS_MAX:
-        raise ConfigError(f"{what}: must be at most 365 days, not {value!r:.80}")
-    return seconds
 
 
 async def delay_fields(space: Space, seconds: float) -> dict[str, int]:

@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
 from runstate._runtime.loop import running_loop
+from runstate._runtime.reporting import report
 from runstate._session.session import Space
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import AnyOf, Flag, Signal
@@ -65,6 +66,7 @@ class _QueueConsumer(Consumer):
         self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered = entered
+        self._warned = False
 
     async def locate(self) -> Source:
         address = self._address = await self._queue.address(self._run)
@@ -73,6 +75,7 @@ class _QueueConsumer(Consumer):
         return Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
 
     async def process(self, received: LeasedMessage) -> None:
+        self._warn_if_unpartitioned(received)
         run, address, use = self._run, self._address, self._use
         if "run" in received.message:
             info = run_info(received.message["run"])
@@ -83,6 +86,15 @@ class _QueueConsumer(Consumer):
         await Attempt(self._queue, received, address, run, self._run.signal).run(
             AnyOf([self._ending, self._run.signal])
         )
+
+    def _warn_if_unpartitioned(self, received: LeasedMessage) -> None:
+        partitioning = self._queue.settings.partitioning
+        if partitioning is not None and not self._warned and (option := partitioning.missing_from(received.message)):
+            self._warned = True
+            report(
+                f"job {received.message['taskId']} of queue {self._queue.name!r} was sent without {option}, so this "
+                "worker's setting does not apply to it. Declare the same partition options in every producer."
+            )
 
     def has_ended(self, error: RunstateError) -> bool:
         if isinstance(error, StoppedError):

@@ -1,0 +1,39 @@
+"""The delays of jobs, and the exception with which a handler asks for one."""
+
+from __future__ import annotations
+
+from runstate.errors import ConfigError
+from runstate.units import Duration, parse_duration
+
+DELAY_SECONDS_MAX = 365 * 86_400  # the cluster's limit
+
+
+def parse_delay(value: Duration, what: str) -> float:
+    """Return a delay in seconds. Raises ConfigError if it is invalid or longer than the cluster accepts."""
+    seconds = parse_duration(value, what)
+    if seconds > DELAY_SECONDS_MAX:
+        raise ConfigError(f"{what}: must be at most 365 days, not {value!r:.80}")
+    return seconds
+
+
+class RetryLater(Exception):
+    """Raise this in a handler to return its job to the queue for a while. Requires feature level 3.
+
+    The job frees its worker and uses no attempt. After the delay, or after `Job.wake`, the handler runs again from its
+    start, so put finished steps under `once`. A `once` function that raises it uses no attempt either.
+
+    It must leave the handler unwrapped. Inside an exception group, it is an ordinary failure.
+
+    Args:
+        delay: How long to wait, in seconds or as a string such as `"3d"`. At most 365 days.
+
+    Attributes:
+        seconds: The delay in seconds.
+
+    Raises:
+        ConfigError: The delay is invalid.
+    """
+
+    def __init__(self, delay: Duration) -> None:
+        self.seconds = parse_delay(delay, "RetryLater")
+        super().__init__(delay)

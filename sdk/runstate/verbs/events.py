@@ -1,0 +1,100 @@
+"""The events of a run as a program sees them, and the application events that it adds with `emit`.
+
+Every event type of the cluster has a dot, and no application type has one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage
+from runstate._operations.event_stream import WatchedEvent
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.session import Space
+from runstate._values.codec import EVENT_DATA
+from runstate.errors import ConfigError, LeaseLostError
+from runstate.verbs.runs import Run
+
+_TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_:-]{0,63}")
+
+
+@dataclass(frozen=True)
+class RunEvent:
+    """An event of a run, yielded by `runstate.events()`.
+
+    Attributes:
+        id: The event's ID. IDs increase over time.
+        type: The event type, such as `"task.failed"`. A type without a dot comes from `emit`.
+        at: When the event happened.
+        data: The payload, whose fields depend on the type.
+        cursor: Pass it as `events(after=...)` to resume after this event.
+        job_id: The ID of the job that the event is about, or whose handler emitted it. Otherwise `None`.
+    """
+
+    id: str
+    type: str
+    at: datetime
+    data: dict[str, Any] = field(default_factory=dict)
+    cursor: str = field(default="", compare=False)  # depends on the page in which the event arrived
+    job_id: str | None = None
+
+
+def run_event(event: WatchedEvent) -> RunEvent:
+    """Convert an event of a stream."""
+    payload, about = event["payload"] or {}, event["aggregate"]
+    data = payload if "." in event["type"] else payload["data"]
+    job_id = about["id"] if about["type"] == "task" else None
+    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), data, event["cursor"], job_id)
+
+
+def last_event(task: Mapping[str, Any]) -> RunEvent | None:
+    """Return the latest event that a task's handler has emitted, or None."""
+    if (event := task.get("lastEvent")) is None:
+        return None
+    id = event["eventId"]
+    return RunEvent(id, event["type"], from_rfc3339(event["createdAt"]), event["data"], id, task["id"])
+
+
+def event_fields(type: str, data: object) -> dict[str, Any]:
+    """Return the arguments of `emit` as request fields. Raises ConfigError."""
+    if not isinstance(type, str) or not _TYPE.fullmatch(type):
+        raise ConfigError(
+            "emit: the type must start with a letter and have at most 64 letters, digits, '_', ':' or '-', not "
+            f"{type!r:.80}. Dots are reserved for the cluster's events."
+        )
+    payload = {} if data is None else EVENT_DATA.encode(dict(data) if isinstance(data, Mapping) else data)
+    if not isinstance(payload, dict):
+        raise ConfigError(f"emit: the data must be a mapping or a model, not {data!r:.80}; pass {{'value': ...}}")
+    return {"type": type, "payload": payload}
+
+
+async def emit(run: Run, fields: Mapping[str, Any]) -> str:
+    """Add an event to the run, and return its cursor. Runs on the private loop."""
+    space = run.space
+    await space.require_feature_level(3, "emit")
+    body = {"scopeId": (await run.join()).id, **fields}
+
+    async def send(**delivery: str) -> str:
+        return str((await space.request("POST", "/events", body | delivery)).body["eventId"])
+
+    job = HANDLING.get()
+    if job is not None and _is_task_of(job, space) and not _ended_normally(job):
+        try:
+            return await send(messageId=job.message["id"], **job.lease.body)
+        except LeaseLostError:
+            if not _ended_normally(job):  # otherwise the outcome overtook an event that the handler did not await
+                raise
+    return await send()
+
+
+def _is_task_of(job: LeasedMessage, space: Space) -> bool:
+    same_cluster = not set(space.session.config.endpoints).isdisjoint(job.space.session.config.endpoints)
+    return "taskId" in job.message and job.space.id == space.id and same_cluster
+
+
+def _ended_normally(job: LeasedMessage) -> bool:
+    return (job.lease.ended or job.is_reporting) and not job.lease.is_lost

@@ -1,0 +1,45 @@
+"""Declare and cancel the schedules of a queue. The cluster submits their jobs, so no client has to stay running."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
+from runstate.errors import ConfigError
+from runstate.keys import check_name
+from runstate.units import Duration, parse_duration
+from runstate.verbs.jobs import Locate
+
+
+def parse(name: str, cron: str | None, every: Duration | None, time_zone: str | None) -> dict[str, Any]:
+    """Return a schedule's name and recurrence as request fields. Raises ConfigError."""
+    check_name(name, "schedule")
+    if (cron is None) == (every is None):
+        raise ConfigError(f"schedule {name!r}: pass exactly one of cron= and every=")
+    if every is None:
+        return drop_none(name=name, cron=cron, timeZone=time_zone)
+    if time_zone is not None:
+        raise ConfigError(f"schedule {name!r}: time_zone= applies only to cron=; remove it, or use cron=")
+    seconds = round(parse_duration(every, "every"), 6)  # "1.1h" is not exact as a float
+    if seconds < 1 or seconds % 1:
+        raise ConfigError(f"every: must be a whole number of seconds, 1 or more, not {every!r:.80}")
+    return {"name": name, "everySeconds": int(seconds)}
+
+
+async def declare(space: Space, locate: Locate, fields: Mapping[str, Any]) -> None:
+    """Create or update a schedule. `fields` has the result of `parse` and the fields of its jobs. Private loop only."""
+    await space.require_feature_level(3, f"schedule {fields['name']!r}")
+    address = await locate()
+    body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, fields)}
+    await space.request("POST", "/schedules", body)
+
+
+async def cancel(space: Space, locate: Locate, name: str) -> bool:
+    """Cancel a schedule, and return whether it existed. Private loop only."""
+    check_name(name, "unschedule")
+    await space.require_feature_level(3, f"cancelling schedule {name!r}")
+    address = await locate()
+    body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "name": name}
+    return bool((await space.request("POST", "/schedules/cancel", body)).body["cancelled"])

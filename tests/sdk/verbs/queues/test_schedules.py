@@ -1,0 +1,64 @@
+"""Tests for `Queue.schedule` and `Queue.unschedule`."""
+
+import asyncio
+from datetime import datetime, timedelta
+
+import pytest
+
+from runstate import ConfigError, context, use
+from tests.sdk.support.workers import serving
+
+
+def fire(client, memory_server, queue, seconds):
+    """Move the clock past a firing, and return its job."""
+    events = client.events(types="timer.fired")
+    memory_server.advance(seconds)
+    return queue.job(next(events).data["taskId"])
+
+
+def test_cluster_sends_the_scheduled_time_after_the_scheduler_has_gone(client, name, memory_server):
+    @client.queue(name)
+    def digest(when: datetime) -> datetime:
+        return when + timedelta(0)
+
+    with memory_server.client(run=name) as scheduler:
+        assert scheduler.queue(name, partition=len).schedule("nightly", every="10s") is None
+    first = fire(client, memory_server, digest, 10)
+    with serving(client):
+        when = first.result(10)
+        assert fire(client, memory_server, digest, 10).result(10) - when == timedelta(seconds=10)
+    assert first.status().partition == "nightly"
+    assert [digest.unschedule("nightly"), asyncio.run(digest.aunschedule("nightly"))] == [True, False]
+
+
+def test_updated_schedule_sends_its_input_with_the_options_of_the_queue(client, name, memory_server):
+    client.setup(slots={name: {"max": 1}})
+
+    @client.queue(name, ttl="1h", label=repr, slots=name, partition=str, per_partition=2)
+    def digest(input):
+        return [input, context().run.key]
+
+    with use(client.child(key="acme")):
+        digest.schedule("nightly", cron="0 3 1 1 *", time_zone="Europe/Berlin", input="old")
+        asyncio.run(digest.aschedule("nightly", every="1.1h", input=None))
+    job = fire(client, memory_server, digest, 3960)
+    task = client.scope(client.run_id()).task(job.id).status()
+    assert [task[field] for field in ("ttlMs", "label", "partition", "perPartition")] == [3_600_000, "None", "None", 2]
+    assert name in str(task["requirements"])
+    with serving(client):
+        assert job.result(10) == [None, "acme"]
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "exactly one"),
+        ({"cron": "0 3 * * *", "every": "1d"}, "exactly one"),
+        ({"every": "1500ms"}, "whole number of seconds"),
+        ({"every": 0}, "1 or more"),
+        ({"every": "1d", "time_zone": "Europe/Berlin"}, "only to cron="),
+    ],
+)
+def test_rejects_invalid_recurrence(client, options, message):
+    with pytest.raises(ConfigError, match=message):
+        client.queue("digest").schedule("nightly", **options)
