@@ -1,4 +1,4 @@
-"""`runstate retry`: run failed tasks again, each as a new generation."""
+"""`runstate retry`: run failed or cancelled tasks again, each as a new generation."""
 
 import argparse
 import json
@@ -21,12 +21,18 @@ if TYPE_CHECKING:
 def register(commands: "Commands") -> None:
     retry = commands.add_parser(
         "retry",
-        help="run failed tasks again",
+        help="run failed or cancelled tasks again",
         description="Run failed tasks again. Each gets a new task with the same key and input and all its attempts, "
         "and the failed task stays as a record. Retrying the same task twice creates only one new task. Tasks of a "
-        "run that has ended cannot be retried: naming one is an error, and --all skips them.",
+        "run that has ended cannot be retried: naming one is an error, and --all skips them. From feature level 3, a "
+        "task that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled.",
     )
-    retry.add_argument("tasks", metavar="TASK", nargs="*", help="ID, label or key of a task, from `runstate failed`")
+    retry.add_argument(
+        "tasks",
+        metavar="TASK",
+        nargs="*",
+        help="ID, label or key of a task from `runstate failed`, or ID of a cancelled task",
+    )
     retry.add_argument("--all", action="store_true", help="retry every failed task that matches --queue and --run")
     add_failure_options(retry, "retry")
     configure_command(retry, _run)

@@ -9,7 +9,8 @@ from argparse import ArgumentTypeError
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-_TIME = re.compile(r"(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")
+_QUOTED = r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""  # a name, which can itself be a timestamp
+_QUOTED_OR_TIME = re.compile(_QUOTED + r"|(?:(until|at) )?(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)")
 
 _AGE_SECONDS_MAX = 50 * 365 * 86_400
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
@@ -59,6 +60,15 @@ def format_duration(seconds: float) -> str:
     return next((f"{whole // size}{unit}" for size, unit in _UNITS if whole >= 2 * size), f"{whole}s")
 
 
+def format_exact_duration(seconds: int) -> str:
+    """Format a positive duration without rounding: 1d, 2h30m, 1m30s."""
+    text = ""
+    for size, unit in (*_UNITS, (1, "s")):
+        count, seconds = divmod(seconds, size)
+        text += f"{count}{unit}" if count else ""
+    return text
+
+
 def age(at: str, now: datetime) -> str:
     """Format the time elapsed since an RFC 3339 timestamp."""
     return format_duration((now - datetime.fromisoformat(at)).total_seconds())
@@ -76,7 +86,10 @@ def with_relative_times(sentence: str, now: datetime) -> str:
     """Make the timestamps in an API message relative: `until …` becomes `for 25s more`, and `at …` becomes `in 25s`."""
 
     def replace(match: re.Match[str]) -> str:
-        left = (datetime.fromisoformat(match[2]) - now).total_seconds()
+        try:
+            left = (datetime.fromisoformat(match[2] or "") - now).total_seconds()
+        except ValueError:  # a name, or a client's text that only resembles a timestamp
+            return match[0]
         return f"for {format_duration(left)} more" if match[1] == "until" else str(relative(match[2], now))
 
-    return _TIME.sub(replace, sentence)
+    return _QUOTED_OR_TIME.sub(replace, sentence)

@@ -8,7 +8,7 @@ import textwrap
 GROUPS = {
     "Get started": ("up", "demo", "mcp", "completion"),
     "Monitor work": ("top", "runs", "tasks", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
-    "Control work": ("failed", "retry", "stop", "purge", "pause", "resume", "limits"),
+    "Control work": ("failed", "retry", "cancel", "wake", "stop", "purge", "pause", "resume", "unschedule", "limits"),
     "Manage tenants": ("org", "space", "key", "usage"),
     "Operate a cluster": ("status", "cluster", "member", "node", "config", "certs", "bootstrap", "inspect"),
     "Back up and recover": ("backup", "verify", "restore", "recover"),

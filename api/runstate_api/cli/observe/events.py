@@ -7,6 +7,7 @@ have the same meaning in all types.
 import argparse
 import difflib
 import json
+import re
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -26,6 +27,15 @@ _NAMES = ("label", "taskKey", "name", "key", "workKey")
 _OMITTED_FIELDS = frozenset(_NAMES) | {"mailboxId", "permitId", "consumptionId", "reservationId", "holderSession"}
 
 
+# Every type of the cluster has a dot, so an application cannot imitate one.
+_APPLICATION_TYPE = re.compile(r"[A-Za-z][A-Za-z0-9_:-]*")
+
+
+def format_type(event: Row) -> str:
+    """Return the event's type, marked if an application emitted it."""
+    return f"[app] {event['type']}" if _APPLICATION_TYPE.fullmatch(event["type"]) else str(event["type"])
+
+
 def subject(event: Row) -> str:
     """Return the name of the event's subject, or its ID if it has no name."""
     payload = event["payload"]
@@ -33,8 +43,13 @@ def subject(event: Row) -> str:
 
 
 def details(event: Row) -> str:
-    """Format the remaining payload fields as `field=value` pairs, with money in major units where possible."""
+    """Format the remaining payload fields as `field=value` pairs, with money in major units where possible.
+
+    An application's data stays JSON, so that it cannot pass for the cluster's fields.
+    """
     payload = event["payload"]
+    if _APPLICATION_TYPE.fullmatch(event["type"]):
+        return json.dumps(payload["data"], ensure_ascii=False) if payload.get("data") else ""
     repeated = {f"{name}Minor" for name in payload}  # the same amounts in minor units
     if payload.get("reason") == f"handler_error: {payload.get('error')}":
         repeated.add("reason")
@@ -52,7 +67,8 @@ def register(commands: "Commands") -> None:
     events = commands.add_parser(
         "events",
         help="list recent events",
-        description="List recent events, newest last. Use `runstate tail` to follow new events.",
+        description="List recent events, newest last. Those that an application emitted are marked [app]. Use "
+        "`runstate tail` to follow new events.",
     )
     events.add_argument(
         "--kind",
@@ -67,7 +83,7 @@ def register(commands: "Commands") -> None:
 def add_event_options(parser: argparse.ArgumentParser) -> None:
     """Add the flags that `event_filter` reads."""
     parser.add_argument(
-        "--types", metavar="TYPE,TYPE", help="show only these event types, such as claim.acquired,task.*"
+        "--types", metavar="TYPE,TYPE", help="show only these event types, such as claim.acquired,task.*,progress"
     )
     parser.add_argument(
         "--about",
@@ -93,7 +109,10 @@ def _warn_if_unknown(type_: str) -> None:
     import_module("runstate_statemachine.registry")  # registers all event types
 
     families = {f"{known.partition('.')[0]}.*" for known in EVENT_TYPES}
-    if type_ and type_ not in EVENT_TYPES and type_ not in families:
+    if _APPLICATION_TYPE.fullmatch(type_):
+        if f"{type_}.*" in families:
+            print(f"runstate: {type_!r} matches only application events; did you mean {type_}.*?", file=sys.stderr)
+    elif type_ and type_ not in EVENT_TYPES and type_ not in families:
         close = difflib.get_close_matches(type_, [*EVENT_TYPES, *families], n=1)
         hint = f"; did you mean {close[0]}?" if close else ""
         print(f"runstate: unknown event type {type_!r}{hint}", file=sys.stderr)
@@ -109,7 +128,7 @@ def _run(arguments: argparse.Namespace) -> int:
             "/ops/history", "history", arguments.limit, kind=arguments.kind, scopeId=filters["scopeId"]
         )
         rows = list(history)[::-1]
-    cells = ((age(event["createdAt"], space.now), event["type"], subject(event), details(event)) for event in rows)
+    cells = ((age(event["createdAt"], space.now), format_type(event), subject(event), details(event)) for event in rows)
     empty = "no matching events found in the retention period"
     return show(
         arguments,

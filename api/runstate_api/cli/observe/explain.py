@@ -18,6 +18,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
 from runstate_api.cli.observe.listing import Row, first_line
+from runstate_api.cli.observe.queue_details import fetch_queue, queue_tables
 from runstate_api.cli.observe.queues import blocked_by
 from runstate_api.cli.observe.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.observe.runs import format_tags
@@ -77,10 +78,13 @@ def _summary(response: Row, now: datetime) -> str:
     code = response["reasons"][0]["code"] if reasons else ""
     if code == "OWNED":
         return f"{what} is running: {why}"
+    if code == "POSTPONED":
+        return f"{what} is waiting: {why}"
     if code == "ENDED":
         return f"{what} has ended: {why}"
+    within = "partition" if any(reason["code"] == "PARTITION" for reason in response["reasons"]) else "queue"
     return f"{what} has not started: {why}" + (
-        f"\nIt is {ordinal(position)} in its queue and has waited {since}" if position else ""
+        f"\nIt is {ordinal(position)} in its {within} and has waited {since}" if position else ""
     )
 
 
@@ -140,8 +144,8 @@ def _next_task(space: SpaceReader, run_id: str) -> Row | None:
 
 
 def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
-    """Explain a queue. Return the `/ops/queues` response and the lines to print."""
-    queue = space.get(f"/ops/queues/{segment(queue_id)}")
+    """Explain a queue. Return the result of `fetch_queue` and the lines to print."""
+    queue = fetch_queue(space, queue_id)
     now = space.now
     why = blocked_by(queue, now)
     counts = f"{queue['ready']} ready, {queue['leased']} running"
@@ -154,7 +158,7 @@ def explain_queue(space: SpaceReader, queue_id: str) -> tuple[Row, list[str]]:
         lines.append(f"Failed tasks: {queue['failed']}; list them with `runstate failed`")
     if queue["dead"]:
         lines.append(f"Dead letters: {queue['dead']}; requeue or discard them before their retention ends")
-    return queue, [sanitize(line) for line in lines]
+    return queue, [*map(sanitize, lines), *queue_tables(space, queue)]
 
 
 def _workers(workers: list[Row], now: datetime) -> list[str]:
@@ -178,8 +182,8 @@ def register(commands: "Commands") -> None:
         "explain",
         help="explain why work is waiting, or why a task failed",
         description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
-        "it needs. For a task, also show its attempts and last error, and if it failed, its input and traceback. For a "
-        "run or queue, show its status and what blocks its next task.",
+        "it needs. For a task, also show its partition, attempts, last error and latest application event, and if it "
+        "failed, its input and traceback. For a run or queue, show its status and what blocks its next task.",
     )
     explain.add_argument(
         "what",

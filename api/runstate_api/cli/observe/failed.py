@@ -65,7 +65,10 @@ def find_failed_task(space: SpaceReader, text: str, filters: Row) -> str:
     found = [task for task in _failures(space, None, filters) if text in (task["taskKey"], task["label"])]
     found = [task for task in found if task["retryable"]] or found
     if not found:
-        raise NoSuchFailureError(f"no failed task has the ID, label or key {text!r}; list them with `runstate failed`")
+        raise NoSuchFailureError(
+            f"no failed task has the ID, label or key {text!r}; list them with `runstate failed`. For a cancelled "
+            "task, pass its ID, from `runstate tasks --state cancelled`"
+        )
     if len(found) > 1:
         ids = ", ".join(task["id"] for task in found[:SHOWN_NAMES_MAX])
         raise CommandError(f"{len(found)} failed tasks are named {text!r}; pass one of their IDs: {ids}")

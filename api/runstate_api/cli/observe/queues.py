@@ -1,17 +1,21 @@
-"""`runstate queues`: list each queue's backlog and what blocks it."""
+"""`runstate queues`: list each queue's backlog and what blocks it, or show one queue in detail."""
 
 import argparse
+import json
 from datetime import datetime
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age, format_duration, with_relative_times
-from runstate_api.cli.observe.listing import Row, add_list_options, show
+from runstate_api.cli.core.table import table, terminal_width
+from runstate_api.cli.observe.listing import Row, add_list_options, find_queue, show
+from runstate_api.cli.observe.queue_details import fetch_queue, queue_tables
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
 HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "FAILED", "DEAD", "BLOCKED BY")
+TRUNCATED = ("QUEUE", "BLOCKED BY")
 
 
 def register(commands: "Commands") -> None:
@@ -22,20 +26,38 @@ def register(commands: "Commands") -> None:
         "has waited. LONGEST is the age of the longest running attempt, and TYPICAL is the usual duration of an "
         "attempt. FAILED is the number of tasks that `runstate failed` lists, and DEAD is the number of dead letters.",
     )
-    add_list_options(queues, _run, "queues")
+    queues.add_argument(
+        "queue",
+        metavar="QUEUE",
+        nargs="?",
+        help="show only this queue (name or ID), with its largest partitions, its schedules and their next firing",
+    )
+    add_list_options(queues, _run, "queues or schedules")
 
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
+    if arguments.queue is not None:
+        return _show_one(arguments, space)
     rows = list(space.rows("/ops/queues", "queues", arguments.limit))
     return show(
         arguments,
         rows,
         HEADINGS,
         [queue_cells(queue, space.now) for queue in rows],
-        cut=("QUEUE", "BLOCKED BY"),
+        cut=TRUNCATED,
         empty=f"no queues found in space {space.name}; a queue is created when a worker or producer first uses it",
     )
+
+
+def _show_one(arguments: argparse.Namespace, space: SpaceReader) -> int:
+    queue = fetch_queue(space, find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue), arguments.limit)
+    if arguments.json:
+        print(json.dumps(queue, indent=2))
+    else:
+        summary = table(HEADINGS, [queue_cells(queue, space.now)], width=terminal_width(), cut=TRUNCATED)
+        print(summary, *queue_tables(space, queue), sep="\n")
+    return 0
 
 
 def queue_cells(queue: Row, now: datetime) -> tuple[object, ...]:
@@ -64,6 +86,9 @@ def blocked_by(queue: Row, now: datetime) -> str:
         if not need["could"]
         for shortage in need["shortages"][:1]
     ]
+    held_back = queue["ready"] - sum(need["count"] for need in queue["needs"])
+    if held_back > 0 and queue.get("partitionCount") and not queue.get("partial"):
+        reasons.append(f"{held_back} held back by a partition")
     if "untakenSince" in queue:
         reasons.insert(0, f"no worker has polled for {age(queue['untakenSince'], now)}")
     return "; ".join(reasons)

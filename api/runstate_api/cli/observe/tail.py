@@ -16,7 +16,7 @@ from runstate_api.cli.client.http import ApiResponseError, ClusterUnavailableErr
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.table import sanitize, terminal_width, truncate
-from runstate_api.cli.observe.events import add_event_options, details, event_filter, latest, subject
+from runstate_api.cli.observe.events import add_event_options, details, event_filter, format_type, latest, subject
 from runstate_api.cli.observe.listing import Row
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def register(commands: "Commands") -> None:
         "tail",
         help="follow events as they happen",
         description="Print events as they happen, in order and without duplicates, even when nodes fail. Press Ctrl-C "
-        "to stop.",
+        "to stop. Events that an application emitted are marked [app].",
     )
     tail.add_argument(
         "--last",
@@ -115,6 +115,6 @@ def _print_json(event: Row) -> None:
 def _print_line(event: Row) -> None:
     """Print an event with its local time, truncated to the terminal's width."""
     at = datetime.fromisoformat(event["createdAt"]).astimezone().strftime("%H:%M:%S")
-    line = sanitize(f"{at} {event['type']:{TYPE_COLUMNS}} {subject(event)}  {details(event)}".rstrip())
+    line = sanitize(f"{at} {format_type(event):{TYPE_COLUMNS}} {subject(event)}  {details(event)}".rstrip())
     width = terminal_width()
     print(line if width is None else truncate(line, width), flush=True)

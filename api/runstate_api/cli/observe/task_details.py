@@ -1,4 +1,4 @@
-"""The input, attempts, error and traceback of a task, for `runstate explain`.
+"""The partition, input, latest application event, attempts, error and traceback of a task, for `runstate explain`.
 
 A task stores only its last error. Earlier attempts are rebuilt from its events, which can be purged before the task is.
 """
@@ -6,6 +6,7 @@ A task stores only its last error. Earlier attempts are rebuilt from its events,
 import json
 from collections.abc import Iterator
 from datetime import datetime
+from operator import itemgetter
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
 from runstate_api.cli.core.durations import age, format_duration, relative
@@ -17,11 +18,12 @@ INPUT_CHARACTERS_MAX = 2_000
 INLINE_CHARACTERS_MAX = 100
 EVENT_PAGES_MAX = 100  # each page examines a bounded number of the space's events
 
-# Maps the events that end an attempt to its outcome.
+# Maps the events that end a delivery to its outcome.
 OUTCOMES = {
     "task.retried": "failed",
     "task.failed": "failed",
     "task.lapsed": "lease expired",
+    "task.postponed": "postponed",
     "task.succeeded": "succeeded",
     "task.cancelled": "cancelled",
     "task.expired": "deadline passed",
@@ -29,19 +31,29 @@ OUTCOMES = {
 
 
 def fetch_attempts(space: SpaceReader, task: Row) -> list[Row]:
-    """Return the attempts that the retained events describe, oldest first."""
+    """Return the deliveries that the retained events describe, oldest first.
+
+    A postponed delivery uses no attempt, so the next one has the same number. Of an attempt's postponed deliveries,
+    only the last is returned, with their count in `postponements`.
+    """
     attempts: dict[int, Row] = {}
-    for event in _events(space, task) if task["attempt"] else ():
+    postponed: dict[int, Row] = {}
+    number = 0
+    for event in _events(space, task) if task["attempt"] or space.feature_level >= 3 else ():
         payload, at = event["payload"], event["createdAt"]
-        number = payload.get("attempt")
         if event["type"] == "task.started":
+            number = payload["attempt"]
             attempts[number] = {"attempt": number, "holder": payload["holder"], "startedAt": at}
         elif event["type"] in OUTCOMES and number in attempts and "endedAt" not in attempts[number]:
             attempts[number] |= {"endedAt": at, "outcome": OUTCOMES[event["type"]]}
-            if error := payload.get("error") or reported_error(payload.get("reason", "")):
+            if event["type"] == "task.postponed":
+                count = postponed.get(number, {}).get("postponements", 0) + 1
+                postponed[number] = attempts.pop(number) | {"delayMs": payload["delayMs"], "postponements": count}
+            elif error := payload.get("error") or reported_error(payload.get("reason", "")):
                 attempts[number]["error"] = error
     # A delivery that was rolled back has a number, but does not count as an attempt.
-    return [attempt for number, attempt in attempts.items() if number <= task["attempt"]]
+    counted = [attempt for attempt in attempts.values() if attempt["attempt"] <= task["attempt"]]
+    return sorted([*postponed.values(), *counted], key=itemgetter("attempt"))
 
 
 def reported_error(reason: str) -> str:
@@ -50,10 +62,10 @@ def reported_error(reason: str) -> str:
 
 
 def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
-    """Yield the task's events, oldest first."""
+    """Yield the cluster's events about the task, oldest first."""
     cursor = None
     for _ in range(EVENT_PAGES_MAX):
-        page = space.get("/events", aggregate=f"task:{task['id']}", limit=PAGE_ROWS, cursor=cursor)
+        page = space.get("/events", aggregate=f"task:{task['id']}", types="task.*", limit=PAGE_ROWS, cursor=cursor)
         yield from page["events"]
         # The event of a final state, such as task.failed, is the last one that concerns an attempt.
         if not page.get("more") or any(event["type"] == f"task.{task['state'].lower()}" for event in page["events"]):
@@ -63,6 +75,9 @@ def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
 
 def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]:
     """Yield the lines that describe a task from `GET /tasks/{id}`. The caller sanitizes them."""
+    if "partition" in task:
+        limit = f", which runs at most {task['perPartition']} at a time" if "perPartition" in task else ""
+        yield f"It is in partition {task['partition']!r}{limit}"
     if task["deadline"] is not None and "endedAt" not in task:
         yield f"Its deadline is {relative(task['deadline'], now)}"
     if "retryOf" in task:
@@ -70,7 +85,10 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]
     if "retriedAs" in task:
         yield f"It was retried as {task['retriedAs']}"
     if "input" in task:
-        yield from _block("Input", _format_input(task["input"]))
+        yield from _block("Input", _format_json(task["input"]))
+    if event := task.get("lastEvent"):
+        title = f"Latest application event, {age(event['createdAt'], now)} ago"
+        yield from _block(title, f"{event['type']} {_format_json(event['data'])}")
     if "lastError" in task:
         final = task["state"] == "FAILED" and reported_error(task.get("outcomeReason", ""))
         yield from _block("Error" if final else "Last error", task["lastError"])
@@ -80,8 +98,9 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]
         rows = [_attempt_cells(attempt, now) for attempt in attempts]
         headings = ("ATTEMPT", "WORKER", "STARTED", "TOOK", "OUTCOME")
         yield from ("", *table(headings, rows, width=terminal_width(), cut=("WORKER", "OUTCOME")).split("\n"))
-    if len(attempts) < task["attempt"]:
-        yield f"Attempts: {task['attempt']}; the events of {task['attempt'] - len(attempts)} were not found"
+    missing = task["attempt"] - sum("postponements" not in attempt for attempt in attempts)
+    if missing > 0:
+        yield f"Attempts: {task['attempt']}; the events of {missing} were not found"
 
 
 def _attempt_cells(attempt: Row, now: datetime) -> tuple[object, ...]:
@@ -91,10 +110,14 @@ def _attempt_cells(attempt: Row, now: datetime) -> tuple[object, ...]:
         seconds = max(elapsed.total_seconds(), 0)
         took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
     outcome = first_line(attempt.get("error") or attempt.get("outcome", "running"))
-    return attempt["attempt"], attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
+    number = attempt["attempt"]
+    if count := attempt.get("postponements"):
+        times = f" {count} times, last" if count > 1 else ""
+        number, outcome = None, f"postponed{times} for {format_duration(attempt['delayMs'] / 1000)}; no attempt used"
+    return number, attempt["holder"], f"{age(attempt['startedAt'], now)} ago", took, outcome
 
 
-def _format_input(value: object) -> str:
+def _format_json(value: object) -> str:
     text = json.dumps(value, ensure_ascii=False)
     if len(text) > INLINE_CHARACTERS_MAX:
         text = json.dumps(value, ensure_ascii=False, indent=2)

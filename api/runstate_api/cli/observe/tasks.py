@@ -93,9 +93,14 @@ def _details(task: Row, space: SpaceReader) -> str:
         if reason == "attempts_exhausted" and task.get("lastError"):
             reason += f"; last error: {first_line(task['lastError'])}"
         return f"ended {age(task['endedAt'], space.now)} ago" + (f": {reason}" if reason else "")
+    details = [f"partition {task['partition']!r}"] if "partition" in task else []
     if "leaseExpiresAt" in task:
-        return f"lease expires {relative(task['leaseExpiresAt'], space.now)}"
-    details = [f"ready {relative(task['delayedUntil'], space.now)}"] if "delayedUntil" in task else []
-    if "lastError" in task:
-        details.append(f"retrying after error: {first_line(task['lastError'])}")
+        details.append(f"lease expires {relative(task['leaseExpiresAt'], space.now)}")
+    elif task.get("postponed"):
+        details.append(f"postponed, wakes {relative(task['delayedUntil'], space.now)}")
+    else:
+        if "delayedUntil" in task:
+            details.append(f"ready {relative(task['delayedUntil'], space.now)}")
+        if "lastError" in task:
+            details.append(f"retrying after error: {first_line(task['lastError'])}")
     return "; ".join(details)

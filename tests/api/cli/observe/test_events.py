@@ -54,3 +54,16 @@ def test_money_is_shown_in_major_units(space: Space) -> None:
 
 def test_reports_when_no_event_matches(space: Space) -> None:
     assert space.run("events", "--types", "task.failed").err == "no matching events found in the retention period\n"
+
+
+def test_application_events_are_marked_and_their_data_is_inert(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    task, work = space.submit(run, queue), space.admit(run, queue)
+    body = {"scopeId": run, "messageId": work["messageId"], "token": work["token"]}
+    space.do("POST", "/events", body | {"type": "error", "payload": {"name": "a\n\x1b[2J\x9b\u202e"}})
+    data = '{"name": "a\\n\\u001b[2J\ufffd\ufffd"}'
+    shown = space.run("events", "--types", "error")
+    (line,) = shown.out.splitlines()[1:]
+    assert (line.split()[1:3], line.endswith(data), shown.err) == (["[app]", "error"], True, "")
+    assert f" ago:\n  error {data}\n" in space.run("explain", task).out
+    assert "did you mean task.*?" in space.run("events", "--types", "task").err

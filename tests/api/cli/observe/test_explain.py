@@ -123,3 +123,13 @@ def test_a_run_explains_the_pending_task_of_a_child_run(space):
     space.submit(space.do("POST", "/scopes", {"parentId": run})["id"], queue, "one")
     space.do("POST", f"/mailboxes/{queue}/pause", {})
     assert "paused" in space.run("explain", "tuesday").out
+
+
+def test_a_task_that_waits_for_its_partition_has_its_position_there(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    tasks = [space.submit(run, queue, key, partition="\n2026-01-01T00:00:00Z", perPartition=1) for key in "abc"]
+    space.admit(run, queue)
+    why, position, also, _ = space.run("explain", tasks[2]).out.splitlines()
+    assert "partition '\\n2026-01-01T00:00:00Z' has 1 running job" in why
+    assert position.startswith("It is 2nd in its partition")
+    assert tasks[1] in also

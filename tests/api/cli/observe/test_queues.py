@@ -23,3 +23,32 @@ def test_reports_when_there_are_no_queues(space: Space) -> None:
     assert space.run("queues").err == (
         "no queues found in space tests; a queue is created when a worker or producer first uses it\n"
     )
+
+
+def test_one_queue_shows_its_largest_partitions(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    names = ["acme\n\x1b[2J"] * 3 + [f"small-{number}" for number in range(20)]
+    tasks = [{"taskKey": str(number), "partition": name, "perPartition": 1} for number, name in enumerate(names)]
+    space.do("POST", "/tasks/submit-many", {"scopeId": run, "mailboxId": queue, "tasks": tasks})
+    space.admit(run, queue)
+    lines = space.run("queues", "q").out.splitlines()
+    assert lines[1].endswith("2 held back by a partition")
+    assert lines[4].split() == ["acme\ufffd\ufffd[2J", "r", "2", "1", "1"]
+    assert lines[-1] == "Showing the 20 largest of 21 partitions"
+    assert lines[4] in space.run("explain", "q").out
+
+
+def test_one_queue_shows_when_its_schedules_fire_or_why_they_wait(space: Space) -> None:
+    where = {"scopeId": space.scope(), "mailboxId": space.queue(backlogLimit=1)}
+    for name, seconds in (("slow", 60), ("full", 90), ("later", 9_000)):
+        space.do("POST", "/schedules", where | {"name": name, "everySeconds": seconds})
+    space.do("POST", "/schedules", where | {"name": "yearly", "cron": "0 3 1 1 *", "timeZone": "Europe/Berlin"})
+    for _ in range(2):
+        space.server.advance(61)
+    rows = {name: " ".join(cells) for name, *cells in map(str.split, space.run("queues", "q").out.splitlines()[4:])}
+    assert rows["slow"].endswith(f"skipped until {space.do('GET', '/tasks')['tasks'][0]['id']} ends")
+    assert rows["full"] == "r every 1m30s - retrying: the backlog is full"
+    assert rows["later"] == "r every 2h30m - in 2h"
+    assert rows["yearly"].startswith("r 0 3 1 1 * Europe/Berlin")
+    shown = json.loads(space.run("queues", "q", "--limit", "3", "--json").out)
+    assert (len(shown["schedules"]), shown["moreSchedules"]) == (3, True)

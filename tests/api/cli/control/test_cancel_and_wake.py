@@ -1,0 +1,45 @@
+"""`runstate cancel` and `runstate wake`."""
+
+import json
+
+
+def test_a_cancelled_task_can_be_retried_and_its_id_follows_the_retry(space):
+    task = space.submit(space.scope(), space.queue(), input="report")
+    assert f"task 'report' ({task}) is cancelled" in space.run("cancel", "report", "--reason", "wrong month").out
+    assert space.do("GET", f"/tasks/{task}")["outcomeReason"] == "wrong month"
+    for command in ("cancel", "wake"):
+        assert "has already ended (cancelled); nothing was changed" in space.run(command, task).out
+    assert "For a cancelled task, pass its ID" in space.run("retry", "report").err
+    (retried,) = json.loads(space.run("retry", task, "--json").out)
+    assert f"({retried['taskId']}, generation 2) is cancelled" in space.run("cancel", task).out
+
+
+def test_an_ambiguous_or_unknown_name_cancels_nothing(space):
+    ids = [space.submit(space.scope(name), space.queue()) for name in ("monday", "tuesday")]
+    assert f"2 unfinished tasks are named 't'; pass one of their IDs: {', '.join(ids)}" in space.run("cancel", "t").err
+    assert "no unfinished task has the ID, label or key 'nope'" in space.run("cancel", "nope").err
+    assert [task["state"] for task in space.do("GET", "/tasks")["tasks"]] == ["PENDING"] * 2
+
+
+def test_wakes_a_postponed_task_whose_deliveries_use_no_attempt(space):
+    run, queue = space.scope(), space.queue()
+    task = space.submit(run, queue, partition="acme", perPartition=1)
+
+    def postpone(work):
+        space.do("POST", f"/messages/{work['messageId']}/postpone", {"token": work["token"], "delayMs": 9_000_000})
+
+    work = space.admit(run, queue, "ann")
+    assert "is running; if this attempt ends with a delay" in space.run("wake", task).out
+    postpone(work)
+    postpone(space.admit(run, queue, "bob"))
+    assert "partition 'acme'; postponed, wakes in 2h" in space.run("tasks").out
+    explained = space.run("explain", task).out
+    assert "is waiting: " in explained
+    assert "It is in partition 'acme', which runs at most 1 at a time" in explained
+    assert explained.endswith("postponed 2 times, last for 2h; no attempt used\n")
+    assert space.run("wake", task).out.endswith("is ready\n")
+    space.fail_next(run, queue, "cy")
+    assert [line.split()[:2] for line in space.run("explain", task).out.splitlines()[-2:]] == [
+        ["-", "bob"],
+        ["1", "cy"],
+    ]
