@@ -2,10 +2,11 @@
 import { at, change, find, get } from '../lib/api.js';
 import { pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { queueName, taskName } from '../lib/names.js';
+import { queueName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
 import { retryActions } from './failed_jobs.js';
 import { limitActions } from './limit_actions.js';
+import { taskActions } from './task_actions.js';
 import { waitersOf } from './waiters.js';
 
 async function cancelRun(runId) {
@@ -28,30 +29,6 @@ async function cancelRun(runId) {
     run: async (_, key) => {
       await change('POST', at`scopes/${runId}/cancel`, {}, key);
       return `Run ${name} cancelled.`;
-    },
-  });
-}
-
-async function cancelTask(taskId) {
-  const task = await get(at`tasks/${taskId}`);
-  confirmAction({
-    title: `Cancel task ${taskName(task)}?`,
-    what: [
-      `The task is cancelled immediately for ${
-        task.subscribers > 1 ? `all ${task.subscribers} subscribers` : 'any subscriber'}. This cannot be undone.`,
-      task.holder && `${task.holder} will not be killed. Its next renewal or result is rejected with STALE_CLAIM.`,
-      task.requirements?.pools?.length > 0 && task.holder && 'Its pool units are released.',
-      task.requirements?.budgets?.length > 0 &&
-        task.holder &&
-        'Its budget reservations remain until they are settled or voided, or for one hour.',
-    ],
-    verb: 'Cancel task',
-    keep: 'Keep task',
-    run: async (_, key) => {
-      const { state } = await change('POST', at`tasks/${taskId}/cancel`, { reason: 'cancelled in the console' }, key);
-      return state === 'CANCELLED'
-        ? `Task ${taskName(task)} cancelled.`
-        : `Task ${taskName(task)} had already ended: ${state.toLowerCase()}.`;
     },
   });
 }
@@ -178,6 +155,6 @@ async function resumeQueue(mailboxId) {
 }
 
 export const confirmations = {
-  cancelRun, cancelTask, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
-  ...retryActions, ...limitActions,
+  cancelRun, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
+  ...taskActions, ...retryActions, ...limitActions,
 };

@@ -1,11 +1,13 @@
 // One row of an event feed: the event's type, subject and summary, with its JSON in an expandable section.
-import { time } from '../lib/clock.js';
+import { span, time } from '../lib/clock.js';
 import { amountOf, money, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { budgetOf, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
-import { icon, link, to } from './widgets.js';
+import { budgetOf, groupName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
+import { scheduleObstacle } from './schedules.js';
+import { icon, id, link, to } from './widgets.js';
 
 const ERROR_LENGTH = 200; // characters; the event's JSON has the whole error
+const DATA_LENGTH = 200; // characters of an application event's data
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$|^hold\.expired$/;
 const CHANGED = /\.(finalized|paused|resumed|changed|resized|deleted|requeued|discarded|resubmitted|forgotten)$/;
@@ -13,14 +15,17 @@ const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$/;
 export const tookOver = ({ type, payload }) =>
   BEGUN.test(type) && payload.previousHolder != null && /LAPSED|REVOKED|undefined/.test(payload.previousEnd);
 
-/** Classify an event: "take" (takeover), "bad" (failure), "dec" (state change) or "" (routine). */
+/** Classify an event: "take" (takeover), "bad" (failure), "dec" (state change), "" (routine), or "app" if an
+ *  application emitted it. Only the cluster's types have a dot. */
 export function kindOf(event) {
+  if (!event.type.includes('.')) return 'app';
   if (tookOver(event)) return 'take';
   return LOST.test(event.type) ? 'bad' : DECIDED.test(event.type) || CHANGED.test(event.type) ? 'dec' : '';
 }
 
 /** The URL of the event's subject, or null if it has no page. */
 function urlOf({ aggregate: { type, id }, scopeId, payload }) {
+  if (type === 'timer' && payload.mailboxId) return to('queues', payload.mailboxId); // a schedule
   switch (type) {
     case 'claim':
       return to('claims', scopeId, id);
@@ -51,7 +56,8 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
 /** The name of what the event is about. A key in a budget's or group's event is that of a request or member. */
 export function subject({ aggregate, payload }) {
   if (aggregate.type === 'scope') return nameAndKey(runOf(aggregate.id) ?? payload) || shortId(aggregate.id);
-  return (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) || shortId(aggregate.id);
+  if (aggregate.type === 'group') return payload.name ?? groupName(aggregate.id) ?? shortId(aggregate.id);
+  return (aggregate.type === 'budget' ? payload.name : taskName(payload)) || shortId(aggregate.id);
 }
 
 /** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */
@@ -77,7 +83,9 @@ function summary(event) {
   const amount = ['amount', 'charged', 'released'].find((field) => p[`${field}Minor`] != null);
   const parts = [
     tookOver(event) ? `${p.holder} took over from ${p.previousHolder}` : p.holder,
-    generation || attempt,
+    type.endsWith('.postponed') ? `for ${span(p.delayMs)}, no attempt used` : generation || attempt,
+    type === 'timer.skipped' && 'its last job is unfinished',
+    type === 'timer.delayed' && scheduleObstacle(p.errorCode),
     p.model,
     p.units != null && type !== 'permit.created' && units(p),
     amount != null && amountIn(event, amount),
@@ -92,15 +100,20 @@ function summary(event) {
   return parts.filter(Boolean).join(', ');
 }
 
+/** The type of an application's event, marked so that it cannot pass for one of the cluster's. */
+export const applicationType = (type) =>
+  h`<span class="tag" title="Emitted by the application">app</span> <code>${type}</code>`;
+
 export const eventRow = (event) => {
   const [kind, url] = [kindOf(event), urlOf(event)];
-  const shape = { take: 'swap', dec: 'mark', bad: 'lost' }[kind] ?? 'wait';
+  const shape = { take: 'swap', dec: 'mark', bad: 'lost', app: 'go' }[kind] ?? 'wait';
   const about = subject(event);
+  const [type, details] = kind === 'app'
+    ? [applicationType(event.type), id(shorten(JSON.stringify(event.payload.data), DATA_LENGTH))]
+    : [h`<code>${event.type}</code>`, summary(event)];
   return h`<li class="ev ${kind}" data-key="${event.eventId}">${time(event.createdAt)}<span class="g">${icon(
     shape,
-  )}</span><div><code>${event.type}</code> <b>${url ? link(url, about) : about}</b> <span>${summary(
-    event,
-  )}</span></div>${
+  )}</span><div>${type} <b>${url ? link(url, about) : about}</b> <span>${details}</span></div>${
     event.scopeId
       ? link(to('runs', event.scopeId), nearestRunName(event.scopeId), 'mut run')
       : h`<span class="run"></span>`

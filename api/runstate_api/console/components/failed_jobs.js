@@ -83,7 +83,8 @@ async function retryJob(taskId) {
     what: [
       RETRY_EFFECT,
       task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
-      FIX_FIRST,
+      task.partition && 'It goes to the back of its partition.',
+      task.state === 'FAILED' && FIX_FIRST,
     ],
     verb: 'Retry',
     keep: 'Cancel',

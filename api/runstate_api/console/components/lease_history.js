@@ -12,9 +12,9 @@ const ENDS = {
   'grant.released': 'done', 'grant.lapsed': 'lost',
   'task.succeeded': 'done', 'task.failed': 'aborted', 'task.retried': 'aborted', 'task.cancelled': 'aborted',
   'task.expired': 'aborted',
-  'task.lapsed': 'lost',
+  'task.lapsed': 'lost', 'task.postponed': 'postponed',
   'message.completed': 'done', 'message.dead': 'aborted', 'message.retried': 'aborted', 'message.cancelled': 'aborted',
-  'message.expired': 'aborted', 'message.lapsed': 'lost',
+  'message.expired': 'aborted', 'message.lapsed': 'lost', 'message.postponed': 'postponed',
 };
 export const LEASE_EVENT_TYPES = [...BEGINS, ...Object.keys(ENDS)].join(',');
 

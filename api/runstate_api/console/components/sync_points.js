@@ -1,9 +1,11 @@
-// A run's barriers, task groups, timers and once keys. The state of each is derived from its latest event.
+// A run's barriers, task groups, timers, schedules and once keys. The state of each is derived from its latest event.
 import { left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
+import { loadGroups } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { subject } from './event_row.js';
-import { emptyState, state, table } from './widgets.js';
+import { scheduleObstacle } from './schedules.js';
+import { emptyState, link, state, table, to } from './widgets.js';
 
 const TYPES = ['barrier', 'group', 'timer', 'once'];
 const TITLES = { barrier: 'Barrier', group: 'Task group', timer: 'Timer', once: 'Once' };
@@ -14,6 +16,10 @@ const DESCRIPTIONS = {
   'barrier.released': () => 'All participants arrived and were released.',
   'group.finalized': (p) => `${String(p.outcome).toLowerCase()}: ${p.reason}`,
   'timer.created': (p) => h`Fires in ${left(p.fireAt)}.`,
+  'timer.changed': () => 'Its settings were changed.',
+  'timer.fired': (p) => p.taskId && h`Submitted ${link(to('tasks', p.taskId), 'a job')}.`,
+  'timer.skipped': () => 'Skipped a firing, because its last job was unfinished.',
+  'timer.delayed': (p) => `Cannot submit its job: ${scheduleObstacle(p.errorCode)}. Retrying every minute.`,
   'once.acquired': (p) => `Running on ${p.holder}. All callers will receive the result.`,
   'once.completed': (p) => `Completed by ${p.holder}. All callers receive the stored result.`,
   'once.failed': (p) => `Failed: ${p.error}`,
@@ -26,7 +32,7 @@ const STATES = {
   acquired: 'RUNNING', arrived: 'WAITING', created: 'WAITING', reset: 'WAITING', finalized: 'DECIDED',
   released: 'RELEASED', completed: 'COMPLETED', cancelled: 'CANCELLED', failed: 'PENDING', lapsed: 'LOST',
   exhausted: 'FAILED',
-  fired: 'FIRED', acked: 'ACKED',
+  fired: 'FIRED', acked: 'ACKED', changed: 'WAITING', skipped: 'WAITING', delayed: 'LATE',
   expired: 'EXPIRED',
 };
 
@@ -39,11 +45,14 @@ export async function syncPoints(scopeId) {
     if (!last.has(key)) last.set(key, event);
   }
   if (!last.size) return emptyState('No barriers, task groups, timers or once keys in the retained events.');
+  await loadGroups([...last.values()]);
   const row = ([key, event]) => {
     const verb = event.type.split('.')[1];
     const words = DESCRIPTIONS[event.type]?.(event.payload) ?? verb;
-    return [key, [h`<b>${subject(event)}</b>`, TITLES[event.aggregate.type], state(STATES[verb] ?? 'OPEN'), words]];
+    const queueId = event.aggregate.type === 'timer' && event.payload.mailboxId;
+    const title = queueId ? link(to('queues', queueId), 'Schedule') : TITLES[event.aggregate.type];
+    return [key, [h`<b>${subject(event)}</b>`, title, state(STATES[verb] ?? 'OPEN'), words]];
   };
-  return h`${table(['Name', 'Type', 'State', '~Details'], [...last].map(row))}${
+  return h`${table(['~Name', 'Type', 'State', '~Details'], [...last].map(row))}${
     more && emptyState('Showing those with the newest events.')}`;
 }

@@ -1,6 +1,6 @@
 // The tasks of a run or queue, newest first, with paging and a filter by state.
-import { ago, ms, span } from '../lib/clock.js';
-import { capitalize, num } from '../lib/format.js';
+import { ago, ms, span, time } from '../lib/clock.js';
+import { capitalize, num, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { loadQueues, loadRuns, nearestRunName, queueName, taskName } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
@@ -8,6 +8,7 @@ import { choiceFilter, filters, orRejected, scanned } from './lists.js';
 import { id, link, state, table, to } from './widgets.js';
 
 const PAGE = 25;
+const PARTITION_LENGTH = 60; // characters; the task page shows the whole name
 const STATES = ['PENDING', 'RUNNING', 'SUCCEEDED', 'FAILED', 'CANCELLED', 'EXPIRED'];
 const COLUMNS = ['~Task', 'State', '#Attempt', 'Worker', 'Queue', '#Submitted', '#Took'];
 
@@ -26,8 +27,10 @@ function row(task, { scopeId }) {
     task.id,
     [
       h`${link(to('tasks', task.id), taskName(task), 'key')}${
-        elsewhere && h`<small>in ${link(to('runs', task.scopeId), run)}</small>`}`,
-      h`${state(task.state)}${task.retriedAs && h`<small>retried</small>`}`,
+        elsewhere && h`<small>in ${link(to('runs', task.scopeId), run)}</small>`}${
+        task.partition && h`<small>partition ${shorten(task.partition, PARTITION_LENGTH)}</small>`}`,
+      h`${state(task.postponed ? 'POSTPONED' : task.state)}${task.retriedAs && h`<small>retried</small>`}${
+        task.delayedUntil && h`<small>until ${time(task.delayedUntil)}</small>`}`,
       task.attempt || '–',
       worker ? id(worker) : '–',
       link(to('queues', task.mailboxId), queueName(task.mailboxId)),

@@ -5,7 +5,7 @@ export const icon = (name) => h`<svg class="i" aria-hidden="true"><use href="#i-
 
 const STATES = {
   ACTIVE: 'run acc', RUNNING: 'run acc', HELD: 'run acc', LEASED: 'run acc',
-  PENDING: 'wait', WAITING: 'wait', READY: 'wait', OPEN: 'wait', ARMED: 'wait', SEALED: 'wait',
+  PENDING: 'wait', WAITING: 'wait', READY: 'wait', OPEN: 'wait', ARMED: 'wait', SEALED: 'wait', POSTPONED: 'pause',
   SUCCEEDED: 'ok', COMPLETED: 'ok', DONE: 'ok', RELEASED: 'ok', ACKED: 'ok',
   FAILED: 'bad bad', DEAD: 'bad bad', LOST: 'lost bad',
   CANCELLED: 'off', EXPIRED: 'off', REVOKED: 'off bad',
@@ -86,13 +86,13 @@ export const banner = (text, shape = 'warn') => h`<p class="banner ${shape}">${i
 export const emptyState = (text) => h`<p class="mut none">${text}</p>`;
 
 /** The attempts of a task or the holders of a claim, newest first.
- *  entries: {number, who, state, word, why, from, to}; the current entry has no `to`. */
+ *  entries: {number, who, state, word, why, from, to}; the current entry has no `to`. An entry without a number of
+ *  its own needs a `key`. */
 export const historyList = (label, entries, times) =>
   h`<ol class="history">${entries.map((r) => {
     const tone = r.state === 'HELD' || r.state === 'STUCK' ? 'cur' : /LOST|FAILED|REVOKED/.test(r.state) ? 'bad' : '';
-    return h`<li class="entry ${tone}" data-key="${label}-${r.number}"><span class="gen"><span
-      class="vh">${label} </span>${
-      r.number
+    return h`<li class="entry ${tone}" data-key="${label}-${r.key ?? r.number}"><span class="gen">${
+      r.number == null ? icon('pause') : h`<span class="vh">${label} </span>${r.number}`
     }</span><div><p><b class="id">${r.who}</b> ${state(r.state, r.word)}</p><p>${r.why}</p></div><span
       class="when">${times(
       r,

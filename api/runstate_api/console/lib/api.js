@@ -10,7 +10,7 @@ export const storedKey = () => sessionStorage.getItem(KEY);
 export const hasPermission = (permission) => session.whoami?.permissions.includes(permission) ?? false;
 /** Whether the cluster can retry jobs, pause queues, and remember or delete limits. */
 export const hasLevel2 = () => session.featureLevel >= 2;
-/** Whether runs can have keys and tags. */
+/** Whether runs can have keys and tags, queues can have schedules, and tasks can be woken. */
 export const hasLevel3 = () => session.featureLevel >= 3;
 
 export class ApiError extends Error {

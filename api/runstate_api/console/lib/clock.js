@@ -25,6 +25,11 @@ export function span(ms) {
   return days < 2 ? `${hours} h ${String(m % 60).padStart(2, '0')} m` : `${days} days`;
 }
 
+/** Format a positive number of seconds without rounding: "1 d", "2 h 30 m". */
+export const exactSpan = (s) =>
+  [[s / 86400, 'd'], [(s / 3600) % 24, 'h'], [(s / 60) % 60, 'm'], [s % 60, 's']]
+    .filter(([n]) => n >= 1).map(([n, unit]) => `${Math.floor(n)} ${unit}`).join(' ');
+
 const two = (n) => String(n).padStart(2, '0');
 /** Format a local time of day, with the date unless it is today. */
 export function clock(ms) {

@@ -1,7 +1,7 @@
 // The space's server-sent event stream. It is read with fetch, because EventSource cannot send an API key.
 // Each tab has one stream, which is closed while the tab is hidden. A reconnect resumes from the last cursor, so no
 // event is missed unless that cursor is past the retention period.
-import { inSpace, send, session } from './api.js';
+import { exactNumbers, inSpace, send, session } from './api.js';
 
 const RECONNECT_MS = 2000;
 const KEPT = 4000; // recent events buffered for views that are still loading
@@ -60,8 +60,10 @@ async function read(body, onEvents) {
 }
 
 function parse(block) {
-  const fields = Object.fromEntries(block.split('\n').map((line) => line.match(/^(\w*): ?(.*)/)?.slice(1) ?? []));
-  if (fields.event === 'error') throw new Error(fields.data);
+  // Without the `s` flag, a value would end at a Unicode line separator, which JSON allows in strings.
+  const fields = Object.fromEntries(block.split('\n').map((line) => line.match(/^(\w*): ?(.*)/s)?.slice(1) ?? []));
+  // An application's event can also have the type "error", but it has an ID.
+  if (fields.event === 'error' && !fields.id) throw new Error(fields.data);
   if (fields.id) cursor = fields.id;
-  return fields.data && JSON.parse(fields.data);
+  return fields.data && JSON.parse(fields.data, exactNumbers);
 }

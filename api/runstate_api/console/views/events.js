@@ -1,8 +1,8 @@
 // Events page: a filterable event log. Past events are fetched in pages, and new ones come from the stream.
-import { find as search, get } from '../lib/api.js';
+import { exactNumbers, find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
-import { activeRoots, cacheCreated, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
+import { activeRoots, cacheCreated, loadBudgets, loadGroups, loadRuns, runName, runOf } from '../lib/names.js';
 import { eventRow, kindOf } from '../components/event_row.js';
 import { button, emptyState, head } from '../components/widgets.js';
 
@@ -18,14 +18,17 @@ const KINDS = {
   task: ['Tasks', 'task.*,message.*,group.*'],
   claim: ['Claims', 'claim.*,once.*'],
   cap: ['Capacity', 'permit.*,grant.*,allowance.*,budget.*,hold.*,work-limit.*'],
+  timer: ['Timers', 'timer.*'],
+  app: ['Application', ''], // the node cannot select these, so they are filtered here
 };
 
 /** Fetch pages, newest first, until enough events match. */
 async function load(_, { kind = '', run, find: text, more }) {
   const [wanted, notable] = [PAGE * Math.min(MOST / PAGE, Number(more) || 1), /^[A-Z]+$/.test(KINDS[kind]?.[1])];
+  const local = { find: text, kind: kind === 'app' && kind };
   const query = {
     scopeId: run,
-    limit: text ? 1000 : PAGE,
+    limit: text || local.kind ? 1000 : PAGE,
     ...(notable ? { kind: KINDS[kind][1] } : { types: KINDS[kind]?.[1], order: 'newest' }),
   };
   const found = [];
@@ -34,12 +37,12 @@ async function load(_, { kind = '', run, find: text, more }) {
     pages += 1;
     const page = notable
       ? await search('ops/history', { ...query, cursor })
-      : await get('events', { ...query, cursor });
+      : await get('events', { ...query, cursor }, exactNumbers);
     const events = page?.events ?? page?.history ?? [];
-    found.push(...events.filter((event) => matches(event, { find: text })));
+    found.push(...events.filter((event) => matches(event, local)));
     cursor = notable ? page?.nextCursor : page.more && page.nextCursor;
   } while (cursor && found.length < wanted && pages < PAGES_MAX * (Number(more) || 1));
-  const [{ roots }] = await Promise.all([activeRoots(), loadBudgets()]);
+  const [{ roots }] = await Promise.all([activeRoots(), loadBudgets(), loadGroups(found)]);
   cacheCreated(found);
   await loadRuns([run, ...found.slice(0, MOST).map((event) => event.scopeId)]);
   const last = found.reduce((newest, event) => (event.eventId > newest ? event.eventId : newest), '');

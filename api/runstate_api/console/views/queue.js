@@ -1,11 +1,12 @@
-// Queue page: depth, blocking reason, settings, failed jobs, dead letters grouped by failure reason, and tasks.
+// Queue page: depth, blocking reason, settings, failed jobs, partitions, schedules, dead letters and tasks.
 import { at, find, get, hasPermission } from '../lib/api.js';
 import { ago, span } from '../lib/clock.js';
 import { depthHistory, recordDepths } from '../lib/depth_history.js';
 import { joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { queueName, taskName } from '../lib/names.js';
+import { loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { failedJobs, loadFailures } from '../components/failed_jobs.js';
+import { loadSchedules, scheduleList } from '../components/schedules.js';
 import { loadTasks, taskList } from '../components/task_list.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, id, link, mut, section, spark, state, table, to,
@@ -14,15 +15,18 @@ import { blockedReason, pauseButton } from './queues.js';
 
 const CAUSES_SHOWN = 12;
 const MESSAGES_SHOWN = 20;
+const PARTITION_COLUMNS = ['~Partition', '~Run', '#Waiting', '#Running', '#Limit'];
 
 async function load([mailboxId], query) {
-  const [queue, mailbox, causes, failures, tasks] = await Promise.all([
+  const [queue, mailbox, causes, failures, tasks, schedules] = await Promise.all([
     find(at`ops/queues/${mailboxId}`),
     get(at`mailboxes/${mailboxId}`),
     find(at`mailboxes/${mailboxId}/dead/causes`),
     loadFailures({ mailboxId }, query),
     loadTasks({ mailboxId }, query),
+    loadSchedules(mailboxId, query),
   ]);
+  await loadRuns((queue?.partitions ?? []).map((partition) => partition.scopeId));
   if (queue) recordDepths([queue]);
   const shown = (causes?.causes ?? []).slice(0, CAUSES_SHOWN);
   const dead = await Promise.all(
@@ -34,6 +38,7 @@ async function load([mailboxId], query) {
     all: causes,
     failures,
     tasks,
+    schedules,
   };
 }
 
@@ -68,22 +73,38 @@ const describeRequirements = ({ requirements, workLimit, could }) => {
   return `${joinNames(things)}${could ? ' (available)' : ''}`;
 };
 
-function show({ queue, causes, all, failures, tasks }, _, query) {
+function partitionList({ partitions, partitionCount }) {
+  if (!partitions?.length) return null;
+  const rows = partitions.map(({ name, scopeId, waiting, running, perPartition }) => [
+    JSON.stringify([scopeId, name]),
+    [h`<b>${name}</b>`, link(to('runs', scopeId), runName(scopeId)), num(waiting), num(running),
+      perPartition ? num(perPartition) : '–'],
+  ]);
+  const shown = partitionCount > rows.length ? `the ${rows.length} largest of ${num(partitionCount)}` : 'largest first';
+  return section('Partitions', table(PARTITION_COLUMNS, rows, 'partitions'), mut(shown));
+}
+
+function show({ queue, causes, all, failures, tasks, schedules }, _, query) {
+  const order =
+    queue.mode === 'INBOX' ? 'Strict FIFO' : queue.partitionCount ? 'Partitions take turns' : 'Oldest first';
   const why = blockedReason(queue);
   const sub = h`${num(queue.ready)} ready, ${num(queue.leased)} in flight${queue.delayed > 0 && `, ${
     num(queue.delayed)} delayed`}.${
     queue.oldestReadyAt && h` Oldest ready message: ${ago(queue.oldestReadyAt)}.`
-  } ${queue.mode === 'INBOX' ? 'Strict FIFO' : 'Oldest first'}, up to ${pluralize(queue.maxAttempts, 'attempt')}.`;
+  } ${order}, up to ${pluralize(queue.maxAttempts, 'attempt')}.`;
   const needs = (queue.needs ?? []).map(
     (wanted) => h`<li><b>${num(wanted.count)}</b><span>${describeRequirements(wanted)}</span></li>`,
   );
+  const heldBack = (queue.needs ?? []).reduce((rest, wanted) => rest - wanted.count, queue.ready);
+  if (heldBack > 0 && queue.partitionCount && !queue.partial)
+    needs.push(h`<li><b>${num(heldBack)}</b><span>held back by a partition</span></li>`);
   const trend = depthHistory(queue.mailboxId);
   return h`${crumbs(link(to('queues'), 'Queues'))}
 ${head(h`${queue.name} ${queue.paused && state('PAUSED')}`, sub, pauseButton(queue))}
 ${queue.paused && banner(h`<b>Paused:</b> the queue accepts jobs, but delivers none until it is resumed.`)}
 ${why && banner(h`<b>Delivery stalled:</b> ${why}.`)}
 ${failedJobs(failures)}
-<div class="split"><div>${section(
+<div class="split"><div>${scheduleList(schedules, query)}${partitionList(queue)}${section(
     'Dead letters',
     causes.length
       ? h`${emptyState('Grouped by failure reason. Requeue or discard them.')}${causes.map((cause,

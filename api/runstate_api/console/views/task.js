@@ -1,16 +1,18 @@
-// Task and message pages: status, input, error, traceback, attempts, generations, result and requirements.
-import { at, exactNumbers, find, get, hasLevel2, hasPermission } from '../lib/api.js';
+// Task and message pages: status, latest event, input, error, attempts, generations, result and requirements.
+import { at, exactNumbers, find, get, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/alerts.js';
-import { retryButton } from '../components/failed_jobs.js';
+import { applicationType } from '../components/event_row.js';
+import { taskButtons } from '../components/task_actions.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
 } from '../components/widgets.js';
 
+const EVENTS_MAX = 200;
 const OPEN = ['PENDING', 'RUNNING', 'READY', 'DELAYED', 'LEASED'];
 
 const load =
@@ -19,7 +21,7 @@ const load =
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
     const [why, past, message, needed, queue, budgets, successor] = await Promise.all([
       find(at`ops/explain/${workId}`),
-      eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId }, 200),
+      eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId, types: `${kind}.*` }, EVENTS_MAX),
       kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
       fetchAlerts(),
       find(at`ops/queues/${work.mailboxId}`),
@@ -58,7 +60,16 @@ const ENDS = {
   expired: ['EXPIRED', 'expired', () => 'The deadline passed.'],
 };
 
-/** Reconstruct the attempts from their start and end events, newest first. */
+/** End the last delivery as postponed. It gives up its number, and replaces a postponement that directly precedes it,
+ *  so that a job that polls does not fill the page. */
+function postpone(found, to, delayMs) {
+  const { number, who, from } = found.pop();
+  const count = found.at(-1)?.state === 'POSTPONED' ? found.pop().count + 1 : 1;
+  const why = `Postponed ${count > 1 ? `${count} times, last ` : ''}for ${span(delayMs)}. This used no attempt.`;
+  found.push({ key: `before-${number}`, who, from, to, state: 'POSTPONED', why, count });
+}
+
+/** Reconstruct the deliveries from their start and end events, newest first. */
 function attempts(events, work, alert) {
   const found = [];
   for (const { type, payload, createdAt } of events) {
@@ -71,6 +82,10 @@ function attempts(events, work, alert) {
         state: alert ? 'STUCK' : 'HELD',
         word: 'running',
       });
+    } else if (verb === 'postponed' && found.length) {
+      postpone(found, createdAt, payload.delayMs);
+    } else if (verb === 'woken' && found.at(-1)?.state === 'POSTPONED') {
+      found.at(-1).word = 'postponed, then woken';
     } else if (ENDS[verb] && found.length && !found.at(-1).to) {
       const [state, word, why] = ENDS[verb];
       Object.assign(found.at(-1), { to: createdAt, state, word, why: why(payload) });
@@ -111,9 +126,13 @@ function statusBanner({ work, why, alert, queue }) {
       ` An attempt in this queue typically takes ${queue.usualMs < 1000 ? 'less than a second' : span(queue.usualMs)}.`;
     return banner(h`<b>Running:</b> ${work.holder} holds the lease.${usual}`, 'run');
   }
-  const reasons = why?.reasons.map((reason) => h`${capitalize(reason.message)}. `);
+  const reasons = why?.reasons.map(({ code, message, until }) =>
+    code === 'POSTPONED'
+      ? h`Its handler postponed it until ${time(until)}, or until it is woken. `
+      : h`${capitalize(message)}. `);
+  const title = work.postponed ? 'Waiting' : 'Not started';
   return banner(
-    h`<b>Not started:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
+    h`<b>${title}:</b> ${reasons?.length ? reasons : 'Ready for the next worker that polls the queue.'}`,
     'wait',
   );
 }
@@ -121,7 +140,7 @@ function statusBanner({ work, why, alert, queue }) {
 /** Links to the task that this one replaces, and to the one that replaces it. */
 function generations({ work, successor }) {
   const before = work.retryOf && h`This is generation ${work.generation}, a retry of ${
-    link(to('tasks', work.retryOf), 'a failed task')}. `;
+    link(to('tasks', work.retryOf), 'an earlier task')}. `;
   const after = successor
     ? h`Retried as ${link(to('tasks', successor.id), `generation ${successor.generation}`)}: ${
       successor.state.toLowerCase()}.`
@@ -139,15 +158,13 @@ function outcomeBanner(work) {
     failed ? 'bad' : 'off');
 }
 
-function actions({ kind, work }) {
-  if (kind !== 'task') return work.state === 'DEAD' && deadActs(work);
-  if (work.state === 'FAILED') return hasLevel2() && !work.retriedAs && retryButton(work.id, 'prim');
-  return OPEN.includes(work.state) &&
-    button('cancelTask', 'Cancel task…', 'danger', [work.id], !hasPermission('work') && 'work');
-}
+const actions = ({ kind, work }) => (kind === 'task' ? taskButtons(work) : work.state === 'DEAD' && deadActs(work));
 
-const json = (title, value) =>
-  value !== undefined && section(title, h`<pre class="lines" tabindex="0">${JSON.stringify(value, null, 1)}</pre>`);
+const json = (title, value, aside) =>
+  value !== undefined &&
+  section(title, h`<pre class="lines" tabindex="0">${JSON.stringify(value, null, 1)}</pre>`, aside);
+const latestEvent = ({ type, data, createdAt }) =>
+  json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
 function show(data) {
   const { kind, work, events, message, alert, queue } = data;
@@ -157,28 +174,33 @@ function show(data) {
     ? h`Attempt ${work.attempt} on <b class="id">${work.holder}</b>, in queue ${inQueue(work)}.`
     : h`In queue ${inQueue(work)}${work.attempt > 0 && `, after ${pluralize(work.attempt, 'attempt')}`}.`;
   const entries = attempts(events, work, alert);
+  const order = events.length === EVENTS_MAX ? `from its newest ${EVENTS_MAX} events` : entries[1] && 'newest first';
   const input = 'input' in work ? work.input : message?.payload;
   return h`${crumbs(...[...ancestors(work.scopeId), { id: work.scopeId }].map((run) => link(to('runs', run.id),
     runName(run.id))))}
 ${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${taskName(work)} ${
-  state(alert ? 'STUCK' : work.state)}`, sub, actions(data))}
+  state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`, sub, actions(data))}
 ${open && statusBanner(data)}
 ${outcomeBanner(work)}
 ${generations(data)}
-<div class="split"><div>${json('Input', input)}${json('Result', work.outcome)}
+<div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
+${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
 ${section('Attempts', entries.length ? historyList('Attempt', entries,
-  entryTimes) : emptyState('No attempts in the retention period.'), entries.length > 1 && mut('newest first'))}</div>
+  entryTimes) : emptyState('No attempts in the retention period.'), order && mut(order))}</div>
 <div class="side">${section('Requirements', requirementList(work.requirements ?? {}, work.workLimit,
   data.budgets))}${section(
     'Details',
     detailList([
       ['Submitted', h`${ago(work.createdAt)} ago`],
       work.leaseExpiresAt && ['Lease expires', h`in ${left(work.leaseExpiresAt)}`],
+      work.delayedUntil && [work.postponed ? 'Wakes' : 'Ready', time(work.delayedUntil)],
       work.deadline && open && ['Deadline', h`in ${left(work.deadline)}`],
       work.endedAt && ['Ended', h`${ago(work.endedAt)} ago`],
       queue?.usualMs != null && ['Typical duration', span(queue.usualMs)],
       work.subscribers != null && ['Subscribers', work.subscribers],
+      work.partition && ['Partition', id(work.partition)],
+      work.perPartition && ['Partition limit', `${pluralize(work.perPartition, 'job')} at a time`],
       ['Priority', work.priority],
       key && ['Key', id(key)],
       work.label && ![key, taskName(work)].includes(work.label) && input === undefined && ['Input', id(work.label)],
