@@ -62,8 +62,7 @@ async function read(body, onEvents) {
 function parse(block) {
   // Without the `s` flag, a value would end at a Unicode line separator, which JSON allows in strings.
   const fields = Object.fromEntries(block.split('\n').map((line) => line.match(/^(\w*): ?(.*)/s)?.slice(1) ?? []));
-  // An application's event can also have the type "error", but it has an ID.
-  if (fields.event === 'error' && !fields.id) throw new Error(fields.data);
+  if (fields.event === 'error') throw new Error(fields.data);
   if (fields.id) cursor = fields.id;
   return fields.data && JSON.parse(fields.data, exactNumbers);
 }
