@@ -71,6 +71,7 @@ class Lease:
         self.expires_at = expires_at
         self.identity = identity
         self.grant_ids: Sequence[str] = ()  # the pool grants that were acquired with a delivery, and end with it
+        self.message_id: str | None = None  # set for a delivery, which can be cancelled
         self.outlives_run = False  # its holder has finished the run, so a rejected renewal leaves it until its expiry
         self.sent_at = sent_at
         self.deadline = sent_at + seconds * VALID_SHARE

@@ -19,6 +19,7 @@ from typing import Any
 from runstate._runtime import clock
 from runstate._runtime.deadline_heap import DeadlineHeap
 from runstate._runtime.reporting import report
+from runstate._session.cancellations import CancellationPoller
 from runstate._session.lease import VALID_SHARE, Lease, Renewal
 from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
@@ -45,6 +46,7 @@ class LeaseRenewer:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._batches = True
+        self._cancellations = CancellationPoller(transport, self._apply_outcome)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def __len__(self) -> int:
@@ -57,6 +59,8 @@ class LeaseRenewer:
     def begin(self, lease: Lease) -> Lease:
         """Start renewing a lease."""
         self._renewing.add(lease)
+        if lease.message_id is not None:
+            self._cancellations.add(lease)
         self._watch(lease)
         self._schedule_next(lease)
         return lease
@@ -83,6 +87,7 @@ class LeaseRenewer:
     def untrack(self, lease: Lease) -> None:
         """Stop renewing and monitoring a lease. During a release, the response shows whether it was lost."""
         self._renewing.discard(lease)
+        self._cancellations.discard(lease)
         self._deadlines.discard(lease)
         self._due.discard(lease)
 

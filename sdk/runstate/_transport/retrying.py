@@ -111,6 +111,7 @@ class Transport:
         within_seconds: float | None = None,
         attempt_seconds: float = FIRST_ATTEMPT_SECONDS,
         busy_until: float = math.inf,
+        read_only: bool = False,
     ) -> Reply:
         """Send a request, retrying on other nodes as needed.
 
@@ -124,6 +125,7 @@ class Transport:
             within_seconds: The timeout for all attempts together. Defaults to the client's `timeout`.
             attempt_seconds: The timeout of the first attempt. Slow attempts double it, up to `Config.attempt_seconds`.
             busy_until: The loop time after which a shed request is not retried, for a caller with its own deadline.
+            read_only: Whether a POST only reads. Like a GET, it then has no key and joins no batch.
 
         Raises:
             UnavailableError: No node responded in time, or the client is closed.
@@ -135,7 +137,7 @@ class Transport:
         if body is not None:
             headers["Content-Type"] = "application/json"
             data = body if isinstance(body, bytes) else encode_json(body)
-        if method != "GET":
+        if method != "GET" and not read_only:
             headers["Idempotency-Key"] = idempotency_key or self.keys.new()
         target = path + _query(query)
         if method == "GET" or long_poll_seconds:
@@ -248,7 +250,7 @@ class _RetryLoop:
         self._data = data
         self._long_poll_seconds = long_poll_seconds
         self._coalescer = coalescer
-        alone = method == "GET" or long_poll_seconds
+        alone = self._key is None or long_poll_seconds
         self._send = self._send_first = http.send if alone else coalescer.send
         self._resend = http.send if alone else coalescer.send_alone
         self._queue_ms = FIRST_QUEUE_MS
@@ -287,7 +289,7 @@ class _RetryLoop:
             last = self._time() >= deadline or (retries is not None and attempts > retries)
             if isinstance(response, RunstateError) and response.code == SHED_CODE:
                 if last or not await self._wait_out(response, endpoint, tried, busy_until):
-                    unknown = self._in_doubt and self._method != "GET"
+                    unknown = self._in_doubt and self._key is not None
                     raise self._unavailable(endpoint, response) if unknown or self._http.closed else response
                 if self._queue_ms != RETRY_QUEUE_MS:
                     self._queue_ms, attempt_seconds = RETRY_QUEUE_MS, 2 * attempt_seconds
@@ -362,7 +364,7 @@ class _RetryLoop:
             self._keys.note_unanswered(self._key)
 
     def _unavailable(self, endpoint: Endpoint, last: Exception) -> UnavailableError:
-        unknown = self._in_doubt and self._method != "GET"
+        unknown = self._in_doubt and self._key is not None
         outcome = "the request may have been applied" if unknown else "nothing was changed"
         request_id = last.request_id if isinstance(last, RunstateError) else None
         if self._http.closed:

@@ -310,6 +310,7 @@ def _leased(source: Source, key: str | None, reply: Reply, delivery: Fields) -> 
         delivery["leaseExpiresAt"],
         (delivery["token"], 0),
     )
+    lease.message_id = message["id"]
     lease.grant_ids = delivery.get("grants", ())
     return LeasedMessage(source.space, key, lease, message, source.queue_id)
 
