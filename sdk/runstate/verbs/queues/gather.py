@@ -1,6 +1,6 @@
 """The implementation of `Queue.gather`: send many jobs, and collect as many results as the caller needs.
 
-Each call creates one task group, whose requests are in `gather_group`. `GatherCall` evaluates results on the caller's
+Each call uses one task group, whose requests are in `gather_group`. `GatherCall` evaluates results on the caller's
 loop, because `accept`, `progress` and the validators of typed results are user code.
 """
 
@@ -62,9 +62,10 @@ class GatherCall:
         self._run_ended = run_ended
         self._tasks = tasks
         self._need = None if need == "all" else need
+        self._in_order = group.name is not None and need != "all"  # so that all its callers choose the same results
         self._accept = accept
         self._progress = _draw_progress_bar if progress is True else progress or None
-        self._input_indexes: dict[str, list[int]] = {}  # by job ID
+        self._input_indexes: dict[str, list[int]] = {}  # by task key, which a retry keeps
         self._results: dict[int, Any] = {}  # accepted results by input index, in order of acceptance
         self._verdicts: dict[str, bool] = {}
         self._finished_count = 0  # inputs whose job has ended
@@ -81,8 +82,11 @@ class GatherCall:
         except asyncio.TimeoutError as error:
             if asyncio.get_running_loop().time() < until:
                 raise  # raised by user code or a request, not by this timeout
+            outcome = "so the remaining jobs were cancelled"
+            if self._group.name is not None:
+                outcome = f"but its jobs continue, and a call with name={self._group.name!r} rejoins them"
             raise TimeoutError(
-                f"gather: not enough results within {seconds:g} s, so the remaining jobs were cancelled. "
+                f"gather: not enough results within {seconds:g} s, {outcome}. "
                 "Check that a worker serves the queue, or raise timeout=."
             ) from error
         if self._aligned:
@@ -100,7 +104,7 @@ class GatherCall:
         return next(iter(self._errors.values()), None)
 
     async def _collect(self, until: float) -> None:
-        """Send the jobs and evaluate their outcomes until there are enough. Always closes the group."""
+        """Send the jobs and evaluate their outcomes until there are enough. Then close the group."""
         polling: set[asyncio.Task[list[dict[str, Any]]]] = set()
         evaluating: set[asyncio.Task[None]] = set()
         evaluated: list[asyncio.Task[None]] = []
@@ -121,7 +125,9 @@ class GatherCall:
                 waits: list[asyncio.Future[Any]] = [*polling, *([any_evaluated] if len(evaluating) > 1 else evaluating)]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 for row in polling.pop().result() if polling and waits[0].done() else ():
-                    if self._evaluates_at_once(row):
+                    if self._in_order and self._is_decided:
+                        break
+                    if self._in_order or self._evaluates_at_once(row):
                         await self._evaluate(row)
                     else:
                         evaluation = asyncio.ensure_future(self._evaluate(row))
@@ -135,27 +141,33 @@ class GatherCall:
             for task in (*polling, *evaluating):
                 task.cancel()
             await asyncio.gather(*polling, *evaluating, return_exceptions=True)
-            await run_async(self._group.close(self._verdicts), shield=True)
+            if self._group.name is None or self._is_decided:
+                await run_async(self._group.close(self._verdicts), shield=True)
 
     async def _wait_finished(self, until: float) -> list[dict[str, Any]]:
         return await run_async(self._group.wait_finished(self._min_ended, until - asyncio.get_running_loop().time()))
 
     async def _send(self) -> None:
-        by_key: dict[str, list[int]] = {}
+        by_key = self._input_indexes
         for index, task in enumerate(self._tasks):
             by_key.setdefault(task["taskKey"], []).append(index)
         jobs = [self._tasks[indexes[0]] for indexes in by_key.values()]
         need = None if self._need is None else _fewest_jobs(by_key.values(), self._need)
         self._min_ended = need or len(jobs)
-        ids = await run_async(self._group.submit(jobs, need))
-        self._input_indexes = dict(zip(ids, by_key.values(), strict=True))
+        await run_async(self._group.submit(jobs, need))
+
+    @property
+    def _is_decided(self) -> bool:
+        """Whether a numeric `need` has been reached, or can no longer be."""
+        count, unfinished = len(self._results), len(self._tasks) - self._finished_count
+        return self._need is not None and not count < self._need <= count + unfinished
 
     def _needs_more(self) -> bool:
         """Return whether to keep waiting. Raises TaskFailedError if `need` can no longer be reached."""
         total, count = len(self._tasks), len(self._results)
         if self._need is None:
             return self._finished_count < total
-        if count + total - self._finished_count < self._need:
+        if count < self._need and self._is_decided:
             why = self._first_error or TaskFailedError("too many results were not accepted")
             text = f"gather: failed to reach need={self._need} (accepted so far: {count}): {why}"
             raise TaskFailedError(text, reason=why.reason) from self._first_error
@@ -167,7 +179,7 @@ class GatherCall:
 
     async def _evaluate(self, job: Mapping[str, Any]) -> None:
         """Record the result or failure of a job that has ended, and report progress."""
-        space, indexes = self._group.space, self._input_indexes[job["id"]]
+        space, indexes = self._group.space, self._input_indexes[job["taskKey"]]
         input = self._inputs[indexes[0]]
         if job["state"] == "SUCCEEDED":
             result = await job_result(space, self._codecs, job, self._run_ended)

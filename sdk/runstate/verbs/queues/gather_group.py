@@ -40,7 +40,10 @@ class Group:
     Attributes:
         space: The client's space.
         pending: The IDs of the jobs that `wait_finished` has not returned yet.
+        name: The name by which other calls can join the group, or None.
     """
+
+    name: str | None = None
 
     def __init__(
         self,
@@ -71,8 +74,8 @@ class Group:
         self._saw_failure = False
         self._reading_details = asyncio.Semaphore(MAX_SINGLE_READS)
 
-    async def submit(self, tasks: Sequence[Mapping[str, Any]], need: int | None) -> list[str]:
-        """Create the group, submit the jobs and return their IDs in order.
+    async def submit(self, tasks: Sequence[Mapping[str, Any]], need: int | None) -> list[dict[str, Any]]:
+        """Create the group, submit the jobs and return the response for each.
 
         Args:
             tasks: The request fields of each job.
@@ -85,11 +88,7 @@ class Group:
         caller = HANDLING.get()
         if need is None and caller is not None and await self.space.feature_level() >= 2:
             body |= drop_none(callerTaskId=caller.message.get("taskId"))
-
-        async def undo(created: Reply) -> None:
-            await self.space.request("POST", f"/scopes/{created.body['scopeId']}/cancel")
-
-        created = (await create_or_undo(self.space, "/task-groups", body, undo)).body
+        created = await self._create(body, tasks)
         self._path, self._scope_id = f"/task-groups/{created['groupId']}", created["scopeId"]
         if self._use_events:
             await self._watch(0)  # get a cursor before any job can end
@@ -100,10 +99,15 @@ class Group:
                 sent = await submit_many(self.space, f"{self._path}/tasks/submit-many", fields)
             else:
                 sent = await send_batch(self.space, [(f"{self._path}/tasks", each) for each in fields])
-        ids = [response["taskId"] for response in sent]
-        self.pending.update(ids)
-        self._max_single_reads = max(MAX_SINGLE_READS, len(ids) // PAGE_SIZE)
-        return ids
+        self.pending.update(response["taskId"] for response in sent)
+        self._max_single_reads = max(MAX_SINGLE_READS, len(sent) // PAGE_SIZE)
+        return sent
+
+    async def _create(self, body: dict[str, Any], tasks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        async def undo(created: Reply) -> None:
+            await self.space.request("POST", f"/scopes/{created.body['scopeId']}/cancel")
+
+        return (await create_or_undo(self.space, "/task-groups", body, undo)).body
 
     async def wait_finished(self, min_ended: int, seconds: float) -> list[dict[str, Any]]:
         """Wait until some pending jobs have ended, and return them with their results.
@@ -117,7 +121,7 @@ class Group:
 
     async def _next_finished(self) -> list[dict[str, Any]]:
         while True:
-            rows = [row for row in await self._wait() if row["state"] in TERMINAL_STATES]
+            rows = [row for row in await self._wait(LONG_POLL_SECONDS) if row["state"] in TERMINAL_STATES]
             if rows:
                 break
         failed = [index for index, row in enumerate(rows) if row["state"] == "FAILED"]
@@ -146,15 +150,17 @@ class Group:
             lambda: send_batch(self.space, calls), "failed to cancel the remaining jobs of a gather"
         )
 
-    async def _wait(self) -> list[dict[str, Any]]:
+    async def _wait(self, seconds: float) -> list[dict[str, Any]]:
         """Wait once, and return pending jobs that may have ended. Raises StoppedError if the run has ended."""
         if self._use_events:
-            return await self._watch(LONG_POLL_SECONDS)
-        seconds = POLL_INTERVAL_SECONDS if self._incremental else LONG_POLL_SECONDS
+            return await self._watch(seconds)
+        seconds = min(POLL_INTERVAL_SECONDS, seconds) if self._incremental else seconds
+        if self._finalized:  # the long poll would return at once
+            await asyncio.sleep(min(POLL_INTERVAL_SECONDS, seconds))
         query = {"waitMs": round(seconds * 1000)}
         group = await self._read(self._path, query, seconds)
         self._finalized = group["state"] == "FINALIZED"
-        _raise_if_run_ended(group.get("outcomeReason"))
+        await self._raise_if_run_ended(group.get("outcomeReason"))
         return await self._fetch_tasks(self.pending) if self._incremental or self._finalized else []
 
     async def _watch(self, seconds: float) -> list[dict[str, Any]]:
@@ -173,7 +179,7 @@ class Group:
         self._cursor = page["nextCursor"]
         for event in page["events"]:
             if event["type"] == "group.finalized":
-                _raise_if_run_ended(event["payload"]["reason"])
+                await self._raise_if_run_ended(event["payload"]["reason"])
         ended = {event["aggregate"]["id"]: event.get("task") for event in page["events"]}
         rows = [row for job_id, row in ended.items() if job_id in self.pending and row is not None]
         missing = {job_id for job_id, row in ended.items() if job_id in self.pending and row is None}
@@ -198,8 +204,7 @@ class Group:
         ask = partial(self.space.request, "GET", path, query=query, long_poll_seconds=long_poll_seconds)
         return (await retry_transient(ask)).body
 
-
-def _raise_if_run_ended(reason: str | None) -> None:
-    """Raise StoppedError if the group was finalized because its run ended."""
-    if reason == "scope_cancelled":
-        raise StoppedError("gather: the run ended before enough results arrived")
+    async def _raise_if_run_ended(self, reason: str | None) -> None:
+        """Raise StoppedError if the group was finalized because its run ended."""
+        if reason == "scope_cancelled":
+            raise StoppedError("gather: the run ended before enough results arrived")

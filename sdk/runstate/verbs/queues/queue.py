@@ -40,6 +40,7 @@ from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall, Need, Progress
 from runstate.verbs.queues.gather_group import Group
+from runstate.verbs.queues.named_group import NamedGroup
 from runstate.verbs.queues.partitions import Partitioning
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.requirements import JobRequirements
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
         accept: Callable[[R, I], object] | None
         timeout: Duration | None
         progress: Progress
+        name: str | None
 
 
 @dataclass(frozen=True)
@@ -252,10 +254,11 @@ class Queue(Generic[I, R]):
         timeout: Duration | None = None,
         progress: Progress = None,
         return_exceptions: bool = False,
+        name: str | None = None,
     ) -> list[Any]:
         """Send one job for each input, wait for enough results, and cancel the remaining jobs.
 
-        Each call uses its own child run, so it does not reuse the results of earlier calls. Equal inputs within a call
+        Without `name`, each call uses its own child run, and reuses no earlier results. Equal inputs within a call
         share one job, whose result appears once for each of them.
 
         Args:
@@ -268,6 +271,9 @@ class Queue(Generic[I, R]):
                 stderr is a terminal.
             return_exceptions: Return one item for each input, with a `TaskFailedError` in place of each failed job or
                 rejected result. Requires `need="all"`.
+            name: Lets a later call in the same run continue this one, for example after a crash, without repeating a
+                job. The jobs then outlast a timeout or a cancelled caller, and only a numeric `need` cancels the rest.
+                With such a `need`, `accept` sees one result at a time. Requires feature level 3.
 
         Returns:
             The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
@@ -278,6 +284,7 @@ class Queue(Generic[I, R]):
             TimeoutError: There were not enough results within `timeout`.
             StoppedError: The run ended first.
             ConfigError: `need` is neither `"all"` nor an integer from 1 to the number of inputs.
+            ConflictError: The run has used `name` with other inputs, another `need` or another queue.
         """
         call = self.agather(
             list(inputs),
@@ -286,6 +293,7 @@ class Queue(Generic[I, R]):
             timeout=timeout,
             progress=bind_to_caller(progress),
             return_exceptions=return_exceptions,
+            name=name,
         )
         return run_coroutine(call)
 
@@ -308,6 +316,7 @@ class Queue(Generic[I, R]):
         timeout: Duration | None = None,
         progress: Progress = None,
         return_exceptions: bool = False,
+        name: str | None = None,
     ) -> list[Any]:
         """Async version of `gather`."""
         given = list(inputs)
@@ -317,7 +326,10 @@ class Queue(Generic[I, R]):
         incremental = need != "all" or accept is not None or bool(progress)
         run = self.run.current()
         locate = functools.partial(self._destination, run)
-        group = Group(run.space, locate, incremental=incremental, ttl_ms=self.settings.ttl_ms)
+        if name is None:
+            group = Group(run.space, locate, incremental=incremental, ttl_ms=self.settings.ttl_ms)
+        else:
+            group = NamedGroup(run.space, locate, check_name(name, "name"), incremental=incremental)
         call = GatherCall(
             group,
             self.codecs,
