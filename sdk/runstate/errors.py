@@ -1,4 +1,4 @@
-"""Every SDK exception derives from `RunstateError`.
+"""Every error that the SDK raises derives from `RunstateError`.
 
     RunstateError
     ├── ConfigError                     a setting or argument is missing or invalid

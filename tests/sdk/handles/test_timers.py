@@ -135,3 +135,12 @@ def test_timer_wait_survives_the_loss_of_the_leader(crashable_cluster: Any) -> N
         crashable_cluster.leader().program.kill()
         assert timer.wait(timeout_ms=60_000)["fired_at"] >= timer.fire_at
         assert time.monotonic() - begun >= 3
+
+
+def test_update_changes_the_schedule_of_a_named_timer(memory_server: Server) -> None:
+    timers = memory_server.client().scopes.create().timers
+    old = timers.create(name="report", cron="0 0 * * *")
+    new = timers.create(name="report", cron="*/5 * * * *", update=True)
+    assert (new.id, new.cancel()["cron"]) == (old.id, "*/5 * * * *")
+    with pytest.raises(ConfigError, match="pass name="):
+        timers.create(every_seconds=60, update=True)

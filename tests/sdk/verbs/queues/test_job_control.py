@@ -1,0 +1,116 @@
+"""Tests for `Queue.job`, `Job.status` and `Job.cancel`."""
+
+import asyncio
+import copy
+import threading
+
+import pytest
+
+from chaos.harness.waiting import eventually
+from runstate import ConfigError, NotFoundError, TaskFailedError, UnavailableError, context
+from runstate._session import cancellations
+from runstate._transport.retrying import Transport
+from runstate.testing import server
+from tests.sdk.support.workers import serving
+
+
+@pytest.fixture
+def polls(monkeypatch):
+    """The message IDs of each request for cancellations. The first request fails."""
+    seen, request = [], Transport.request
+
+    async def record(self, method, path, body=None, **options):
+        if path.endswith("/cancellations"):
+            seen.append(body["messageIds"])
+            if len(seen) == 1:
+                raise UnavailableError("no leader", status=503)
+        return await request(self, method, path, body, **options)
+
+    monkeypatch.setattr(Transport, "request", record)
+    monkeypatch.setattr(cancellations, "INTERVAL_SECONDS", 0.02)
+    return seen
+
+
+def test_cancelled_handler_is_told_why_before_its_renewal_and_can_be_retried(client, name, polls):
+    signals, finish = {}, threading.Event()
+
+    @client.queue(name, concurrency=2, lease="10m")
+    def report(topic):
+        signals[topic] = context().signal
+        finish.wait(30)
+        return "done"
+
+    with serving(client):
+        job, other = report.send("all"), report.send("other")
+        eventually(
+            lambda: len(signals) == 2 and any(len(ids) == 2 for ids in polls),
+            within_seconds=10,
+            what="one poll covers both jobs",
+        )
+        assert job.status().state == "running"
+        status = job.cancel("the user closed the tab")
+        assert (status.state, status.error) == ("cancelled", "the user closed the tab")
+        eventually(signals["all"].is_set, within_seconds=10, what="the handler's signal is set")
+        assert "the user closed the tab" in str(signals["all"].reason)
+        assert not signals["other"].is_set()
+        with pytest.raises(TaskFailedError, match="the user closed the tab") as caught:
+            job.result()
+        assert (caught.value.input, caught.value.__cause__) == ("all", None)
+        finish.set()
+        assert [job.retry().result(10), other.result(10)] == ["done", "done"]
+        eventually(
+            lambda: not client._space.leases._cancellations._polling,
+            within_seconds=10,
+            what="the idle worker stops polling",
+        )
+
+
+def test_handles_follow_a_retry_to_the_latest_generation(client, name):
+    queue, mailbox = client.queue(name), client.scope(client.run_id()).mailbox(name)
+    job = queue.send("a")
+    stale = [copy.copy(job) for _ in range(3)]
+    mailbox.admit().delivery.reject("bad input")
+    assert (job.status().state, job.status().error) == ("failed", "bad input")
+    job.retry()
+    mailbox.admit().delivery.retry(3600, "provider is down")
+    statuses = [asyncio.run(stale[0].astatus()), stale[1].wake(), asyncio.run(stale[2].acancel("obsolete"))]
+    assert [(each.id, each.state, each.attempt, each.error) for each in statuses] == [
+        (job.id, "delayed", 1, "provider is down"),
+        (job.id, "waiting", 1, "provider is down"),
+        (job.id, "cancelled", 1, "obsolete"),
+    ]
+
+
+def test_handle_rejects_an_unknown_job_and_one_of_another_queue(client, name):
+    job = client.queue(name).send("a", delay="1h")
+    wrong = client.queue("other").job(job.id)
+    for method in (wrong.cancel, wrong.wake, wrong.status, wrong.retry, wrong.result):
+        with pytest.raises(NotFoundError, match="not to 'other'"):
+            method()
+    with pytest.raises(NotFoundError, match="the ID is wrong"):
+        client.queue(name).job("tsk_0").cancel()
+    assert client.queue(name).job(job.id).status().state == "delayed"
+
+
+def test_older_cluster_gets_no_request_that_needs_level_3(polls):
+    with server(feature_level=2) as old:
+        client = old.client()
+        queue = client.queue("q", lambda seconds: asyncio.sleep(seconds))
+        with serving(client):
+            job = queue.send(0.1)
+            job.result(10)
+        assert (job.status().state, polls) == ("succeeded", [])
+        run = client.scope(client.run_id())
+        for call in (
+            job.wake,
+            job.cancel,
+            run.task(job.id).wake,
+            lambda: client.queue("q", partition=str).send(1),
+            lambda: queue.schedule("nightly", every="1d"),
+            lambda: queue.unschedule("nightly"),
+            lambda: queue.gather([1], name="parts"),
+            lambda: client.emit("progress"),
+            lambda: run.timers.create(name="report", every_seconds=60, update=True),
+        ):
+            with pytest.raises(ConfigError, match="needs feature level 3"):
+                call()
