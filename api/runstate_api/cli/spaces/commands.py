@@ -45,11 +45,12 @@ def register(commands: "Commands") -> None:
         "export",
         help="export a space as JSON Lines",
         description="Export a space as JSON Lines, to move it to another cluster. The export has the active runs with "
-        "their once results, tasks, messages, timers and work limits, and the queues, quotas, pools and budgets with "
-        "their spending. Failed tasks can still be retried after an import. Keys, tags and TTLs are kept, and so are "
-        "ended child runs that have a key, but not their contents. It omits other finished runs, expired results, "
-        "earlier generations of retried tasks, holders, waiters, task groups, barriers, reservations, spending by run, "
-        "model and tag, events and API keys.",
+        "their once results, tasks, messages, timers, schedules, named task groups and work limits, and the queues, "
+        "quotas, pools and budgets with their spending. Failed and cancelled tasks can still be retried after an "
+        "import. Keys, tags, TTLs, partitions and delays are kept, and so are ended child runs that have a key, but "
+        "not their contents. It omits other finished runs, expired results, earlier generations of retried tasks, "
+        "holders, waiters, unnamed task groups, barriers, reservations, spending by run, model and tag, events and "
+        "API keys.",
     )
     export.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
     export.add_argument("file", metavar="FILE", help="output file, or - for standard output")

@@ -21,13 +21,14 @@ FORMATS = (1, 2, 3)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
-REFERENCES = ("scopeId", "parentId", "mailboxId")  # fields that hold the ID of an earlier line
-REMEMBERED = ("run", "mailbox", "timer")  # types whose IDs an import keeps; there can be millions of the others
+REFERENCES = ("scopeId", "parentId", "mailboxId", "groupId", "taskId")  # fields that hold the ID of an earlier line
+REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
 PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
-LEVEL_3_FIELDS = {"run": {"key", "tags"}, "task": {"ttlMs", "useRun"}, "once": {"ttlMs"}}  # by line type
+LEVEL_3_FIELDS = {"run": {"key", "tags"}, "task": {"ttlMs", "useRun", "partition"}, "once": {"ttlMs"}}  # by type
+LEVEL_3_TYPES = ("schedule", "group")
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
@@ -35,10 +36,16 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
-    if line.keys() & LEVEL_3_FIELDS.get(line["type"], ()):
+    cancelled_with_input = line.get("state") == "CANCELLED" and "payload" in line
+    if line["type"] in LEVEL_3_TYPES or line.keys() & LEVEL_3_FIELDS.get(line["type"], ()) or cancelled_with_input:
         return 3
     in_format_1 = {"once": ("DONE", "FAILED"), "message": ("WAITING", "DEAD"), "timer": (None,)}.get(line["type"])
     return 1 if in_format_1 is None or line.get("state") in in_format_1 else 2
+
+
+def is_remembered(line: Line) -> bool:
+    """Return whether an import keeps the line's ID. There can be millions of other lines."""
+    return line["type"] in REMEMBERED or (line["type"] == "task" and "groupId" in line)
 
 
 def read_lines(file: Path) -> Iterator[tuple[int, Line]]:
@@ -103,7 +110,7 @@ def check_export(file: Path, types: Collection[str]) -> Export:
         _check_references(number, line, ids)
         level = max(level, _feature_level(line))
         type_, name = line["type"], line.get("name", "")
-        if type_ in REMEMBERED:
+        if is_remembered(line):
             ids.add(line.get("id"))
         if type_ == "mailbox":
             without_settings[line.get("id")] = name
@@ -111,7 +118,7 @@ def check_export(file: Path, types: Collection[str]) -> Export:
             name = without_settings.pop(line.get("mailboxId"), name)
         if (field := LIMIT_FIELDS.get(type_, "")) in line:
             limits[type_, name] = {field: line[field]}
-        if type_ in ("run", "timer") and name.startswith(OWN_RUN):
+        if type_ in ("run", "timer", "schedule") and name.startswith(OWN_RUN):
             similar_names.add(name)
     _check_count(file, count, head.get("lines", count))
     if without_settings:
@@ -128,10 +135,11 @@ def _feature_level(line: Line) -> int:
 
 
 def _check_references(number: int, line: Line, ids: set[object]) -> None:
-    for name in REFERENCES:
-        if name in line and not (isinstance(line[name], str) and line[name] in ids):
+    retried = line.get("retryOf", [])
+    for id_ in [line[name] for name in REFERENCES if name in line] + (retried if isinstance(retried, list) else [None]):
+        if not (isinstance(id_, str) and id_ in ids):
             raise CommandError(
-                f"failed to import line {number}: no earlier line has the ID {line[name]!r}, so the file was "
+                f"failed to import line {number}: no earlier line has the ID {id_!r}, so the file was "
                 f"modified or a line is missing. {COPY_AGAIN}"
             )
 

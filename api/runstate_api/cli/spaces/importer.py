@@ -15,7 +15,7 @@ from typing import TextIO
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient, new_key, operator_call
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.spaces.export_file import REMEMBERED, Export, Line, check_export, read_lines
+from runstate_api.cli.spaces.export_file import Export, Line, check_export, is_remembered, read_lines
 from runstate_api.cli.spaces.line_importer import DeadlinePassedError, LineImporter
 from runstate_api.cli.spaces.temporary_limits import lifted_settings
 
@@ -77,11 +77,11 @@ class Importer:
         _record_finished(progress, done, finished=False)
         path, settings = f"/admin/v1/spaces/{space}", export.head["settings"]
         lifted = lifted_settings(settings)
-        operator_call(self._connection, "PATCH", path, {"settings": lifted})
+        created_at = operator_call(self._connection, "PATCH", path, {"settings": lifted})["createdAt"]
         key = new_key(self._connection, f"{path}/keys", {"name": "import", "permissions": PERMISSIONS})
         calls = RetryingClient(self._connection, key["key"], f"/v1/spaces/{space}")
         try:
-            maker = LineImporter(calls, export, self._ids, feature_level, key["createdAt"])
+            maker = LineImporter(calls, export, self._ids, feature_level, key["createdAt"], created_at=created_at)
             for position, (number, line) in islice(enumerate(read_lines(self._file), 1), done, None):
                 self._import(maker, position, number, line, progress)
             maker.limits.restore()
@@ -107,7 +107,7 @@ class Importer:
             raise CommandError(f"failed to import line {number}: it was modified: {error}") from None
         except TimeoutError as error:
             raise CommandError(f"failed to import line {number}: {error}") from None
-        old_id = line.get("id") if line["type"] in REMEMBERED else None
+        old_id = line.get("id") if is_remembered(line) else None
         if old_id is not None:
             self._ids[old_id] = made
         progress.write(json.dumps({"line": position, "id": old_id, "made": made}) + "\n")

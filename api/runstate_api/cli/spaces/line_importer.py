@@ -17,47 +17,10 @@ from urllib.parse import quote
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
 from runstate_api.cli.spaces.export_file import REFERENCES, Export, Line
 from runstate_api.cli.spaces.temporary_limits import TemporaryLimits
+from runstate_api.cli.spaces.unrecorded_objects import UnrecordedObjects
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.queues.records import UNSETTLED
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
-
-TYPES = {"scope.created": "run", "timer.created": "timer"}  # event type -> line type
-
-
-class UnrecordedObjects:
-    """Finds the runs and timers that an interrupted import created but did not record in the progress file.
-
-    Most objects can be found again by name or key. Runs and timers may have neither, and idempotency keys expire after
-    15 minutes. Because no other client uses the space, its latest events list these objects in line order.
-
-    Args:
-        ids: The recorded mapping from old IDs to new ones.
-        own_run: The name of the importer's own run, which is ignored.
-    """
-
-    def __init__(self, calls: RetryingClient, ids: dict[str, str | None], own_run: str) -> None:
-        self._ids = ids
-        self._created: list[tuple[str, str]] = []  # (line type, ID), oldest first
-        recorded, path = set(ids.values()), f"/events?order=newest&limit=100&types={','.join(TYPES)}"
-        cursor, more = "", True
-        while more:
-            page = calls.call("GET", path + cursor)
-            for event in page["events"]:
-                id_ = event["aggregate"]["id"]
-                if id_ in recorded:
-                    return
-                if event["payload"].get("name") != own_run:
-                    self._created.insert(0, (TYPES[event["type"]], id_))
-            cursor, more = f"&cursor={page['nextCursor']}", page.get("more", False)
-
-    def take(self, type_: str) -> str | None:
-        """Return the ID already created for the next unnamed line of this type, or None."""
-        for made in self._created:
-            if made[0] == type_ and made[1] not in self._ids.values():
-                self._created.remove(made)
-                return made[1]
-        return None
-
 
 LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
 POLL_INTERVAL_SECONDS = 0.2
@@ -65,6 +28,7 @@ POLL_TIMEOUT_SECONDS = 60.0
 HOLDER = {"holder": "import", "holderSession": "import", "leaseSeconds": LEASE_SECONDS}
 FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 RUN_ENDINGS = {None: None, "EXPIRED": None, "COMPLETED": "complete", "CANCELLED": "cancel"}  # state -> action
+VERDICTS = {"ACCEPTED": "accept", "REJECTED": "reject"}  # verdict -> action
 ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
 DELAY_SECONDS_MAX = 31_536_000
 CHANGEABLE = ("unitsLimit", "windowSeconds", "mode", "units", "limitMinor", "softLimitMinor", "resetEvery")
@@ -82,10 +46,18 @@ class LineImporter:
     Args:
         ids: Maps old IDs to new ones, or to None for skipped objects.
         started_at: The cluster's current time. This machine's clock may differ from it.
+        created_at: When the new space was created, which is the same for a resumed import.
     """
 
     def __init__(
-        self, calls: RetryingClient, export: Export, ids: dict[str, str | None], feature_level: int, started_at: str
+        self,
+        calls: RetryingClient,
+        export: Export,
+        ids: dict[str, str | None],
+        feature_level: int,
+        started_at: str,
+        *,
+        created_at: str,
     ) -> None:
         self.limits = TemporaryLimits(calls, export)
         self._call = calls.call
@@ -93,6 +65,7 @@ class LineImporter:
         self._feature_level = feature_level
         self._ids = ids
         self._started_at, self._started = started_at, time.monotonic()
+        self._created_at = created_at
         self._unrecorded = UnrecordedObjects(calls, ids, export.own_run)
         self._own_run = self._call("PUT", f"/runs/{export.own_run}", {})["id"]  # a resumed import gets the same run
 
@@ -156,6 +129,8 @@ class LineImporter:
         self._call("POST", f"/scopes/{self._own_run}/complete", {})
 
     def _run(self, line: Line) -> str:
+        if "groupId" in line:
+            return str(self._call("GET", f"/task-groups/{line['groupId']}")["scopeId"])
         if line["shared"]:
             body = {"deadline": line["deadline"]} if "deadline" in line else {}
             return str(self._call("PUT", f"/runs/{quote(line['name'], safe='')}", body)["id"])
@@ -194,6 +169,7 @@ class LineImporter:
 
     def _task(self, line: Line) -> str:
         submit, state = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label", "useRun"), line["state"]
+        submit |= _pick(line, "partition", "perPartition", "keepPosition")
         if "ttlMs" in line:
             submit |= self._ttl(line) | {"submissionId": line["id"]}
         runnable = state not in FINISHED or ("payload" in line and not self._expires_during_replay(line))
@@ -204,15 +180,31 @@ class LineImporter:
             submit |= self._times(line)
         task = self.limits.enqueue(line["mailboxId"], lambda: self._call("POST", "/tasks", submit))
         id_ = str(task["taskId"])
-        if state not in FINISHED or task["state"] in FINISHED:
+        if task["state"] in FINISHED:
             return id_
-        if state == "CANCELLED":
-            reason = line.get("outcomeReason")
-            self._call("POST", f"/tasks/{id_}/cancel", {"reason": None if reason in RESERVED_REASONS else reason})
-            return id_
-        # Without this, a retry would run the handler with the null input that was just submitted.
-        self._replay(line, {"discardInput": True} if not runnable and self._feature_level >= 2 else {})
+        self._link_retries(line)
+        if state in FINISHED and "endsWithGroup" not in line:
+            self._end_task(id_, line, has_input=runnable)
         return id_
+
+    def _end_task(self, id_: str, line: Line, *, has_input: bool) -> None:
+        cancelled = line["state"] == "CANCELLED"
+        # Without this, a retry would run the handler with the null input that was just submitted.
+        discard = {"discardInput": True} if not has_input and self._feature_level >= (3 if cancelled else 2) else {}
+        if cancelled:
+            reason = None if line.get("outcomeReason") in RESERVED_REASONS else line.get("outcomeReason")
+            self._call("POST", f"/tasks/{id_}/cancel", {"reason": reason, **discard})
+        else:
+            self._replay(line, discard)
+
+    def _link_retries(self, line: Line) -> None:
+        """Retry the group members that the line's task replaces. It has their key, so it becomes their successor."""
+        for member_id in filter(None, (self._ids[old] for old in line.get("retryOf", ()))):
+            try:
+                self._call("POST", f"/tasks/{member_id}/retry", {})
+            except ApiResponseError as error:
+                if error.code != "CONFLICT":  # a member cannot be retried if its deadline was near
+                    raise
 
     def _message(self, line: Line) -> str:
         path, state = f"/mailboxes/{line['mailboxId']}/messages", line["state"]
@@ -235,16 +227,18 @@ class LineImporter:
             return {"deadline": self._in_past(line["deadline"])}
         if "delayedUntil" not in line:
             return _pick(line, "deadline")
-        seconds = math.ceil(self._seconds_until(line["delayedUntil"]))
-        return _pick(line, "deadline") | {"delaySeconds": min(max(seconds, 0), DELAY_SECONDS_MAX)}
+        seconds = self._seconds_until(line["delayedUntil"])
+        if "partition" in line and "keepPosition" not in line:
+            # The end of the delay decides its position. Counting from one time keeps latency from reordering tasks.
+            seconds = _seconds_between(self._created_at, line["delayedUntil"])
+        return _pick(line, "deadline") | {"delaySeconds": min(max(math.ceil(seconds), 0), DELAY_SECONDS_MAX)}
 
     def _expires_during_replay(self, line: Line) -> bool:
         """Return whether the line's deadline has passed, or may pass before its task or message is settled."""
         return "deadline" in line and self._seconds_until(line["deadline"]) <= POLL_TIMEOUT_SECONDS
 
     def _seconds_until(self, text: str) -> float:
-        ahead = datetime.fromisoformat(text) - datetime.fromisoformat(self._started_at)
-        return ahead.total_seconds() - (time.monotonic() - self._started)
+        return _seconds_between(self._started_at, text) - (time.monotonic() - self._started)
 
     def _in_past(self, text: str) -> str:
         """Return a time that had passed in the old cluster as one that has passed here too."""
@@ -277,6 +271,8 @@ class LineImporter:
         if line.get("paused"):
             self._call("POST", f"{path}/pause", {})
 
+    # ------------------------------------------------------------------ timers, schedules and groups
+
     def _timer(self, line: Line) -> str:
         timer = _pick(line, "scopeId", "everySeconds", "cron", "timeZone", "missed")
         fired = line.get("state") in ("ACKED", "EXPIRED")  # no request can make a firing expire
@@ -291,6 +287,29 @@ class LineImporter:
             self._call("POST", f"/timers/{made['id']}/cancel", {})
         return str(made["id"])
 
+    def _schedule(self, line: Line) -> str:
+        self.limits.allow(line.get("requirements", {}))
+        return self._create("/schedules", line, input=line.get("payload"), payload=None)
+
+    def _group(self, line: Line) -> str:
+        group = _fields(line, "id", "parentId") | {"parentScopeId": line["parentId"]}
+        return str(self._call("POST", "/task-groups", group)["groupId"])
+
+    def _member(self, line: Line) -> None:
+        path = f"/task-groups/{line['groupId']}"
+        try:
+            self._call("POST", f"{path}/join-task", _pick(line, "taskId"))
+        except ApiResponseError as error:
+            if error.code == "CONFLICT" and self._call("GET", path)["outcomeReason"] == "deadline":
+                raise DeadlinePassedError from None
+            raise
+        if "verdict" in line:
+            self._call("POST", f"{path}/tasks/{line['taskId']}/{VERDICTS[line['verdict']]}", {})
+
+    def _group_end(self, line: Line) -> None:
+        path = f"/scopes/{line['scopeId']}/cancel" if line["cancelled"] else f"/task-groups/{line['groupId']}/close"
+        self._call("POST", path, {})
+
     CREATORS: ClassVar[dict[str, Callable[["LineImporter", Line], str | None]]] = {
         "quota": lambda self, line: self._limit("/allowances", line),
         "pool": lambda self, line: self._limit("/permits", line),
@@ -303,7 +322,15 @@ class LineImporter:
         "message": _message,
         "mailboxSettings": _mailbox_settings,
         "timer": _timer,
+        "schedule": _schedule,
+        "group": _group,
+        "member": _member,
+        "groupEnd": _group_end,
     }
+
+
+def _seconds_between(start: str, end: str) -> float:
+    return (datetime.fromisoformat(end) - datetime.fromisoformat(start)).total_seconds()
 
 
 def _spent(budget: Line) -> int:

@@ -44,7 +44,7 @@ class TemporaryLimits:
             for needed in requirements.get(f"{type_}s", ()):
                 resource = type_, needed["name"]
                 ((field, size),) = self._limits[resource].items()
-                if needed["units"] > size and resource not in self._lifted:
+                if needed.get("units", 1) > size and resource not in self._lifted:
                     self._call("PATCH", f"{ROUTES[type_]}/{self._find(*resource)['id']}", {field: LIFTED})
                     self._lifted.add(resource)
 

@@ -5,16 +5,18 @@ The result has no IDs, so it is equal for the old and the new space.
 
 from collections import defaultdict
 
-from msgspec import UNSET, to_builtins
-from msgspec.structs import astuple
+from msgspec import UNSET, Raw, json, to_builtins
+from msgspec.structs import astuple, replace
 
 from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.groups import members
+from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.once.state import ONCE, cleared, effective_record, has_expired
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import UNSETTLED, effective_status, ready_order
+from runstate_statemachine.primitives.queues.records import UNSETTLED, effective_status, message_id_of, ready_order
 from runstate_statemachine.primitives.queues.requirements import requirements_view
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas.state import QUOTAS
@@ -40,6 +42,7 @@ class Promised:
             if effective(view, run) == ACTIVE:
                 children[run.parent_id] += 1
                 self.runs[run.id] = (*self.runs.get(run.parent_id, ()), children[run.parent_id])
+        self.gates = {group.scope_id: group for group in self.records(groups.GROUPS) if self.can_rejoin(group)}
 
     def records(self, table):
         return sorted((one for one in self.view.rows(table).all() if one.space == self.view.space), key=table.key)
@@ -66,6 +69,8 @@ class Promised:
             "work limits": {(run, one.name): one.max_outstanding for run, one in self.in_active_runs(LIMITS)},
             "once": dict(self.once_keys()),
             "timers": list(self.timers()),
+            "schedules": dict(self.schedules()),
+            "groups": dict(self.groups()),
             "finished": dict(self.finished()),
             "dead letters": [self.work(one) for one in self.messages("DEAD")],
             "retryable": dict(self.retryable()),
@@ -102,7 +107,7 @@ class Promised:
                 yield (run, once.key), (once.state.replace("HELD", "OPEN"), outcome, once.fingerprint)
 
     def timers(self):
-        found = self.in_active_runs(timers.TIMERS)
+        found = [(run, timer) for run, timer in self.in_active_runs(timers.TIMERS) if timer.task is UNSET]
         holders = {(run, timer.name): timer for run, timer in found}  # the newest timer with a name holds it
         for run, timer in found:
             shown = timer_view(self.view, timer)
@@ -110,6 +115,57 @@ class Promised:
                 yield run, timer.name, timer.recurrence, shown.cron or shown.fire_at
             elif timer.name and holders[run, timer.name] is timer:
                 yield run, timer.name, timer.recurrence, shown.state.replace("EXPIRED", "ACKED")
+
+    def schedules(self):
+        for run, timer in self.in_active_runs(timers.TIMERS):
+            if timer.task is not UNSET and timer.state == "ARMED":
+                task = json.decode(timer.task.template, type=dict[str, Raw])
+                needs = json.decode(task.pop("requirements", b"{}"))
+                for kind, table in (("pools", POOLS), ("quotas", QUOTAS), ("budgets", budgets.BUDGETS)):
+                    names = {one.name for one in self.records(table)}
+                    task[kind] = [one for one in needs.get(kind, ()) if one["name"] in names]
+                yield (run, timer.task.new_task.task_key), (timer.name, timer.recurrence, timer.task.ttl_ms, task)
+
+    def schedule_times(self):
+        """Return the next time and the previous task of each schedule that does not wait for the leader."""
+        return {
+            (run, timer.task.new_task.task_key, timer.fire_at_ms, timer.paused, timer.task.last_key)
+            for run, timer in self.in_active_runs(timers.TIMERS)
+            if timer.task is not UNSET and timer.state == "ARMED" and timer.after_ms is None
+        }
+
+    # ------------------------------------------------------------------ named groups
+
+    def members(self, group):
+        """Return the group's own tasks that still exist, and whether those are all of its members."""
+        found = list(self.view.rows(members.MEMBERS).ordered(members.IN_GROUP, group.id))
+        tasks = [self.view.rows(MESSAGES).get(message_id_of(one.task_id)) for one in found]
+        own = [task for task in tasks if task and task.scope_id == group.scope_id]
+        return own, len(own) == len(found)
+
+    def can_rejoin(self, group):
+        if group.parent_id not in self.runs or self.view.rows(RUNS)[group.parent_id].belongs_to_group:
+            return False
+        named = group.name and groups.find_by_name(self.view, group.parent_id, group.name)
+        return named and (group.scope_id in self.runs or self.members(group)[1])
+
+    def groups(self):
+        """Yield what a caller that rejoins each group finds."""
+        for group in self.gates.values():
+            (tasks, complete), status, outcomes = self.members(group), groups.effective_status(self.view, group), {}
+            for task in tasks:
+                while task.retried_as is not UNSET and task.retried_as in self.view.rows(MESSAGES):
+                    task = self.view.rows(MESSAGES)[task.retried_as]
+                state = effective_status(self.view, task).state
+                if state in UNSETTLED:
+                    state = "WAITING" if task.scope_id in self.runs else "CANCELLED"
+                outcomes[task.key] = state, task.outcome or b"null"
+            order = [
+                task.key for task in sorted(tasks, key=lambda one: one.ended_at_ms or 0) if task.state == "SUCCEEDED"
+            ]
+            terms = group.condition, group.threshold, group.expected, group.fingerprint
+            state = status.state if complete else "OPEN"
+            yield (self.runs[group.parent_id], group.name), (terms, state, status.outcome, outcomes, order)
 
     # ------------------------------------------------------------------ tasks and messages
 
@@ -130,7 +186,7 @@ class Promised:
         deadline_ms = message.deadline_ms if message.state in UNSETTLED or self.has_time(message) else None
         error = message.error if message.state == "DEAD" else None
         details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
-        return self.identity(message, run_id), *details
+        return self.identity(message, run_id), *details, message.partition, message.per_partition
 
     def has_time(self, message):
         return message.deadline_ms is None or message.deadline_ms > self.view.wall_now_ms + RETRY_MARGIN_MS
@@ -161,6 +217,8 @@ class Promised:
                 continue
             if task.scope_id in self.runs:
                 yield self.identity(task), (task, task.scope_id)
+            elif task.scope_id in self.gates:
+                continue
             elif retries.obstacle(self.view, task) is None and not is_hidden(self.view, task.scope_id):
                 run_id = retries.destination(self.view, task.scope_id).id
                 if (self.runs[run_id], task.key) not in taken:
@@ -171,12 +229,19 @@ class Promised:
         for identity, (task, run_id) in self.failures():
             if task.payload and self.has_time(task):
                 yield identity, (self.work(task, run_id), task.traceback if task.returned else UNSET)
+        failed = dict(self.failures())
+        for task in self.messages("CANCELLED"):
+            kept = task.state == "CANCELLED" and task.payload and self.has_time(task) and not self.has_expired(task)
+            if kept and self.identity(task) not in failed:
+                yield self.identity(task), self.work(task)
 
     def queue_order(self):
-        """Return the messages and tasks of each queue that have no delay left, in their order of delivery."""
+        """Return the messages and tasks of each queue or partition that have taken their positions, in order."""
         order = defaultdict(list)
-        for one in sorted(self.messages("READY", "LEASED"), key=ready_order):
-            order[self.identity(one)[1]].append(self.work(one))
+        returning = [one for one in self.messages("DELAYED") if one.partition and one.due_ms > one.ready_ms]
+        placed = [replace(one, turn=UNSET) for one in self.messages("READY", "LEASED") + returning]
+        for one in sorted(placed, key=ready_order):
+            order[self.identity(one)[1], one.partition].append(self.work(one))
         return order
 
     def delays_ms(self):

@@ -1,7 +1,7 @@
 """Any state that the models, the golden scripts or random requests reach survives export and import.
 
-Half of the moves start by lowering every limit, and half are interrupted. `MOVE_SEEDS=100` runs more seeds, and all
-golden scripts.
+Half of the moves start by lowering every limit, half name every group, and half are interrupted. `MOVE_SEEDS=100` runs
+more seeds, and all golden scripts.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ from runstate_api.cli.spaces.exporter import export, lines
 from runstate_api.cli.spaces.importer import Importer
 from runstate_api.testing.replica import MemoryReplica
 from runstate_cluster.backup.create import back_up_machine
+from runstate_statemachine.primitives.groups.state import GROUPS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.timers.state import TIMERS
 from runstate_statemachine.runs import state as runs
@@ -51,7 +52,17 @@ from tests.tiers import seeds
 
 SEEDS = int(os.environ.get("MOVE_SEEDS", "0"))
 MODELS = [BudgetsModel, GroupsModel, LimitChangesModel, MessagesModel, OnceModel, RecurringTimersModel, TimersModel]
-USUAL_SCRIPTS = ("deletion", "messages_dead", "once_fingerprints", "tasks_retry_groups", "timers_every", "timers_named")
+USUAL_SCRIPTS = (
+    "deletion",
+    "messages_dead",
+    "once_fingerprints",
+    "tasks_retry_groups",
+    "timers_every",
+    "timers_named",
+    "groups_named",
+    "partitions",
+    "schedules",
+)
 STOPPED_CLOCK = SimpleNamespace(monotonic=lambda: 0.0)  # like the replica's; the importer has no reason to sleep
 LOWEST = {"maxRecords": 1, "maxBytes": 1, "maxHoldSeconds": 1, "maxLapses": 1, "eventCount": 1}
 
@@ -66,6 +77,12 @@ def lower_limits(driver):
         for row in driver.ask(f"{family}.list", actor=actor)[family]:
             driver.do(f"{family}.{change}", actor=actor, **{field: row["id"]}, **lowest)
     assert driver.do("spaces.change", space_id=driver.space, settings=LOWEST).status == 200
+
+
+def name_groups(driver):
+    for group in list(driver.first.store.rows(GROUPS).all()):
+        if group.parent_id and not group.name and group.space == driver.space:
+            driver.write(GROUPS, replace(group, name=group.id))
 
 
 async def import_(file, replica, random, interruptions):
@@ -97,6 +114,8 @@ def check_move(driver, random):
         return
     if random.randrange(2) and not space.suspended:
         lower_limits(driver)
+    if driver.first.feature_level >= 3 and random.randrange(2):
+        name_groups(driver)
     source, interruptions = driver.first, random.choice([0, 6])
     level = random.randint(source.feature_level, FEATURE_LEVEL)
     with patch.object(MemoryReplica, "__init__", partialmethod(MemoryReplica.__init__, feature_level=level)):
@@ -113,6 +132,7 @@ def check_move(driver, random):
     for part in expected:
         assert found[part] == expected[part], part
     assert new.earlier_settings() >= old.earlier_settings()
+    assert new.schedule_times() >= old.schedule_times()
     if not interruptions:  # which shorten the delays
         assert new.queue_order() == old.queue_order()
         assert new.delays_ms() == pytest.approx(old.delays_ms(), abs=999)

@@ -1,0 +1,126 @@
+"""Export the named groups of active runs, so that a caller can rejoin them without repeating any task.
+
+A group has these lines: `group`, a `run` for its gate, the gate's tasks, a `member` for each member, and `groupEnd`
+unless it is open. The members join after their tasks have been replayed, because a finalized group delivers nothing.
+Finished tasks are in the order in which they ended, which decides the results of a `gather` with `need`.
+
+A member that was retried is exported too, and the line of its latest generation names it in `retryOf`.
+
+A member that has been purged, or that joined from another run, is omitted. Its group stays open, so that the caller can
+add it again. If that group is finalized, it counts as unnamed. So does a group whose parent is the run of a group.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+
+import msgspec
+
+from runstate_api.cli.spaces.export_file import Line
+from runstate_api.cli.spaces.line_fields import optional_time, space_records, without_none
+from runstate_api.cli.spaces.message_lines import message_line
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.groups import members
+from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.groups.state import GROUPS, Group
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    CANCELLED,
+    TASKS_IN_RUN,
+    UNSETTLED,
+    effective_status,
+    message_id_of,
+)
+from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
+from runstate_statemachine.runs.state import RUNS
+
+
+class NamedGroups:
+    """The groups to export. `runs` are the IDs of the active runs.
+
+    Attributes:
+        by_gate: The groups, by the ID of their own run.
+    """
+
+    def __init__(self, view: View, runs: set[str]) -> None:
+        self._view, self._runs, self._tasks = view, runs, view.rows(MESSAGES)
+        self.by_gate = {group.scope_id: group for group in space_records(view, GROUPS) if self._is_exported(group)}
+        self._retried: defaultdict[str, list[str]] = defaultdict(list)  # by the ID of their latest generation
+
+    def _is_exported(self, group: Group) -> bool:
+        if group.name is msgspec.UNSET or group.parent_id not in self._runs:
+            return False
+        parent = self._view.rows(RUNS)[group.parent_id]
+        if parent.belongs_to_group or groups.find_by_name(self._view, parent.id, group.name) is None:
+            return False
+        return group.scope_id in self._runs or self._is_complete(group)
+
+    def _members(self, group: Group) -> list[members.Member]:
+        return [
+            member
+            for member in self._view.rows(members.MEMBERS).ordered(members.IN_GROUP, group.id)
+            if (task := self._tasks.get(message_id_of(member.task_id))) is not None and task.scope_id == group.scope_id
+        ]
+
+    def _is_complete(self, group: Group) -> bool:
+        return len(self._members(group)) == members.counts(self._view, group.id).members
+
+    def opening_lines(self, group: Group) -> Iterator[Line]:
+        """Yield the lines that create a group and its gate."""
+        yield without_none(
+            type="group",
+            id=group.id,
+            parentId=group.parent_id,
+            mailboxId=group.mailbox_id,
+            name=group.name,
+            fingerprint=group.fingerprint or None,
+            condition=group.condition,
+            threshold=group.threshold,
+            expectedMembers=group.expected,
+            deadline=optional_time(group.deadline_ms) if group.scope_id in self._runs else None,
+            ttlMs=None if group.ttl_ms is msgspec.UNSET else group.ttl_ms,
+        )
+        yield {"type": "run", "id": group.scope_id, "groupId": group.id}
+
+    def finished_lines(self, group: Group) -> Iterator[Line]:
+        """Yield the finished tasks of a group. If it is finalized, those that its end cancels come last."""
+        view, finalized = self._view, group.scope_id not in self._runs
+        order = []
+        for task in self._tasks.ordered(TASKS_IN_RUN, group.scope_id):
+            status = effective_status(view, task)
+            unfinished = status.state in UNSETTLED or status.reason in RESERVED_REASONS
+            if finalized or not unfinished:
+                order.append((unfinished, task.ended_at_ms or view.wall_now_ms, task.id))
+        for unfinished, _, id_ in sorted(order):
+            task = self._tasks[id_]
+            if task.retried_as is not msgspec.UNSET:
+                self._retried[self._latest_id(id_)].append(id_)
+            if finalized:  # the work limits of its gate are not exported
+                limit_id = retries.work_limit_in(view, task, view.rows(RUNS)[group.owning_run_id])
+                task = msgspec.structs.replace(task, limit_id=limit_id)
+            if unfinished:
+                task = msgspec.structs.replace(task, state=CANCELLED, payload=b"")
+            yield self.link(message_line(view, task)) | without_none(endsWithGroup=unfinished or None)
+
+    def _latest_id(self, id_: str) -> str:
+        while (task := self._tasks.get(id_)) is not None and task.retried_as is not msgspec.UNSET:
+            id_ = task.retried_as
+        return id_
+
+    def link(self, line: Line) -> Line:
+        """Add to a task's line its group, or the members from `finished_lines` that it replaces."""
+        if line["type"] == "task" and line["scopeId"] in self.by_gate:
+            return line | {"groupId": self.by_gate[line["scopeId"]].id}
+        return line | without_none(retryOf=self._retried.get(line["id"]))
+
+    def closing_lines(self, group: Group) -> Iterator[Line]:
+        """Yield the members of a group, and its state. Accepted members come last, because they can finalize it."""
+        for member in sorted(self._members(group), key=lambda one: one.verdict == members.ACCEPTED):
+            task_id = message_id_of(member.task_id)
+            yield without_none(type="member", groupId=group.id, taskId=task_id, verdict=member.verdict or None)
+        status = groups.effective_status(self._view, group)
+        if status.state != groups.OPEN and self._is_complete(group):
+            cancelled = status.reason in (groups.DEADLINE, groups.SCOPE_CANCELLED)
+            yield {"type": "groupEnd", "groupId": group.id, "scopeId": group.scope_id, "cancelled": cancelled}

@@ -1,0 +1,132 @@
+"""Select the tasks and messages to export, and convert them to lines."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+from msgspec import Raw
+
+from runstate_api.cli.spaces.export_file import Line
+from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import (
+    BY_KEY,
+    CANCELLED,
+    DEAD,
+    EXPIRED,
+    FAILED,
+    TASK_FINAL_STATES,
+    UNSETTLED,
+    Message,
+    effective_status,
+    id_of,
+)
+from runstate_statemachine.primitives.tasks import retries, submission
+from runstate_statemachine.primitives.tasks.views import failure_text, task_view
+from runstate_statemachine.runs import state as run_state
+from runstate_statemachine.runs.state import RUNS
+
+WAITING = "WAITING"  # any unfinished task or message, including one in progress, which restarts after the import
+
+
+def select_messages(view: View, runs: set[str], gates: Collection[str]) -> tuple[list[int], list[int]]:
+    """Return the numbers of the finished messages and tasks, oldest first, and of the pending ones, in queue order.
+
+    `runs` are the IDs of the active runs. The finished tasks in `gates` are omitted, because their groups export them.
+    """
+    finished: set[int] = set()
+    pending: list[tuple[int, int, int]] = []
+    group_failures: list[int] = []
+    for message in space_records(view, MESSAGES):
+        if message.retried_as is not msgspec.UNSET:
+            continue
+        if message.scope_id not in runs:
+            if message.state == FAILED and message.scope_id not in gates and _is_retryable(view, message):
+                group_failures.append(message.number)
+        elif (state := effective_status(view, message).state) in UNSETTLED:
+            pending.append((0 if message.inbox else message.ready_ms, message.place or message.number, message.number))
+        elif message.task and message.scope_id in gates:
+            continue
+        elif state in (FAILED, DEAD) or (message.key and not submission.has_expired(view, message)):
+            finished.add(message.number)
+    rows, taken = view.rows(MESSAGES), set()
+    for number in sorted(group_failures):
+        task = _in_retry_run(view, rows[id_of(number)])
+        key = task.scope_id, task.key
+        holder = rows.find(BY_KEY, key)
+        if key not in taken and (holder is None or _yields_key(view, holder)):
+            taken.add(key)
+            finished.add(number)
+            if holder is not None:
+                finished.discard(holder.number)  # a retry would replace it too
+    return sorted(finished), [number for _, _, number in sorted(pending)]
+
+
+def _yields_key(view: View, task: Message) -> bool:
+    return effective_status(view, task).state in (CANCELLED, EXPIRED) or submission.has_expired(view, task)
+
+
+def _is_retryable(view: View, task: Message) -> bool:
+    return retries.obstacle(view, task) is None and not run_state.is_purged(view, view.rows(RUNS)[task.scope_id])
+
+
+def _in_retry_run(view: View, task: Message) -> Message:
+    """Return a failed member of a finished group as a task of the run in which it would be retried."""
+    run = retries.destination(view, task.scope_id)
+    assert run is not None, task
+    path = task.path[: task.path.index(run.id) + 1]
+    return msgspec.structs.replace(task, path=path, limit_id=retries.work_limit_in(view, task, run))
+
+
+def selected_line(view: View, number: int, runs: set[str]) -> Line:
+    """Return the line for a number from `select_messages`."""
+    message = view.rows(MESSAGES)[id_of(number)]
+    return message_line(view, message if message.scope_id in runs else _in_retry_run(view, message))
+
+
+def message_line(view: View, message: Message) -> Line:
+    """Return the line of a task or message."""
+    state = effective_status(view, message).state
+    line = without_none(
+        type="task" if message.task else "message",
+        id=message.id,
+        scopeId=message.scope_id,
+        mailboxId=message.mailbox_id,
+        state=WAITING if state in UNSETTLED else state,
+        priority=message.priority,
+        deadline=optional_time(message.deadline_ms),
+        error=message.error,
+    )
+    if state in UNSETTLED or state == DEAD:
+        line["payload"] = Raw(message.payload)
+    if state in UNSETTLED and message.due_ms > view.lease_now_ms:
+        line["delayedUntil"] = view.lease_text(message.due_ms)
+        if message.partition and message.due_ms > message.ready_ms:
+            line["keepPosition"] = True
+    if message.task:
+        return line | _task_fields(view, message, state)
+    traceback = message.traceback if state == DEAD else None
+    return line | without_none(workKey=message.key or None, traceback=traceback or None)
+
+
+def _task_fields(view: View, task: Message, state: str) -> Line:
+    task = msgspec.structs.replace(task, needs=retries.requirements_of(view, task))
+    shown = task_view(view, task)
+    fields: Line = {"taskKey": task.key, **without_none(label=task.label or None, useRun=task.use_run or None)}
+    fields |= without_none(partition=task.partition or None, perPartition=task.per_partition or None)
+    if task.ttl_ms is not msgspec.UNSET:
+        expires_at_ms = (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms
+        fields |= {"ttlMs": task.ttl_ms} if state in UNSETTLED else expiry(view, expires_at_ms)
+    exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
+    if isinstance(shown.outcome, Raw):
+        fields["outcome"] = shown.outcome
+    if task.state in (FAILED, CANCELLED) and task.payload:  # kept for a retry
+        fields["payload"] = Raw(task.payload)
+        exported += ["workLimit", "requirements"]
+        if state == FAILED:
+            fields["error"] = failure_text(task)
+            fields |= {"traceback": task.traceback} if task.traceback and task.returned else {}
+    without_outcome = msgspec.structs.replace(shown, outcome=msgspec.UNSET)  # decoding can fail on huge numbers
+    return fields | {name: value for name, value in plain(without_outcome).items() if name in exported}
