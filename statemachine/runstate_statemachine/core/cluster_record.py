@@ -106,7 +106,7 @@ def member_ids(store: Store) -> list[str]:
 
 def level_of(store: Store) -> int:
     """Return the feature level, or 0 before genesis."""
-    known = cluster(store)
+    known = store._rows[CLUSTER].get("cluster")
     return 0 if known is None else known.feature_level
 
 

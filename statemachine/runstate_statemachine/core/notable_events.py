@@ -35,6 +35,7 @@ DECISIONS = frozenset(
         "scope.expired",
         "scope.purged",
         "task.resubmitted",
+        "timer.changed",
     }
 )
 LOSSES = frozenset(

@@ -212,6 +212,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     last_taken_at: str | UnsetType = UNSET
     untaken_since: str | UnsetType = UNSET
     needs: list[Wanted]
+    partition_count: int
     partial: bool | UnsetType = UNSET
 
 
@@ -219,7 +220,6 @@ class QueueNow(QueueView, frozen=True, kw_only=True):
     """Statistics of one queue. `partitions` has the 20 largest of its `partitionCount` partitions."""
 
     now: str
-    partition_count: int
     partitions: list[PartitionView]
 
 
@@ -236,7 +236,6 @@ def get(view: View, request: GetQueueStats) -> QueueNow:
     return QueueNow(
         **msgspec.structs.asdict(_queue_view(view, stats)),
         now=time_text(view.read_now_ms),
-        partition_count=partition_stats.count(view, request.mailbox_id),
         partitions=partition_stats.largest(view, request.mailbox_id),
     )
 
@@ -284,6 +283,7 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         last_taken_at=_time(queue_activity.last_activity_ms(view, queue.id) or None),
         untaken_since=_time(unpolled_since_ms(view, stats)),
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
+        partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
     )
 

@@ -18,13 +18,8 @@ from msgspec.structs import astuple
 
 from runstate_statemachine.schema.types import Record
 
-
-def _absent(value: Any) -> None:
-    """Encode UNSET as null. Fields of a later feature level stay unset until the cluster reaches that level."""
-    assert value is UNSET, value
-
-
-_encode = msgspec.msgpack.Encoder(enc_hook=_absent).encode
+# Encodes UNSET as null. A record has many unset fields, and a dict lookup is faster than a Python function.
+_encode = msgspec.msgpack.Encoder(enc_hook={UNSET: None}.__getitem__).encode
 
 
 class Packing:

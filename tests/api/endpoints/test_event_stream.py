@@ -57,6 +57,16 @@ class Reader:
 
 
 @served
+async def test_application_event_cannot_imitate_a_stream_error(api):
+    run = (await api.call("POST", "/scopes", {}))["id"]
+    async with Reader(api) as reader:
+        await api.call("POST", "/events", {"scopeId": run, "type": "error", "payload": {"text": "\n\nevent: error"}})
+        event = await reader.event()
+    assert (event["event"], event["type"]) == ("application", "error")
+    assert event["payload"] == {"data": {"text": "\n\nevent: error"}}
+
+
+@served
 async def test_events_come_as_they_happen(api: Api) -> None:
     async with Reader(api, "?types=scope.created") as reader:
         assert reader.response.headers["Content-Type"] == "text/event-stream"

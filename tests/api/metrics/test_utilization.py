@@ -109,6 +109,14 @@ async def test_scan_is_bounded_and_counts_omitted_objects(api: Api, monkeypatch:
 
 
 @served
+async def test_application_events_share_one_label(api):
+    run = (await api.call("POST", "/scopes", {}))["id"]
+    for type_ in ("page-1", "page-2"):
+        await api.call("POST", "/events", {"scopeId": run, "type": type_})
+    assert (await told(api))["runstate_events_total"]["", "application"] == 2
+
+
+@served
 async def test_only_the_leader_reports_utilization_and_counts_events(api: Api) -> None:
     await api.run("first")
     api.replica.metrics.is_leader = 0

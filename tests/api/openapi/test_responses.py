@@ -66,7 +66,10 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
     await call("POST", "/tasks/admit", holder | queue)
     await call("POST", f"/messages/{task['messageId']}/nack", {"token": task["token"], "retry": False})
     await twice("POST", f"/tasks/{task['taskId']}/retry", {})
-    group = await call("POST", "/task-groups", {"parentScopeId": run, **queue, "condition": "ALL_TERMINAL"})
+    await twice("POST", "/schedules", {**in_run, **queue, "name": "nightly", "cron": "0 3 1 1 *"})
+    group = await twice(
+        "POST", "/task-groups", {"parentScopeId": run, **queue, "condition": "ALL_TERMINAL", "name": "notes"}
+    )
     await twice("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": "acme", "input": 1})
     await twice("POST", "/tasks/admit-many", holder | queue | {"maxTasks": 8})
 

@@ -94,7 +94,8 @@ async def test_payload_at_the_limits_is_accepted(api: Api) -> None:
         specimen = Specimen(declared, api.space)
         for field in specimen.fields:
             if isinstance(field.plain, inspect.RawType):
-                for value in ("x" * 65_534, "é" * 32_767, deep, None, {"a": 12345678901234567890123}):
+                limits = [{"a": "é" * 2_044}] if declared.name == "events.emit" else ["x" * 65_534, "é" * 32_767, deep]
+                for value in (*limits, None, {"a": 12345678901234567890123}):
                     body = json.dumps({**specimen.fitting(), field.name: value}).encode()
                     reply = await ask(api, declared, specimen.path(), body)
                     assert reply.code not in NOT_ACCEPTED, (declared.name, field.name, reply)

@@ -302,7 +302,8 @@ class TasksModel:
 
     def retryable(self, task: Task) -> bool:
         in_time = task.deadline_ms is None or task.deadline_ms > self.now()
-        return task.state == "FAILED" and task.successor is None and task.run not in self.ended and in_time
+        has_input = task.state == "FAILED" or task.reason == "not needed"
+        return has_input and task.successor is None and task.run not in self.ended and in_time
 
     def admit(self, run: int, below: bool, seconds: int, take_back: int) -> None:
         self.tick()

@@ -1,8 +1,7 @@
 """The work of a request does not depend on how many runs its service retains."""
 
-import sys
-
 from tests.statemachine.support.driver import Driver
+from tests.statemachine.support.work import executed_lines
 
 WORKER = {"holder": "ann", "holder_session": "s"}
 
@@ -16,16 +15,8 @@ def lines_of_one_request(retained):
     created = driver.apply([driver.operation("scopes.create", parent_id=service, key=str(n)) for n in range(retained)])
     driver.apply([driver.operation("scopes.complete", scope_id=run["id"]) for run in created[::2]])
     driver.settle_due()
-    lines = 0
 
-    def count(frame, event, argument):
-        nonlocal lines
-        lines += 1
-        return count if "runstate_statemachine" in frame.f_code.co_filename else None
-
-    previous = sys.gettrace()
-    sys.settrace(count)
-    try:
+    def request():
         run = driver.do("scopes.create", parent_id=service, key="request", tags={"customer": "acme"})["id"]
         driver.do("tasks.submit", scope_id=run, mailbox_id=queue, task_key="k", use_run=True, ttl_ms=0)
         job = driver.do("tasks.admit", scope_id=service, mailbox_id=queue, include_descendants=True, **WORKER)
@@ -35,9 +26,8 @@ def lines_of_one_request(retained):
         driver.do("messages.complete", message_id=job["messageId"], token=job["token"])
         driver.do("scopes.complete", scope_id=run)
         driver.settle_due()
-    finally:
-        sys.settrace(previous)
-    return lines
+
+    return executed_lines(request)
 
 
 def test_request_does_no_more_work_with_many_retained_runs():

@@ -2,7 +2,7 @@
 import { span, time } from '../lib/clock.js';
 import { amountOf, money, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { budgetOf, groupName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
+import { budgetOf, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
 import { scheduleObstacle } from './schedules.js';
 import { icon, id, link, to } from './widgets.js';
 
@@ -56,8 +56,7 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
 /** The name of what the event is about. A key in a budget's or group's event is that of a request or member. */
 export function subject({ aggregate, payload }) {
   if (aggregate.type === 'scope') return nameAndKey(runOf(aggregate.id) ?? payload) || shortId(aggregate.id);
-  if (aggregate.type === 'group') return payload.name ?? groupName(aggregate.id) ?? shortId(aggregate.id);
-  return (aggregate.type === 'budget' ? payload.name : taskName(payload)) || shortId(aggregate.id);
+  return (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) || shortId(aggregate.id);
 }
 
 /** An amount of a budget's event, in its currency. Feature level 1 gives only minor units, without their scale. */

@@ -1,7 +1,6 @@
 // A run's barriers, task groups, timers, schedules and once keys. The state of each is derived from its latest event.
 import { left } from '../lib/clock.js';
 import { h } from '../lib/html.js';
-import { loadGroups } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { subject } from './event_row.js';
 import { scheduleObstacle } from './schedules.js';
@@ -45,7 +44,6 @@ export async function syncPoints(scopeId) {
     if (!last.has(key)) last.set(key, event);
   }
   if (!last.size) return emptyState('No barriers, task groups, timers or once keys in the retained events.');
-  await loadGroups([...last.values()]);
   const row = ([key, event]) => {
     const verb = event.type.split('.')[1];
     const words = DESCRIPTIONS[event.type]?.(event.payload) ?? verb;

@@ -1,10 +1,9 @@
-// Display names of tasks, and caches of runs, queues, budgets and groups by ID. An unknown ID is abbreviated.
-import { at, find, get, hasLevel3 } from './api.js';
+// Display names of tasks, and caches of runs, queues and budgets by ID. An ID without a known name is abbreviated.
+import { at, find, get } from './api.js';
 
 const runs = new Map(); // id → run, or null if it was purged
 const queues = new Map(); // id → name
 const budgets = new Map(); // id → budget
-const groups = new Map(); // id → name, or undefined if it has none
 const BATCH_SIZE = 40;
 const RUNS_CACHED = 20000;
 const ACTIVE_READ = 500; // active runs that are read from each end of the list
@@ -28,12 +27,11 @@ export const shortId = (id) => (id.length > 14 ? `${id.slice(0, 4)}…${id.slice
 export const nameAndKey = (run) => [run?.name, run?.key].filter(Boolean).join(' ');
 export const runName = (id) => nameAndKey(runs.get(id)) || (runs.get(id)?.group ? 'task group' : shortId(id ?? ''));
 export const queueName = (id) => queues.get(id) ?? (id ? shortId(id) : '');
-export const groupName = (id) => groups.get(id);
 export const budgetOf = (id) => budgets.get(id) ?? null;
 
 const HASHED = /(:[0-9a-f]{8})[0-9a-f]{24}$/; // the end of a key that an SDK computed from arguments
-const SCHEDULED = /^schedule:[0-9a-f]{24}:/; // the start of a key that a schedule computed
 // A label that the server made from the input, as far as its text shows: JSON other than a string, or shortened.
+const SCHEDULED = /^schedule:[0-9a-f]{24}:/; // the start of a key that a schedule computed
 const PREVIEW = /^(\{ ?["}].*|\[.*\]|-?\d[\d.]*|true|false)$|…\[[0-9a-f]{6}\]…/;
 
 /** The name of a task or other work, from any response or event that describes it. That is its label, unless the label
@@ -67,14 +65,6 @@ export async function activeRoots() {
   const found = new Map([...newest, ...oldest.scopes.toReversed()].map((run) => [run.id, run]));
   cacheRuns(found.values());
   return { roots: [...found.values()].filter((run) => !run.parentId), partial: found.size === 2 * ACTIVE_READ };
-}
-
-/** Fetch the names of the task groups that these events are about, at most one batch per call. */
-export async function loadGroups(events) {
-  if (!hasLevel3()) return;
-  const ids = events.filter(({ aggregate }) => aggregate.type === 'group').map(({ aggregate }) => aggregate.id);
-  const unknown = [...new Set(ids)].filter((id) => !groups.has(id)).slice(0, BATCH_SIZE);
-  await Promise.all(unknown.map(async (id) => groups.set(id, (await find(at`task-groups/${id}`))?.name)));
 }
 
 export async function loadQueues() {

@@ -2,7 +2,7 @@
 import { exactNumbers, find as search, get } from '../lib/api.js';
 import { stream } from '../lib/event_stream.js';
 import { h } from '../lib/html.js';
-import { activeRoots, cacheCreated, loadBudgets, loadGroups, loadRuns, runName, runOf } from '../lib/names.js';
+import { activeRoots, cacheCreated, loadBudgets, loadRuns, runName, runOf } from '../lib/names.js';
 import { eventRow, kindOf } from '../components/event_row.js';
 import { button, emptyState, head } from '../components/widgets.js';
 
@@ -42,7 +42,7 @@ async function load(_, { kind = '', run, find: text, more }) {
     found.push(...events.filter((event) => matches(event, local)));
     cursor = notable ? page?.nextCursor : page.more && page.nextCursor;
   } while (cursor && found.length < wanted && pages < PAGES_MAX * (Number(more) || 1));
-  const [{ roots }] = await Promise.all([activeRoots(), loadBudgets(), loadGroups(found)]);
+  const [{ roots }] = await Promise.all([activeRoots(), loadBudgets()]);
   cacheCreated(found);
   await loadRuns([run, ...found.slice(0, MOST).map((event) => event.scopeId)]);
   const last = found.reduce((newest, event) => (event.eventId > newest ? event.eventId : newest), '');

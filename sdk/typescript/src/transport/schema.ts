@@ -1256,9 +1256,9 @@ export interface components {
             lastTakenAt?: string;
             untakenSince?: string;
             needs: components["schemas"]["Wanted"][];
+            partitionCount: number;
             partial?: boolean;
             now: string;
-            partitionCount: number;
             partitions: components["schemas"]["PartitionView"][];
         };
         QueueView: {
@@ -1278,6 +1278,7 @@ export interface components {
             lastTakenAt?: string;
             untakenSince?: string;
             needs: components["schemas"]["Wanted"][];
+            partitionCount: number;
             partial?: boolean;
         };
         QuotaStep: {

@@ -185,7 +185,9 @@ def _check(view: View, report: Report) -> int | UnsetType:
         return min(AGAIN_MS[0] + 2 * len(knot), AGAIN_MS[1])
     labels = _cycle_labels(view, stuck, victim)
     remedy = "Take resources in the same order everywhere, or release them before the wait."
-    if waits[victim].deadline_ms is None and waits[victim].target.kind not in (reports.POOL, reports.CLAIM):
+    if any(node.kind == graph.PARTITION for node in knot):
+        remedy = "Use another queue for the inner jobs, or send them without waiting for them."
+    elif waits[victim].deadline_ms is None and waits[victim].target.kind not in (reports.POOL, reports.CLAIM):
         remedy = "Skip the inputs that were already visited, or send the jobs without waiting for them."
     raise ApiError(DEADLOCK, f"deadlock: {_describe(labels)}. {remedy}", waitId=waits[victim].id, cycle=labels)
 

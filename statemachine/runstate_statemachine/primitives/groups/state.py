@@ -305,6 +305,8 @@ def _retained_until_ms(context: Context, group: Group) -> int | None:
 
 
 def _emit(context: Context, type_: str, group: Group, **facts: Any) -> None:
+    if group.name is not UNSET:
+        facts["name"] = group.name
     context.emit_payload(type_, ("group", group.id), group.scope_id, facts)
 
 

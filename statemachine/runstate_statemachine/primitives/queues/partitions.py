@@ -23,11 +23,10 @@ from runstate_statemachine.primitives.queues.records import (
     UNSETTLED,
     Message,
     PartitionKey,
-    TaskNeeds,
     Turn,
+    Wants,
     bucket_key,
     partition_key,
-    task_needs,
 )
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Rows, Sum, Table
@@ -48,7 +47,7 @@ class Partition(Record, frozen=True):
     name: str
     size: int
     head_id: str = ""
-    head_needs: TaskNeeds | None = None
+    head_needs: Wants | None = None
     following: int = 0
 
     @property
@@ -71,7 +70,7 @@ def update(context: Context, tasks: Rows[Message], changed: Message, unused_turn
     if task is not None and task.state == READY:
         startable = min(counts[READY], (task.per_partition or new.size) - counts[LEASED])
         if startable > 0:
-            new = replace(new, head_id=task.id, head_needs=task_needs(task), following=startable - 1)
+            new = replace(new, head_id=task.id, head_needs=bucket_key(task), following=startable - 1)
             if not task.head:
                 turn = task.turn or unused_turn or (context.lease_now_ms, context.number())
                 tasks.put(replace(task, head=True, turn=turn))

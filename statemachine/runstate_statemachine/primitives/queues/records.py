@@ -52,7 +52,7 @@ UNDELIVERED = b"undelivered"  # value of `Message.returned` after a rollback
 
 Turn: TypeAlias = tuple[int, int]  # a lease time and a sequence number
 PartitionKey: TypeAlias = tuple[str, str, str]  # queue ID, ID of the top-level run, name
-TaskNeeds: TypeAlias = tuple[ResourceRequirements | None, str]
+Wants: TypeAlias = str | tuple[ResourceRequirements | None, str]  # see `bucket_key`
 
 
 class LastEvent(Record, frozen=True):
@@ -171,7 +171,7 @@ class Message(Record, frozen=True):
     def task_id(self) -> str:
         """The `tsk_…` form of the ID. Only valid for a task."""
         assert self.task, self
-        return task_id_of(self.id)
+        return "tsk" + self.id[3:]  # hot path: saves the call to `task_id_of`
 
     @property
     def display_name(self) -> str:
@@ -312,17 +312,14 @@ def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
     )
 
 
-def bucket_key(message: Message) -> str | TaskNeeds:
-    """Return what admission requires: PLAIN for a plain message, otherwise `task_needs`."""
-    return task_needs(message) if message.task else PLAIN
-
-
-def task_needs(task: Message) -> TaskNeeds:
-    """Return a task's (requirements, work limit ID).
+def bucket_key(message: Message) -> Wants:
+    """Return what admission requires: PLAIN for a plain message, otherwise (requirements, work limit ID).
 
     The requirements are None if the queue's apply. The ID is "" if the task has no work limit or already holds a slot.
     """
-    return task.needs, "" if task.slot else task.limit_id
+    if not message.task:
+        return PLAIN
+    return message.needs, "" if message.slot else message.limit_id
 
 
 def weight(message: Message) -> int:

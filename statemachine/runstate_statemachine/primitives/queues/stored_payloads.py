@@ -13,7 +13,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.idempotency.state import StoredResponse
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
-from runstate_statemachine.primitives.queues.records import FAILED
+from runstate_statemachine.primitives.queues.records import TASK_FINAL_STATES
 from runstate_statemachine.runs import state as runs
 
 INLINE_BYTES_MAX = 1_024  # smaller payloads cost little more than the record itself
@@ -74,7 +74,9 @@ def _strip(delivery: bytes, payload_size: int) -> bytes:
 def _restore(view: View, delivery: bytes, message_id: str) -> bytes:
     """Return the delivery with its payload, or b"" if the message has ended."""
     message = view.rows(MESSAGES).get(message_id)
-    if message is None or not message.payload or message.state == FAILED or runs.is_hidden(view, message.scope_id):
+    if message is None or not message.payload or runs.is_hidden(view, message.scope_id):
+        return b""
+    if message.state in TASK_FINAL_STATES:  # it kept its input for a retry
         return b""
     return delivery.replace(_PLACEHOLDER, _FIELD + message.payload, 1)
 

@@ -23,7 +23,7 @@ from runstate_statemachine.schema.errors import (
     VALIDATION_FAILED,
     ApiError,
 )
-from runstate_statemachine.schema.types import UNSET, EventType, Id, Payload, Request, Response, Token, UnsetType
+from runstate_statemachine.schema.types import NULL, UNSET, EventType, Id, Payload, Request, Response, Token, UnsetType
 
 DATA_BYTES_MAX = 4_096  # retained events are in memory, and are limited by their number only
 
@@ -54,7 +54,7 @@ def emit(context: Context, request: EmitEvent) -> EventEmitted:
     get as `payload.data`. A worker passes the `messageId` and `token` of its delivery. The event is then about that
     task or message, and becomes the task's `lastEvent`. Fails with STALE_CLAIM if that delivery has ended.
     """
-    data = b"{}" if request.payload is UNSET else bytes(request.payload)
+    data = b"{}" if request.payload is UNSET or request.payload == NULL else bytes(request.payload)
     if not data.startswith(b"{"):
         raise ApiError(VALIDATION_FAILED, 'payload: must be a JSON object, such as {"done": 3}')
     if len(data) > DATA_BYTES_MAX:
@@ -70,7 +70,8 @@ def emit(context: Context, request: EmitEvent) -> EventEmitted:
     if request.message_id is not None and request.token is not None:
         message = find_leased(context, request.message_id, request.token)
         aggregate = ("task", message.task_id) if message.task else ("message", message.id)
-    context.emit(request.type, aggregate, run.id, data=Raw(data))
+    label = {"label": message.label} if message is not None and message.label else {}
+    context.emit(request.type, aggregate, run.id, data=Raw(data), **label)
     position = context.latest_number()
     if message is not None and message.task:
         event = LastEvent(position, request.type, context.wall_now_ms, data)
