@@ -203,6 +203,22 @@ def test_python_workers_serve_a_gather_from_node(rs, node):
     assert outcome == {"result": ["A.MD", None, "B.MD"]}
 
 
+def test_node_rejoins_a_named_gather_that_python_abandoned(rs, node):
+    def crash(done, total):
+        raise LookupError
+
+    inputs, paid = ["a.md", "\U0001f4c4.md", "\ufb01le.md"], []  # UTF-8 and UTF-16 sort these keys differently
+    review = rs.queue("reviews", lambda path: paid.append(path) or path, key=str)
+
+    def both():
+        with pytest.raises(LookupError):
+            review.gather(inputs, name="parts", progress=crash)
+        return node("namedGather", inputs=inputs, name="parts").outcome()
+
+    assert with_worker(rs, both) == {"result": inputs}
+    assert paid == inputs
+
+
 def test_node_workers_serve_a_gather_from_python(rs, node):
     node("serve")
     inputs = ["a.md", None, {"id": 2**63 - 1}]

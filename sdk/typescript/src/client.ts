@@ -22,14 +22,15 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
+import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
 import { Run, usedRun } from './verbs/run.js';
 import { childOrigin, type ChildOptions, runOrigin, type RunOptions } from './verbs/run-origins.js';
 import { serve, type ServeOptions } from './verbs/queues/serve.js';
 import { setup, type SetupOptions } from './verbs/setup.js';
+import { type RunStatus, status } from './verbs/status.js';
 import { sleep, type SleepOptions, together, type TogetherOptions } from './verbs/timing.js';
-import { runEvents, type RunEvents, type RunStatus, status } from './verbs/watching.js';
 import { checkFunction } from './verbs/wrapper.js';
 
 /**
@@ -291,6 +292,19 @@ export class Runstate implements AsyncDisposable {
   /** Returns the run, signal, attempt and key of the calling work, or `undefined` outside any such work. */
   context(): RunContext | undefined {
     return context();
+  }
+
+  /**
+   * Adds an event to the current run, and returns its cursor. In a handler, it also becomes the job's latest event.
+   *
+   * Each event is one write, so use it for progress and not for every token. Needs feature level 3.
+   *
+   * @param type A name without a dot, such as `'progress'`.
+   * @param data A JSON object of at most 4,096 bytes.
+   * @throws LeaseLostError The calling handler has lost its job.
+   */
+  async emit(type: string, data?: object, options: Abortable = {}): Promise<string> {
+    return emit(this.#current, type, data, options);
   }
 
   /** Call `events()` to follow the run's events. `events.watch()` and `events.list()` cover the whole space. */

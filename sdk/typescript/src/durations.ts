@@ -26,6 +26,8 @@ const UNIT_MS = new Map(
   }).flatMap(([names, ms]) => names.split(' ').map((name) => [name, ms] as const)),
 );
 
+const DELAY_MS_MAX = 365 * 86_400_000; // the cluster's limit
+
 const hinted = new Set<string>();
 
 /** Converts a duration to milliseconds. */
@@ -73,6 +75,13 @@ function hintIfMilliseconds(seconds: number, what: string): void {
 /** Converts an optional timeout to milliseconds. `Infinity` means no limit. */
 export function timeoutMs(value: Duration | undefined, defaultMs = Infinity, what = 'timeout'): number {
   return value === undefined ? defaultMs : value === Infinity ? value : durationMs(value, what);
+}
+
+/** Converts a delay to milliseconds. Throws `ConfigError` if it is longer than the cluster accepts. */
+export function delayMs(delay: Duration, what: string): number {
+  const ms = durationMs(delay, what);
+  if (ms > DELAY_MS_MAX) throw new ConfigError(`${what}: must be at most 365 days, not ${show(delay)}`);
+  return ms;
 }
 
 /** Converts a quota's window to whole seconds. */

@@ -28,12 +28,14 @@ export const finish: Runstate['finish'] = runstate.finish.bind(runstate);
 export const purge: Runstate['purge'] = runstate.purge.bind(runstate);
 export const status: Runstate['status'] = runstate.status.bind(runstate);
 export const configure: Runstate['configure'] = runstate.configure.bind(runstate);
+export const emit: Runstate['emit'] = runstate.emit.bind(runstate);
 export const events: Runstate['events'] = runstate.events;
 export { reportCost, reportUnits } from './operations/bills.js';
 export { context, type RunContext, type RunInfo } from './verbs/context.js';
 
 export { Runstate };
 export * from './errors.js';
+export { RetryLater } from './operations/queues/retry-later.js';
 export { type Amount, decimalToMinor, minorToDecimal } from './money.js';
 export { VERSION } from './version.js';
 export type { Abortable, Moment } from './arguments.js';
@@ -47,15 +49,18 @@ export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.j
 export type { LimitDeclaration, OptionalBudget, SlotsDeclaration } from './verbs/declarations.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export { Job, type ResultOptions, TaskFailedError, type TaskFailedFields } from './verbs/queues/jobs.js';
+export type { JobStatus } from './verbs/queues/job-status.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queues.js';
 export type { UnitsOption } from './verbs/queues/requirements.js';
 export type { Backoff, ErrorClass } from './verbs/queues/retries.js';
 export type { ChildOptions, RunOptions } from './verbs/run-origins.js';
+export type { ScheduleOptions } from './verbs/queues/schedules.js';
 export type { ServeOptions } from './verbs/queues/serve.js';
 export type { QueueDeclaration, SetupOptions } from './verbs/setup.js';
 export type { SleepOptions, TogetherOptions } from './verbs/timing.js';
-export type { RunEvent, RunEvents, RunStatus } from './verbs/watching.js';
+export type { EventsOptions, RunEvent, RunEvents } from './verbs/events.js';
+export type { RunStatus } from './verbs/status.js';
 export type { PerCall } from './verbs/wrapper.js';
 
 export type { MeteredCall, MeteredCallOptions, UsageReport } from './llm/calls.js';

@@ -3,7 +3,9 @@
 import { checkOptions, checkWork } from '../arguments.js';
 import { ignoreLoss } from '../operations/background-retry.js';
 import { holding } from '../operations/deadlocks/tracking.js';
+import { watchCancellation } from '../operations/queues/cancellations.js';
 import type { LeasedMessage } from '../operations/queues/deliveries.js';
+import { handlerError } from '../operations/queues/retry-later.js';
 import { copyPayload } from '../operations/payloads.js';
 import { LeaseView } from './leases.js';
 import type { TaskTicket } from './tasks.js';
@@ -103,15 +105,19 @@ export class Delivery<T = unknown> extends LeaseView {
   /**
    * Calls `fn` while renewing the lease. Then it completes the delivery, or retries it if `fn` threw.
    *
-   * To record a result, call `complete` in `fn`.
+   * To record a result, call `complete` in `fn`. A `RetryLater` postpones the delivery, and is thrown like any error.
    */
   async run<R>(fn: (delivery: this) => R): Promise<Awaited<R>> {
     checkWork(fn, 'run');
+    const unwatch = watchCancellation(this.#received);
     try {
       return await runAndComplete(this.#received, () => fn(this));
-    } catch (error) {
+    } catch (thrown) {
+      const error = await handlerError(this.#received.space, thrown);
       await this.#received.fail(error);
       throw error;
+    } finally {
+      unwatch();
     }
   }
 }

@@ -60,7 +60,12 @@ function joinTypes(types: string | Iterable<string>): string | undefined {
   return names.join(',') || undefined;
 }
 
-async function* watch(space: Space, options: WatchOptions): AsyncGenerator<WatchedEvent, void> {
+/** With `fromOldest`, a stream without a cursor begins at the oldest retained event. */
+export async function* watch(
+  space: Space,
+  options: WatchOptions,
+  fromOldest = false,
+): AsyncGenerator<WatchedEvent, void> {
   checkOptions(options, ['cursor', 'types', 'aggregate', 'scopeId', 'limit', 'waitSeconds', 'signal'], 'watch');
   const { aggregate, scopeId, limit, signal } = options;
   if (aggregate !== undefined && !(aggregate?.type && aggregate.id)) {
@@ -70,12 +75,14 @@ async function* watch(space: Space, options: WatchOptions): AsyncGenerator<Watch
   const filter = { types, aggregate: aggregate && `${aggregate.type}:${aggregate.id}`, scopeId, limit };
   const fetch = (cursor: string | undefined, waitSeconds: number): Promise<EventPage> =>
     space.call('GET /watch', { query: { ...filter, cursor, waitSeconds }, holdMs: waitSeconds * 1000, signal });
+  const fetchFirst = (): Promise<EventPage> =>
+    fromOldest ? space.call('GET /events', { query: filter, signal }) : fetch(undefined, 0);
   const waitSeconds = checkCount(options.waitSeconds ?? HOLD_MS / 1000, 'waitSeconds', 1, 30);
   try {
     for (let cursor = options.cursor ?? undefined; ;) {
       // Without a cursor, an outage is an error: retrying would skip the events that happen meanwhile.
       const { events, nextCursor } = await (cursor === undefined
-        ? fetch(cursor, 0)
+        ? fetchFirst()
         : retryTransient(space, () => fetch(cursor, waitSeconds), { signal }));
       for (const event of events) {
         signal?.throwIfAborted();

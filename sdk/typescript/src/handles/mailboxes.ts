@@ -20,6 +20,7 @@ import { ConflictError } from '../errors.js';
 import type { Call } from '../operations/call.js';
 import { Consumer } from '../operations/queues/consumer.js';
 import { type LeasedMessage, receive } from '../operations/queues/deliveries.js';
+import { RetryLater } from '../operations/queues/retry-later.js';
 import { HOLD_MS } from '../operations/long-poll.js';
 import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
 import { copyPayload } from '../operations/payloads.js';
@@ -83,7 +84,7 @@ export interface ConsumeOptions<T = unknown> extends ReceiveOptions {
   admit?: boolean | undefined;
   /** How long to wait for handlers when stopping, before their deliveries return to the queue. Defaults to 30 seconds. */
   shutdownTimeout?: Duration | undefined;
-  /** Called when the handler throws. It can call `delivery.reject` to prevent the retry. */
+  /** Called when the handler throws, except for `RetryLater`. It can call `delivery.reject` to prevent the retry. */
   onError?: ((error: unknown, delivery: Delivery<T>) => unknown) | undefined;
 }
 
@@ -229,7 +230,7 @@ export class MailboxRef {
         await call.invoke(handler, undefined, [delivery.data, delivery]);
       } catch (error) {
         try {
-          await onError?.(error, delivery);
+          if (!(error instanceof RetryLater)) await onError?.(error, delivery);
         } catch (failure) {
           this.#space.session.warn(`the onError callback threw ${errorReport(failure)}`);
         }

@@ -118,6 +118,12 @@ export class TaskTicket<R = unknown> {
     return this.#space.call('POST /tasks/{taskId}/cancel', { params: { taskId: this.id }, body: { reason } });
   }
 
+  /** Ends the task's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
+  async wake(): Promise<TaskStatus> {
+    await this.#space.requireLevel(3, 'waking a task');
+    return this.#space.call('POST /tasks/{taskId}/wake', { params: { taskId: this.id } });
+  }
+
   /** Subscribes to the task from the run `scopeId`. Joining again with the same `subscriberId` does not count twice. */
   join(subscriberId: string, scopeId: string): Promise<TaskStatus> {
     return this.#space.call('POST /tasks/{taskId}/join', {

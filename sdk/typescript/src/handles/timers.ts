@@ -7,6 +7,7 @@
 
 import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
 import {
+  ConfigError,
   ConflictError,
   DeadlineExceededError,
   type RunstateError,
@@ -39,6 +40,8 @@ export interface TimerOptions extends Abortable {
   timeZone?: string | undefined;
   /** Whether times that pass while a firing is unacknowledged are dropped (the default) or fire late. */
   missed?: 'SKIP' | 'CATCH_UP' | undefined;
+  /** Gives an existing timer of this `name` the new schedule. Needs feature level 3. */
+  update?: boolean | undefined;
 }
 
 /** Creates and looks up the timers of a run. Available as `run.timers`. */
@@ -52,16 +55,38 @@ export class TimersAPI {
     this.#scopeId = scopeId;
   }
 
-  /** Creates a timer, or returns the one with the same name. Throws `ConflictError` if that recurs differently. */
+  /**
+   * Creates a timer, or returns the one with the same name.
+   *
+   * @throws ConflictError That timer recurs differently or, with `update`, is a one-off timer that has fired.
+   */
   async create(options: TimerOptions): Promise<TimerHandle> {
-    const known = ['afterSeconds', 'at', 'name', 'everySeconds', 'cron', 'timeZone', 'missed', 'signal'] as const;
-    const { name, at, signal, ...schedule } = checkOptions(options, known, 'timers.create');
+    const known = [
+      'afterSeconds',
+      'at',
+      'name',
+      'everySeconds',
+      'cron',
+      'timeZone',
+      'missed',
+      'update',
+      'signal',
+    ] as const;
+    const { name, at, update, signal, ...schedule } = checkOptions(options, known, 'timers.create');
+    if (update) {
+      if (name === undefined) throw new ConfigError('timers.create: update needs the name of the timer to change');
+      await this.#space.requireLevel(3, 'updating a timer', signal);
+    }
     const body = { ...schedule, scopeId: this.#scopeId, at: timestamp(at, 'at') };
     const { id, fireAt } = await (name === undefined
       ? createOrUndo(this.#space, 'POST /timers', { body }, (timer) => this.get(timer.id).cancel(), signal).then(
           (reply) => reply.body,
         )
-      : this.#space.call('PUT /timers/by-name/{name}', { params: { name }, body, signal }));
+      : this.#space.call('PUT /timers/by-name/{name}', {
+          params: { name },
+          body: { ...body, update: update || undefined },
+          signal,
+        }));
     return new TimerHandle(this.#space, id, new Date(fireAt));
   }
 

@@ -67,7 +67,7 @@ export class Lease {
     this.#shared.markChecked();
     this.#shared.expiresAt = Date.parse(grant.expiresAt);
     const terms = { spaceId, renewal, seconds, sentAt, automatic };
-    this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.#onLost(reason));
+    this.#id = owner.thread.track(owner.config, terms, this.#shared, (reason) => this.onLost(reason));
   }
 
   /** Aborts with a `LeaseLostError` when the lease is lost. */
@@ -90,7 +90,7 @@ export class Lease {
       const { thread, config } = this.#owner;
       thread.poll();
       const blocked = thread.blockedMs > config.maxBlockedMs;
-      this.#onLost(
+      this.onLost(
         this.#reason ?? expiryError(this.#automatic, blocked, this.#shared.uncheckedMs, thread.client(config).removal),
       );
     }
@@ -157,7 +157,7 @@ export class Lease {
       this.end();
       throw this.signal.aborted ? this.lostError : error;
     } finally {
-      if (--this.#finishing === 0 && this.#reason !== undefined) this.#onLost(this.#reason);
+      if (--this.#finishing === 0 && this.#reason !== undefined) this.onLost(this.#reason);
     }
   }
 
@@ -175,7 +175,8 @@ export class Lease {
     this.#controller.abort(new LeaseLostError(`${this.label} was lost: ${reason.message}`, fields));
   }
 
-  #onLost(reason: RunstateError): void {
+  /** Logs a loss and aborts the signal. While the lease is being given back, that response decides instead. */
+  onLost(reason: RunstateError): void {
     this.#reason ??= reason;
     if (this.#finishing > 0 || this.#ended || this.signal.aborted) return;
     if (this.#automatic && this.#announced && !isEndOfRun(this.#reason))

@@ -22,6 +22,8 @@ export interface RunContext {
   readonly attempt: number;
   /** The deduplication key, under `once` or in a queue handler. */
   readonly key: string | undefined;
+  /** The ID of the job, in a queue handler and the functions that it calls. `queue.job(id)` gives its handle. */
+  readonly jobId: string | undefined;
   /** Throws `LeaseLostError` if the work has lost a lease. Unlike `signal`, this works in code that blocks. */
   readonly throwIfLost: () => void;
 }

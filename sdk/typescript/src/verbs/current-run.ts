@@ -24,7 +24,7 @@ export function currentRun(home: Run): Run {
 }
 
 /** IDs repeat across clusters, so the clients must also share an API key or a node. */
-function isSameSpace(a: Space, b: Space): boolean {
+export function isSameSpace(a: Space, b: Space): boolean {
   const [first, second] = [a.connection.config.transport, b.connection.config.transport];
   const sameCluster = first.apiKey === second.apiKey || first.endpoints.some((url) => second.endpoints.includes(url));
   return sameCluster && a.id === b.id;

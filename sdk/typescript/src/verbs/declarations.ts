@@ -6,7 +6,7 @@
  */
 
 import { checkCount, show } from '../arguments.js';
-import { type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
+import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
 import { ConfigError, ConflictError } from '../errors.js';
 import type { BudgetDeclaration } from '../handles/budgets.js';
 import type { QuotaMode } from '../handles/quotas.js';
@@ -16,7 +16,6 @@ import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } f
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import { compareSettings, IMMUTABLE } from './differences.js';
-import { delayMs } from './queues/retries.js';
 
 /** With `max` and `per`, the quota is created if it does not exist. Without them, it must exist. */
 export interface LimitDeclaration {

@@ -22,6 +22,7 @@ import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
 import { handling, type LeasedMessage } from '../operations/queues/deliveries.js';
+import { RetryLater } from '../operations/queues/retry-later.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
@@ -352,7 +353,13 @@ class OnceCall {
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
     const requestEnded = this.#settings.shared && error instanceof StoppedError; // must not fail the key for others
-    if (!this.#call.started || this.#call.cancelled || requestEnded || isSpaceFull(error)) {
+    if (
+      !this.#call.started ||
+      this.#call.cancelled ||
+      requestEnded ||
+      isSpaceFull(error) ||
+      error instanceof RetryLater
+    ) {
       lease.end();
       return this.#release(token, error, send);
     }

@@ -22,6 +22,8 @@ const actions = {
 
   gather: ({ inputs }) => rs.queue('reviews').gather(inputs),
 
+  namedGather: ({ inputs, name }) => rs.queue('reviews', { key: String }).gather(inputs, { name }),
+
   serve({ options = {}, error }) {
     if (options.budget) options.budget.cost = (result) => result.usd;
     const review = (input) => {

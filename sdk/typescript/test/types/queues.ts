@@ -59,6 +59,13 @@ queue('reviews', check, {
   label: (path) => path,
 });
 
+queue('reviews', check, { partition: (path) => (typeOf(path).is<string>(), path.length), perPartition: 1 });
+typeOf(review.job(job.id)).is<Job<Verdict>>();
+typeOf((await job.cancel('not needed')).delayedUntil).is<Date | null>();
+await runstate.emit('progress', await job.result());
+// @ts-expect-error: the input is a path
+await review.schedule('nightly', { every: '1d', input: 7 });
+
 await serve();
 await serve({ queues: [review, remote], signal, shutdownTimeout: undefined });
 

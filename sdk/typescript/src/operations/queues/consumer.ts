@@ -19,8 +19,10 @@ import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import { type Bill, unpaidBills } from '../bills.js';
 import { Call } from '../call.js';
+import { watchCancellation } from './cancellations.js';
 import { handling, type LeasedMessage } from './deliveries.js';
 import { retryTransient } from '../long-poll.js';
+import { handlerError, RetryLater } from './retry-later.js';
 
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
@@ -125,7 +127,9 @@ export class Consumer {
     received.onSlotChange = () => this.#slotFreed();
     const working = handling.run(received, () => unpaidBills.run(this.#unpaid, () => this.#work(received)));
     this.#working.set(received, working);
+    const unwatch = watchCancellation(received);
     void working.then(() => {
+      unwatch();
       this.#working.delete(received);
       this.#slotFreed();
     });
@@ -136,9 +140,10 @@ export class Consumer {
     const call = new Call();
     try {
       await this.#settings.work(received, call);
-    } catch (error) {
-      if (isRefusal(call, error)) return this.#refuse(received, error);
-      if (!lease.isLost) {
+    } catch (thrown) {
+      if (isRefusal(call, thrown)) return this.#refuse(received, thrown);
+      const error = await handlerError(received.space, thrown);
+      if (!lease.isLost && !(error instanceof RetryLater)) {
         const what = `${lease.label} of ${this.#settings.label}`;
         this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
       }

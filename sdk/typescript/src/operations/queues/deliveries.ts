@@ -18,6 +18,7 @@ import type { SendOptions } from '../../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from '../background-retry.js';
 import { complete, type Completed } from './completions.js';
 import { HOLD_MS_MAX, OVERTIME_MS } from '../long-poll.js';
+import { RetryLater } from './retry-later.js';
 
 const RETRY_MS = 1000;
 const ADMIT_MAX = 64; // the server's limit on the tasks of one request
@@ -27,7 +28,15 @@ export type Message = Wire<'ReceivedMessage'> &
   Partial<
     Pick<
       Wire<'TaskAdmitted'>,
-      'grants' | 'consumptions' | 'reservations' | 'requirements' | 'label' | 'retryOf' | 'run'
+      | 'grants'
+      | 'consumptions'
+      | 'reservations'
+      | 'requirements'
+      | 'label'
+      | 'retryOf'
+      | 'run'
+      | 'partition'
+      | 'perPartition'
     >
   >;
 
@@ -133,9 +142,13 @@ export class LeasedMessage {
     return this.#finish(() => this.space.call('POST /messages/{messageId}/nack', { params: this.#params, body }));
   }
 
-  /** Reports that the work threw. By default, the message gets another attempt. Never throws. */
+  /** Reports that the work threw. By default, the message gets another attempt. `RetryLater` uses none. Never throws. */
   fail(error: unknown, fields: Nack = { retry: true }): Promise<void> {
-    return (this.#givingUp ??= this.#giveUp(() => this.nack(error, { error: describeError(error), ...fields })));
+    return (this.#givingUp ??= this.#giveUp(() =>
+      error instanceof RetryLater
+        ? this.#postpone(error.delayMs)
+        : this.nack(error, { error: describeError(error), ...fields }),
+    ));
   }
 
   /** Returns the message without using an attempt. Never throws. */
@@ -144,6 +157,24 @@ export class LeasedMessage {
     return (this.#givingUp ??= this.#giveUp(() =>
       this.#finish(() => this.space.call('POST /messages/{messageId}/take-back', request)),
     ));
+  }
+
+  /** Calls `send` with the request fields that name this delivery, or without them if it has ended normally. */
+  async withProof<T>(send: (proof?: { messageId: string; token: string }) => Promise<T>): Promise<T> {
+    const endedNormally = (): boolean => this.lease.ended && !this.lease.isLost;
+    try {
+      if (!endedNormally()) return await send({ ...this.#params, token: this.#token });
+    } catch (error) {
+      if (!(error instanceof LeaseLostError)) throw error;
+      await this.#finishing; // the outcome can overtake a request that the handler did not await
+      if (!endedNormally()) throw error;
+    }
+    return send();
+  }
+
+  #postpone(delayMs: number): Promise<void> {
+    const request = { params: this.#params, body: { token: this.#token, delayMs } };
+    return this.#finish(() => this.space.call('POST /messages/{messageId}/postpone', request));
   }
 
   /** Runs only once, so that the failure of an aborted handler cannot overtake a take-back that is being retried. */

@@ -12,6 +12,7 @@ import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
 import { isRefusal } from '../../operations/queues/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
+import { handlerError, RetryLater } from '../../operations/queues/retry-later.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
@@ -65,9 +66,11 @@ export class Attempt {
         runCall(this.#run, call, () => this.#begin(), work),
         timeout?.signal,
       );
-    } catch (error) {
-      if (isRefusal(call, error)) throw error;
-      await this.#fail(error, timeout?.signal.aborted === true);
+    } catch (thrown) {
+      if (isRefusal(call, thrown)) throw thrown;
+      const error = await handlerError(this.#received.space, thrown);
+      if (error instanceof RetryLater) await this.#received.fail(error);
+      else await this.#fail(error, timeout?.signal.aborted === true);
     } finally {
       cancelTimer();
     }
@@ -76,6 +79,7 @@ export class Attempt {
   async #begin(): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
+    this.#warnIfUnpartitioned();
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
     return {
       lease,
@@ -92,6 +96,17 @@ export class Attempt {
         await Promise.all(bills.map((bill) => bill.payError(error)));
       },
     };
+  }
+
+  #warnIfUnpartitioned(): void {
+    const [{ name, partitioning }, { space, message }] = [this.#queue, this.#received];
+    const option = partitioning?.missingFrom(message);
+    if (option === undefined) return;
+    space.session.warnOnce(
+      `queue '${name}' declares ${option}, but ${this.#received.description} was sent without it, so it does not ` +
+        "apply. Declare it in each producer's definition of the queue too.",
+      `unpartitioned ${name}`,
+    );
   }
 
   async #record(value: unknown): Promise<void> {

@@ -1,6 +1,6 @@
 /** `Queue.gather`: sends many jobs, and collects as many results as the caller needs. */
 
-import { type Abortable, checkCallback, checkCount, checkOptions, isList, show } from '../../arguments.js';
+import { type Abortable, checkCallback, checkCount, checkName, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
@@ -16,6 +16,11 @@ import { type Address, Job, jobError, jobResult, type JobRequest, TaskFailedErro
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
+  /**
+   * A later call with this name in the same run rejoins the jobs, instead of sending them again. They keep running after
+   * a timeout, an abort or an error in a callback. Needs feature level 3.
+   */
+  name?: string | undefined;
   /** The number of accepted results to return. With `'all'`, the default, the call waits until every job has ended. */
   need?: number | 'all' | undefined;
   /** Decides whether a result counts. It may be async. By default, every result counts. */
@@ -38,13 +43,15 @@ interface Source {
 
 export async function gather(queue: Source, given: Iterable<unknown>, options: GatherOptions): Promise<unknown[]> {
   const {
+    name,
     need = 'all',
     accept,
     progress,
-  } = checkOptions(options, ['need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
+  } = checkOptions(options, ['name', 'need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
   if (!isList(given)) {
     throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
   }
+  if (name !== undefined) checkName(name, 'name');
   checkCallback(accept, 'accept');
   checkCallback(progress, 'progress');
   if (options.returnExceptions && need !== 'all') {
@@ -65,33 +72,36 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
 
   return withController([options.signal], async (controller) => {
     const { signal } = controller;
+    const rest =
+      name === undefined
+        ? ', so the remaining jobs were cancelled'
+        : `. Its jobs continue, and the name '${name}' rejoins them`;
     const timeout =
-      `gather: not enough results within ${ms / 1000} s, so the remaining jobs were cancelled. ` +
+      `gather: not enough results within ${ms / 1000} s${rest}. ` +
       'Check that a worker serves the queue, or raise timeout.';
     const until = now() + ms;
     const cancelTimer = startTimer(ms, () => controller.abort(new TimeoutError(timeout)));
     const space = queue.run.space.pin();
-    const group = new GatherGroup(space, (threshold ?? accept ?? progress) !== undefined, signal);
+    const group = new GatherGroup(space, name, (threshold ?? accept ?? progress) !== undefined, signal);
     const tally = new Tally(space, group, inputs, threshold, options, signal);
     try {
       return await queue.submitting(signal, (address) => {
         const requests = jobs.map(({ request }) => request);
         return waitingForQueue(address.mailboxId, async () => {
           const fewest = threshold && fewestJobs(jobs, threshold);
-          const ids = await group.submit(address, requests, fewest, queue.ttlMs);
-          const indexesOfJob = new Map(ids.map((id, index) => [id, jobs[index]!.indexes]));
+          await group.submit(address, requests, fewest, queue.ttlMs);
           const target = (): WaitTarget => ({
             groupId: group.id,
-            minEnded: Math.min((fewest ?? Infinity) + tally.unusableJobs, ids.length),
+            minEnded: Math.min((fewest ?? Infinity) + tally.unusableJobs, jobs.length),
           });
           const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
-          return waiting(space, wait, (ending) => abortable(tally.collect(indexesOfJob), ending));
+          return waiting(space, wait, (ending) => abortable(tally.collect(byKey), ending));
         });
       });
     } finally {
       cancelTimer();
       controller.abort();
-      const close = (): Promise<void> => group.close(tally.verdicts);
+      const close = (): Promise<void> => group.close(tally.verdicts, tally.decided);
       if (options.signal?.aborted) queue.run.space.session.background.spawn(close);
       else await close();
     }
@@ -110,6 +120,8 @@ class Tally {
   readonly verdicts = new Map<string, boolean>();
   /** The number of jobs that failed or were rejected. */
   unusableJobs = 0;
+  /** Whether `need` has been reached, or can no longer be. */
+  decided = false;
   readonly #space: Space;
   readonly #group: GatherGroup;
   readonly #inputs: readonly unknown[];
@@ -137,16 +149,26 @@ class Tally {
     this.#signal = signal;
   }
 
-  /** Returns the value of `gather`. A slow `accept` delays neither polling nor other results. */
-  async collect(indexesOfJob: ReadonlyMap<string, number[]>): Promise<unknown[]> {
+  /**
+   * Returns the value of `gather`. A slow `accept` delays neither polling nor other results, except in a named call with
+   * a numeric `need`: that evaluates one job at a time, so that a later call chooses the same results.
+   */
+  async collect(byKey: ReadonlyMap<string, { indexes: number[] }>): Promise<unknown[]> {
     const group = this.#group;
+    const inOrder = this.#options.name !== undefined && this.#need !== undefined;
     await new Promise<void>((resolve, reject) => {
       const evaluate = async (job: Task): Promise<void> => {
-        await this.#evaluate(job, indexesOfJob.get(job.id)!);
+        await this.#evaluate(job, byKey.get(job.taskKey)!.indexes);
         if (!this.#needsMore()) resolve();
       };
       const poll = async (): Promise<void> => {
-        while (group.pending.size > 0) for (const job of await group.waitFinished()) evaluate(job).catch(reject);
+        while (group.pending.size > 0) {
+          for (const job of await group.waitFinished()) {
+            if (!inOrder) evaluate(job).catch(reject);
+            else if (this.decided || this.#signal.aborted) return;
+            else await evaluate(job);
+          }
+        }
       };
       poll().catch(reject);
     });
@@ -182,7 +204,7 @@ class Tally {
       else if (returnExceptions) {
         const fields = {
           jobId: job.id,
-          job: new Job(this.#space, job.id, job.mailboxId),
+          job: new Job(this.#space, job.id, { id: job.mailboxId }),
           label: job.label,
           attempts: job.attempt,
           input,
@@ -205,8 +227,9 @@ class Tally {
   /** Throws `TaskFailedError` if `need` can no longer be reached. */
   #needsMore(): boolean {
     const [accepted, unfinished] = [this.#accepted.length, this.#inputs.length - this.#finished];
-    if (this.#need === undefined) return unfinished > 0;
-    if (accepted + unfinished >= this.#need) return accepted < this.#need;
+    const reachable = accepted + unfinished >= (this.#need ?? 0);
+    this.decided = !reachable || (this.#need === undefined ? unfinished === 0 : accepted >= this.#need);
+    if (reachable) return !this.decided;
     const cause = this.#firstFailure;
     const why = cause?.message ?? 'too many results were not accepted';
     throw new TaskFailedError(`gather: failed to reach need ${this.#need} (accepted so far: ${accepted}): ${why}`, {

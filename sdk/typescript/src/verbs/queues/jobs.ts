@@ -4,19 +4,29 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkOptions } from '../../arguments.js';
+import { type Abortable, checkOptions, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
-import { type ErrorFields, NotFoundError, RunstateError, StoppedError, TimeoutError } from '../../errors.js';
+import {
+  ConfigError,
+  type ErrorFields,
+  NotFoundError,
+  RunstateError,
+  StoppedError,
+  TimeoutError,
+} from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/queues/deliveries.js';
-import type { Wait } from '../../operations/long-poll.js';
+import { retryTransient, type Wait } from '../../operations/long-poll.js';
+import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
 import { isOwnSignal } from '../context.js';
+import { failureText, jobStatus, type JobStatus } from './job-status.js';
+import type { PartitionFields } from './partitions.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -31,11 +41,14 @@ export interface Address {
   useRun: true | undefined;
 }
 
-/** The key, input and label of a job. */
-export interface JobRequest {
-  taskKey: string;
+/** The input, label and partition of a job. */
+export interface JobContent extends PartitionFields {
   input: unknown;
   label: string | undefined;
+}
+
+export interface JobRequest extends JobContent {
+  taskKey: string;
 }
 
 /** Returns the request fields of a job. Feature level 1 has no labels. */
@@ -57,13 +70,14 @@ export class Job<R = unknown> {
   /** The ID of the job's task. It changes when the handle finds that the job was retried. */
   id: string;
   readonly #space: Space;
-  readonly #mailboxId: string;
+  /** A name, until the job is known to be in that queue. */
+  #queue: ResourceRef;
 
   /** @internal */
-  constructor(space: Space, id: string, mailboxId: string) {
+  constructor(space: Space, id: string, queue: ResourceRef) {
     this.#space = space;
     this.id = id;
-    this.#mailboxId = mailboxId;
+    this.#queue = queue;
   }
 
   /**
@@ -89,24 +103,25 @@ export class Job<R = unknown> {
           'Check that a worker serves its queue in its run or an ancestor, then wait again or raise timeout.',
       );
     };
-    const task = await waitingForQueue(this.#mailboxId, () => waiting(this.#space, wait, untilEnded));
+    const mailboxId = await retryTransient(this.#space, () => this.#mailboxId(signal), wait);
+    const task = await waitingForQueue(mailboxId, () => waiting(this.#space, wait, untilEnded));
     if (task.state !== 'SUCCEEDED') throw jobError(this.#space, task);
     return jobResult(task) as R;
   }
 
   /**
-   * Runs a failed job again, as a new generation with all its attempts, and returns this handle.
+   * Runs a failed or cancelled job again, as a new generation with all its attempts, and returns this handle.
    *
    * Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
    * `gather` call runs again in the run that made the call.
    *
-   * @throws ConflictError The job succeeded, expired or was cancelled, or its run has ended.
+   * @throws ConflictError The job succeeded or expired, was cancelled by its `gather`, or its run has ended.
    * @throws ConfigError The cluster is at feature level 1.
    */
   async retry(options: Abortable = {}): Promise<this> {
     const [space, { signal }] = [this.#space, checkOptions(options, ['signal'], 'retry')];
     await space.requireLevel(2, 'retrying a job', signal);
-    const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    const task = await this.#current(signal);
     if (isUnfinished(task)) return this;
     const params = { taskId: task.id };
     const retried = await retryWhileBusy(
@@ -118,13 +133,73 @@ export class Job<R = unknown> {
     return this;
   }
 
+  /** Returns the job's current state, without waiting. */
+  async status(options: Abortable = {}): Promise<JobStatus> {
+    return jobStatus(await this.#current(checkOptions(options, ['signal'], 'status').signal));
+  }
+
+  /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
+  async wake(options: Abortable = {}): Promise<JobStatus> {
+    const { signal } = checkOptions(options, ['signal'], 'wake');
+    await this.#space.requireLevel(3, 'waking a job', signal);
+    await this.#mailboxId(signal);
+    return jobStatus(
+      await this.#follow((taskId) => this.#space.call('POST /tasks/{taskId}/wake', { params: { taskId }, signal })),
+    );
+  }
+
+  /**
+   * Cancels the job, unless it has ended. Needs feature level 3.
+   *
+   * A running handler's signal aborts within 3 seconds, and `retry` can run the job again.
+   */
+  async cancel(reason?: string, options: Abortable = {}): Promise<JobStatus> {
+    const { signal } = checkOptions(options, ['signal'], 'cancel');
+    if (reason !== undefined && typeof reason !== 'string') {
+      throw new ConfigError(`cancel: the reason must be a string, not ${show(reason)}`);
+    }
+    await this.#space.requireLevel(3, 'cancelling a job', signal);
+    await this.#mailboxId(signal);
+    const cancel = (taskId: string): Promise<Task> =>
+      this.#space.call('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { reason }, signal });
+    return jobStatus(await this.#follow(cancel));
+  }
+
+  /** Returns the ID of the job's queue. Throws `NotFoundError` if the handle came from another queue. */
+  async #mailboxId(signal: AbortSignal | undefined): Promise<string> {
+    const [space, queue] = [this.#space, this.#queue];
+    if ('id' in queue) return queue.id;
+    const { mailboxId } = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    const readName = async (): Promise<string> =>
+      (await space.call('GET /mailboxes/{mailboxId}', { params: { mailboxId } })).name;
+    const name = await space.cached(['queue name', mailboxId], readName, signal);
+    if (name !== queue.name) {
+      throw new NotFoundError(
+        `job ${this.id} belongs to queue '${name}', not '${queue.name}'; call job() on that queue`,
+      );
+    }
+    this.#queue = { id: mailboxId };
+    return mailboxId;
+  }
+
+  async #current(signal: AbortSignal | undefined): Promise<Task> {
+    await this.#mailboxId(signal);
+    return this.#latest({ until: now(), busyUntil: Infinity, signal });
+  }
+
   /** Returns the latest generation when it has ended, or when the wait is over. */
-  async #latest(wait: Wait): Promise<Task> {
+  #latest(wait: Wait): Promise<Task> {
+    return this.#follow((taskId) => waitForTask(this.#space, taskId, wait));
+  }
+
+  /** Sends a request for each generation up to the latest. The earlier ones have ended, so it cannot change them. */
+  async #follow(send: (taskId: string) => Promise<Task>): Promise<Task> {
     for (;;) {
-      const task = await waitForTask(this.#space, this.id, wait).catch((error: unknown) => {
+      const task = await send(this.id).catch((error: unknown) => {
         if (!(error instanceof NotFoundError)) throw error;
+        const cause = 'id' in this.#queue ? 'it has been purged' : 'the ID is wrong, or it has been purged';
         throw new NotFoundError(
-          `failed to read job ${this.id}: it has been purged, after its ttl or retention period or with its run; ` +
+          `failed to read job ${this.id}: ${cause}, after its ttl or retention period or with its run; ` +
             "read results sooner or raise the queue's ttl, or send the input again to run it again",
           error,
         );
@@ -188,15 +263,12 @@ function keptInput({ input }: Task): unknown {
 
 /** Returns the error for a job that ended without a result. */
 export function jobError(space: Space, task: Task, input = keptInput(task)): StoppedError | TaskFailedError {
-  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback, lastError } = task;
+  const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
   const reason = outcomeReason ?? state.toLowerCase();
   if (reason === 'scope_cancelled') {
     return new StoppedError(`job ${jobId} was cancelled because its run ended; send it again in a new run`);
   }
-  let message = state === 'FAILED' ? reason.replace(/^handler_error: /, '') : `job ${jobId} is ${state}: ${reason}`;
-  if (state === 'FAILED' && reason === 'attempts_exhausted' && lastError) {
-    message = `no attempts are left; last error: ${lastError}`;
-  }
-  const job = new Job(space, jobId, task.mailboxId);
+  const message = state === 'FAILED' ? failureText(task) : `job ${jobId} is ${state}: ${reason}`;
+  const job = new Job(space, jobId, { id: task.mailboxId });
   return new TaskFailedError(message, { jobId, reason, job, input, label, attempts, traceback });
 }

@@ -7,7 +7,7 @@
 
 import { randomUUID } from 'node:crypto';
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
-import { type Duration, timeoutMs } from '../../durations.js';
+import { delayMs, type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
@@ -19,16 +19,27 @@ import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, leaseSeconds, ttlMs } from '../declarations.js';
 import { listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
-import { type Address, Job, jobFields, type JobRequest, type ResultOptions, type TaskFailedError } from './jobs.js';
+import {
+  type Address,
+  Job,
+  type JobContent,
+  jobFields,
+  type JobRequest,
+  type ResultOptions,
+  type TaskFailedError,
+} from './jobs.js';
+import { Partitioning, type PartitionOptions } from './partitions.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
-import { delayField, delayMs, type RetryOptions, RetryPolicy } from './retries.js';
+import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
+import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
 import type { Run } from '../run.js';
 import { checkFunction } from '../wrapper.js';
 
 const PRIORITY_MAX = 1_000_000;
 const LABEL_CHARACTERS = 120;
 
-export interface QueueOptions<I = unknown, R = unknown> extends RequirementOptions<R>, RetryOptions {
+export interface QueueOptions<I = unknown, R = unknown>
+  extends RequirementOptions<R>, RetryOptions, PartitionOptions<I> {
   /** The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5. */
   attempts?: number | undefined;
   /** The number of jobs that each worker process runs at once. Defaults to 1. */
@@ -73,15 +84,29 @@ export interface Queue<I = unknown, R = unknown> {
   /**
    * Sends one job for each input, waits for enough results, and cancels the remaining jobs.
    *
-   * Each call uses its own child run, so it does not reuse the results of earlier calls.
+   * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
    *
    * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
    * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
    * @throws TimeoutError There were not enough results within `timeout`.
+   * @throws ConflictError An earlier call with this `name` had another queue, other inputs or another `need`.
    */
   gather(inputs: Iterable<I>, options?: GatherOptions<I, R> & { returnExceptions?: false | undefined }): Promise<R[]>;
   /** With `returnExceptions`, each input has one item: its result, or the error of its failed or rejected job. */
   gather(inputs: Iterable<I>, options: GatherOptions<I, R>): Promise<(R | TaskFailedError<I, R>)[]>;
+
+  /** Returns a handle for the job with this ID, without a request. Its methods reject a job of another queue. */
+  job(id: string): Job<R>;
+
+  /**
+   * Makes the cluster send a job at regular times, until `unschedule` or the end of the run. Needs feature level 3.
+   *
+   * The same name in the same run updates the schedule. A time is skipped while the previous job is unfinished.
+   */
+  schedule(name: string, options: ScheduleOptions<I>): Promise<void>;
+
+  /** Ends a schedule, and returns whether it existed. The jobs that it has sent are unaffected. */
+  unschedule(name: string, options?: Abortable): Promise<boolean>;
 
   /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
   failed(options?: Abortable): Promise<TaskFailedError<I, R>[]>;
@@ -94,6 +119,7 @@ export interface Queue<I = unknown, R = unknown> {
 export class QueueDefinition {
   readonly requirements: Requirements;
   readonly retries: RetryPolicy;
+  readonly partitioning: Partitioning | undefined;
   readonly concurrency: number;
   readonly leaseSeconds: number;
   readonly ttlMs: number | undefined;
@@ -118,6 +144,8 @@ export class QueueDefinition {
         'key',
         'label',
         'ttl',
+        'partition',
+        'perPartition',
         'backoff',
         'timeout',
         'nonRetryable',
@@ -135,6 +163,7 @@ export class QueueDefinition {
     this.#label = options.label;
     this.requirements = new Requirements(options);
     this.retries = new RetryPolicy(options);
+    this.partitioning = Partitioning.parse(options);
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
     this.ttlMs = ttlMs(options.ttl);
@@ -144,9 +173,14 @@ export class QueueDefinition {
   request(given: unknown): JobRequest {
     const input = copyPayload(given, 'input');
     const id = this.#key ? checkKey(this.#key.call(undefined, given)) : hashArguments([input]);
+    return { taskKey: `${this.name}:${id}`, ...this.content(given, input) };
+  }
+
+  /** Returns the fields that depend on a job's input, except its key. `copy` is the result of `copyPayload`. */
+  content(given: unknown, copy: unknown): JobContent {
     return {
-      taskKey: `${this.name}:${id}`,
-      input: pack(input, 'input'),
+      ...this.partitioning?.forInput(given),
+      input: pack(copy, 'input'),
       label: this.#label && checkLabel(this.#label.call(undefined, given)),
     };
   }
@@ -175,6 +209,7 @@ export class QueueDefinition {
     return run.monitor(async () => {
       if (useRun) await run.space.requireLevel(3, 'sending a job under use()', signal);
       if (this.ttlMs !== undefined) await run.space.requireLevel(3, `queue '${this.name}' with ttl`, signal);
+      if (this.partitioning) await run.space.requireLevel(3, `queue '${this.name}' with partition`, signal);
       const address = await this.address(run, signal);
       try {
         return await submit({ ...address, useRun });
@@ -199,7 +234,7 @@ export class QueueDefinition {
         (options) => space.call('POST /tasks', { body, ...options }),
         signal,
       );
-      return new Job(space, taskId, mailboxId);
+      return new Job(space, taskId, { id: mailboxId });
     });
   }
 }
@@ -254,6 +289,14 @@ export function queue(
     send: async (input: unknown, given?: SendOptions) =>
       definition.send(input, checkOptions(orNone(given), ['priority', 'delay', 'signal'], 'send')),
     gather: (inputs: Iterable<unknown>, given: GatherOptions = {}) => gather(definition, inputs, given),
+    job(id: string) {
+      if (typeof id !== 'string' || id === '') {
+        throw new ConfigError(`job: expected an ID, such as job.id or context().jobId, not ${show(id)}`);
+      }
+      return new Job(run.space.pin(), id, { name });
+    },
+    schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
+    unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
     async failed(given: Abortable = {}) {
       const { signal } = checkOptions(given, ['signal'], 'failed');
       return listFailed(run.space.pin(), await definition.address(currentRun(run), signal), signal);

@@ -1,12 +1,10 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
 import { checkOptions, show } from '../../arguments.js';
-import { type Duration, durationMs, timeoutMs } from '../../durations.js';
+import { delayMs, type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, DeadlockError, NonRetryableError, OnceFailedError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
-
-const DELAY_MS_MAX = 365 * 86_400_000; // the cluster's limit
 
 /** Exponential backoff between the attempts of a job. */
 export interface Backoff {
@@ -89,13 +87,6 @@ function parseNonRetryable(given: NonNullable<RetryOptions['nonRetryable']>): (e
   throw new ConfigError(
     `nonRetryable: must be an array of error classes, such as [TypeError], or a predicate, not ${show(given)}`,
   );
-}
-
-/** Converts a delay to milliseconds. Throws `ConfigError` if it is longer than the cluster accepts. */
-export function delayMs(delay: Duration, what: string): number {
-  const ms = durationMs(delay, what);
-  if (ms > DELAY_MS_MAX) throw new ConfigError(`${what}: must be at most 365 days, not ${show(delay)}`);
-  return ms;
 }
 
 /** Returns the request field for a delay. Feature level 1 takes only whole seconds, so it is rounded up there. */

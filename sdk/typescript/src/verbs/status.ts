@@ -1,30 +1,10 @@
-/** The `events` and `status` verbs: follow a run's events and read its current state. */
+/** The `status` verb: reads a run's current state. */
 
-import { checkOptions } from '../arguments.js';
 import { AuthError } from '../errors.js';
 import { DiagnosticsAPI, type RunDetails } from '../handles/diagnostics.js';
-import { eventsApi, type EventsAPI, type WatchOptions } from '../handles/events.js';
-import { currentRun } from './current-run.js';
 import type { Run } from './run.js';
 
 const STATES = { ACTIVE: 'running', CANCELLED: 'stopped', COMPLETED: 'finished', EXPIRED: 'expired' } as const;
-
-/** An event of a run. */
-export interface RunEvent {
-  /** IDs increase over time. */
-  id: string;
-  /** The event type, such as `'task.failed'`. */
-  type: string;
-  at: Date;
-  /** The payload, whose fields depend on the type. */
-  data: Record<string, unknown>;
-}
-
-/** Call it for the events of the client's run, or use `list` and `watch` for those of the whole space. */
-export interface RunEvents extends EventsAPI {
-  /** Iterates over the events of the run and its descendants that follow the first iteration step. */
-  (options?: Pick<WatchOptions, 'types' | 'signal'>): AsyncGenerator<RunEvent, void>;
-}
 
 /** The state of a run and its descendants. Both lists are empty if the API key lacks the `read` permission. */
 export interface RunStatus {
@@ -33,22 +13,6 @@ export interface RunStatus {
   workers: { worker: string; holding: number; leaseExpiresAt: Date }[];
   /** The clients in wait queues. `name` is the name of the pool, quota or budget, or the claim's key. */
   waiting: { kind: 'slots' | 'limit' | 'budget' | 'claim'; name: string; units: number }[];
-}
-
-export function runEvents(home: Run): RunEvents {
-  const api = eventsApi(home.space);
-  async function* events(run: Run, options: Pick<WatchOptions, 'types' | 'signal'>): AsyncGenerator<RunEvent, void> {
-    const { signal } = checkOptions(options, ['types', 'signal'], 'events');
-    const info = await run.info(signal).catch((error: unknown) => {
-      if (!signal?.aborted) throw error;
-    });
-    if (!info) return;
-    for await (const { eventId, type, createdAt, payload } of api.watch({ ...options, scopeId: info.id })) {
-      yield { id: eventId, type, at: new Date(createdAt), data: payload };
-    }
-  }
-  // A generator starts at its first step, which may be outside the `use` of its call.
-  return Object.assign((options = {}) => events(currentRun(home), options), api);
 }
 
 export async function status(run: Run): Promise<RunStatus> {

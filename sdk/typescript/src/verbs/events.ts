@@ -1,0 +1,101 @@
+/** The `emit` and `events` verbs: add an event to a run, and follow a run's events. */
+
+import { type Abortable, checkOptions, show } from '../arguments.js';
+import { ConfigError } from '../errors.js';
+import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from '../handles/events.js';
+import { isPlainObject } from '../json.js';
+import { copyPayload } from '../operations/payloads.js';
+import { handling } from '../operations/queues/deliveries.js';
+import { currentRun, isSameSpace } from './current-run.js';
+import type { Run } from './run.js';
+
+const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;
+
+/** An event of a run. */
+export interface RunEvent {
+  /** IDs increase over time. */
+  id: string;
+  /** The event type. Those of the cluster have a dot, such as `'task.failed'`, and those of `emit` have none. */
+  type: string;
+  at: Date;
+  /** The data that was passed to `emit`, or the cluster's payload, whose fields depend on the type. */
+  data: Record<string, unknown>;
+  /** Pass it to `events` as `after` to resume after this event. */
+  cursor: string;
+  /** The job that the event is about, or whose handler emitted it. */
+  jobId: string | null;
+}
+
+export interface EventsOptions extends Pick<WatchOptions, 'types' | 'signal'> {
+  /** A cursor to resume after, or `'start'` for the oldest retained event. Defaults to the first iteration step. */
+  after?: string | undefined;
+}
+
+/** Call it for the events of the client's run, or use `list` and `watch` for those of the whole space. */
+export interface RunEvents extends EventsAPI {
+  /**
+   * Iterates over the events of the run and its descendants.
+   *
+   * @throws CursorExpiredError The next events are no longer retained.
+   */
+  (options?: EventsOptions): AsyncGenerator<RunEvent, void>;
+}
+
+export function runEvent({
+  eventId,
+  type,
+  createdAt,
+  aggregate,
+  payload,
+}: Omit<WatchedEvent, 'scopeId' | 'cursor'>): RunEvent {
+  return {
+    id: eventId,
+    type,
+    at: new Date(createdAt),
+    data: type.includes('.') ? payload : (payload.data as RunEvent['data']),
+    cursor: eventId,
+    jobId: aggregate.type === 'task' ? aggregate.id : null,
+  };
+}
+
+export function runEvents(home: Run): RunEvents {
+  // A generator starts at its first step, which may be outside the `use` of its call.
+  return Object.assign((options = {}) => events(currentRun(home), options), eventsApi(home.space));
+}
+
+async function* events(run: Run, options: EventsOptions): AsyncGenerator<RunEvent, void> {
+  const { after, types, signal } = checkOptions(options, ['types', 'after', 'signal'], 'events');
+  if (after !== undefined && (typeof after !== 'string' || after === '')) {
+    throw new ConfigError(`after: must be the cursor of an event, or 'start', not ${show(after)}`);
+  }
+  const info = await run.info(signal).catch((error: unknown) => {
+    if (!signal?.aborted) throw error;
+  });
+  if (!info) return;
+  const fromOldest = after === 'start';
+  const watching = { types, signal, scopeId: info.id, cursor: fromOldest ? undefined : after };
+  for await (const event of watch(run.space, watching, fromOldest)) yield runEvent(event);
+}
+
+/** Returns the event's cursor. */
+export async function emit(run: Run, type: string, data: object | undefined, options: Abortable): Promise<string> {
+  const { signal } = checkOptions(options, ['signal'], 'emit');
+  if (typeof type !== 'string' || !APPLICATION_TYPE.test(type)) {
+    throw new ConfigError(
+      `emit: the type must be a letter followed by at most 63 letters, digits, '_', ':' or '-', not ${show(type)}. ` +
+        "Only the cluster's own types have a dot.",
+    );
+  }
+  const payload = copyPayload(data ?? {}, 'event data');
+  if (!isPlainObject(payload)) {
+    throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
+  }
+  const [space, received] = [run.space.pin(), handling.getStore()];
+  return run.monitor(async () => {
+    await space.requireLevel(3, 'emit', signal);
+    const { id: scopeId } = await run.join(signal);
+    const send = async (delivery?: object): Promise<string> =>
+      (await space.call('POST /events', { body: { scopeId, type, payload, ...delivery }, signal })).eventId;
+    return received !== undefined && isSameSpace(received.space, space) ? received.withProof(send) : send();
+  });
+}

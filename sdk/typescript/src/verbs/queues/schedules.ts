@@ -1,0 +1,68 @@
+/** `Queue.schedule` and `Queue.unschedule`: timers with which the cluster itself sends a queue's jobs. */
+
+import { type Abortable, checkName, checkOptions, show } from '../../arguments.js';
+import { type Duration, durationMs } from '../../durations.js';
+import { ConfigError } from '../../errors.js';
+import { copyPayload } from '../../operations/payloads.js';
+import { currentRun } from '../current-run.js';
+import type { Run } from '../run.js';
+import type { Address, JobContent } from './jobs.js';
+import type { Partitioning } from './partitions.js';
+
+/** Pass either `cron` or `every`. */
+export interface ScheduleOptions<I = unknown> extends Abortable {
+  /** A five-field cron schedule, such as `'0 3 * * *'`. */
+  cron?: string | undefined;
+  /** An interval in whole seconds, such as `'15m'`. The first job is sent after one interval. */
+  every?: Duration | undefined;
+  /** The time zone for `cron`, such as `'Europe/Berlin'`. Defaults to UTC. */
+  timeZone?: string | undefined;
+  /** The input of every job, which may be `null`. Defaults to the scheduled time, as an RFC 3339 string. */
+  input?: I | undefined;
+}
+
+/** What a schedule needs from a queue. */
+interface Source {
+  run: Run;
+  ttlMs: number | undefined;
+  partitioning: Partitioning | undefined;
+  content(given: unknown, copy: unknown): JobContent;
+  address(run: Run, signal: AbortSignal | undefined): Promise<Address>;
+  submitting<T>(signal: AbortSignal | undefined, submit: (address: Address) => Promise<T>): Promise<T>;
+}
+
+export async function schedule(queue: Source, name: string, options: ScheduleOptions): Promise<void> {
+  checkName(name, 'schedule');
+  const { input, signal } = checkOptions(options, ['cron', 'every', 'timeZone', 'input', 'signal'], 'schedule');
+  const job = input === undefined ? queue.partitioning?.named(name) : queue.content(input, copyPayload(input, 'input'));
+  const [fields, space] = [{ ...recurrence(options), ...job, name, ttlMs: queue.ttlMs }, queue.run.space.pin()];
+  await space.requireLevel(3, 'schedule', signal);
+  await queue.submitting(signal, ({ scopeId, mailboxId, requirements, useRun }) =>
+    space.call('POST /schedules', { body: { ...fields, scopeId, mailboxId, requirements, useRun }, signal }),
+  );
+}
+
+export async function unschedule(queue: Source, name: string, options: Abortable): Promise<boolean> {
+  checkName(name, 'unschedule');
+  const [{ signal }, space] = [checkOptions(options, ['signal'], 'unschedule'), queue.run.space.pin()];
+  await space.requireLevel(3, 'unschedule', signal);
+  const { scopeId, mailboxId } = await queue.address(currentRun(queue.run), signal);
+  return (await space.call('POST /schedules/cancel', { body: { scopeId, mailboxId, name }, signal })).cancelled;
+}
+
+function recurrence({ cron, every, timeZone }: ScheduleOptions): {
+  cron?: string;
+  timeZone?: string;
+  everySeconds?: number;
+} {
+  if ((cron === undefined) === (every === undefined)) {
+    throw new ConfigError("schedule: pass either cron, such as '0 3 * * *', or every, such as '15m'");
+  }
+  if (every === undefined) return { cron, timeZone };
+  if (timeZone !== undefined) throw new ConfigError('schedule: timeZone applies only to cron; omit it with every');
+  const everySeconds = durationMs(every, 'every') / 1000;
+  if (!Number.isInteger(everySeconds) || everySeconds < 1) {
+    throw new ConfigError(`every: must be whole seconds, 1 or more, not ${show(every)}`);
+  }
+  return { everySeconds };
+}

@@ -1,0 +1,165 @@
+// Postponing, waking, cancelling and observing a job.
+
+import assert from 'node:assert/strict';
+import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { context, RetryLater } from 'runstate-cluster-sdk';
+import { json, nextRequest, operations } from '../support/proxy.js';
+import { aborted, deferred, eventually } from '../support/server.js';
+import { gated } from '../support/verbs.js';
+import { start } from './helpers.js';
+
+const reaches = (job, state) => eventually(() => job.status().then((status) => status.state === state && status));
+const postpone = () => Promise.reject(new RetryLater('3d'));
+const first = async (events) => (await events.next()).value;
+
+describe('job control', { concurrency: true }, () => {
+  it('RetryLater frees the worker and every wrapper, and uses no attempt', async (t) => {
+    const { rs, server, serve } = await start(t);
+    let [approved, link] = [false];
+    const work = (topic) => {
+      if (topic === 'ordinary' || approved) return context().attempt;
+      link = context().jobId;
+      rs.reportCost(0.0004);
+      return postpone();
+    };
+    const pooled = rs.slots('browser', rs.limit('search', work, { max: 9, per: 'hour' }), { max: 1 });
+    const paid = rs.budget('llm', pooled, { reserve: 0.01, limit: 1 });
+    const research = rs.queue('research', rs.once(paid, { name: 'ask', attempts: 1 }), {
+      attempts: 1,
+      nonRetryable: [Error],
+    });
+    const job = await research.send('needs approval');
+    assert.equal((await job.status()).state, 'waiting');
+    serve();
+    const { delayedUntil, ...status } = await reaches(job, 'delayed');
+    assert.deepEqual(status, { id: link, state: 'delayed', attempt: 0, partition: null, error: null, event: null });
+    assert.equal(Math.round((delayedUntil - Date.now()) / 3_600_000), 72);
+    const { spent, reserved } = await rs
+      .scope(await rs.runId())
+      .budget('llm')
+      .status();
+    assert.deepEqual([Number(spent), Number(reserved), await research('ordinary')], [0.0004, 0, 1]);
+    approved = true;
+    await research.job(link).wake();
+    assert.deepEqual([await job.result(), server.warnings], [1, []]);
+    assert.throws(() => new RetryLater('366d'), /ConfigError: RetryLater: must be at most 365 days/);
+  });
+
+  it('RetryLater postpones the deliveries of handles', async (t) => {
+    const { rs, server } = await start(t);
+    await rs.mailboxes.ensure('work', { maxAttempts: 1 });
+    const [queue, stop] = [(await rs.scopes.create()).mailbox('work'), new AbortController()];
+    const ticket = await queue.submit(1, { key: 'one' });
+    await assert.rejects((await queue.receive()).run(postpone), RetryLater);
+    assert.equal((await ticket.wake()).postponed, undefined);
+    await queue.consume(() => (stop.abort(), postpone()), { signal: stop.signal, onError: assert.fail });
+    assert.deepEqual([(await ticket.status()).postponed, server.warnings], [true, []]);
+  });
+
+  it('cancel reaches a handler before its renewal, even after a failed read, and the job can be retried', async (t) => {
+    const { proxied, serve } = await start(t);
+    const { proxy, client } = await proxied();
+    proxy.fault = nextRequest('/cancellations', json(500, { error: { code: 'INTERNAL', message: 'failed' } }));
+    const handler = gated();
+    const report = client.queue('report', handler, { lease: '10m', concurrency: 2 });
+    const [job, other] = [await report.send('all'), await report.send('other')];
+    serve({}, client);
+    const { signal, jobId } = await handler.started;
+    const { state, error } = await job.cancel('the user left');
+    assert.deepEqual([state, error], ['cancelled', 'the user left']);
+    assert.match(String(await aborted(signal)), /LeaseLostError: .*the user left/);
+    const reads = proxy.requests.filter(({ path }) => path.endsWith('/cancellations'));
+    assert.deepEqual(
+      reads.slice(0, 2).map(({ body }) => JSON.parse(body).messageIds.length),
+      [2, 2],
+    );
+    handler.resolve('done');
+    assert.deepEqual([await (await job.retry()).result(), await other.result()], ['done', 'done']);
+    for (const method of ['status', 'wake', 'cancel']) assert.equal((await report.job(jobId)[method]()).id, job.id);
+  });
+
+  it('an idle worker does not ask for cancellations', async (t) => {
+    const { proxied, serve } = await start(t);
+    const { proxy, client } = await proxied();
+    const echo = client.queue('echo', (input) => input);
+    serve({}, client);
+    await echo(1);
+    proxy.requests.length = 0;
+    await sleep(2000);
+    assert.ok(!operations(proxy).includes('POST /messages/cancellations'));
+  });
+
+  it('a handle rejects a job of another queue before any change', async (t) => {
+    const { rs, server } = await start(t);
+    const { id } = await rs.queue('payments').send(1, { delay: '1h' });
+    const web = server.client({ apiKey: (await server.http('POST', '/keys', { permissions: ['work'] })).key });
+    for (const method of ['status', 'wake', 'cancel', 'retry', 'result']) {
+      await assert.rejects(
+        web.queue('mail').job(id)[method](),
+        /NotFoundError: .* belongs to queue 'payments', not 'mail'/,
+      );
+    }
+    assert.equal((await web.queue('payments').job(id).status()).state, 'delayed');
+    await assert.rejects(web.queue('payments').job('tsk_0').status(), /NotFoundError: .*the ID is wrong/);
+  });
+
+  it('emit adds events to the current run, which a late reader gets and resumes', async (t) => {
+    const { rs, serve } = await start(t);
+    const read = rs.queue('read', () => rs.emit('progress', { text: '3 of 8 read' }));
+    serve();
+    const request = rs.child('request');
+    const [cursor] = [await request.emit('started'), await rs.emit('progress', { text: 'of another run' })];
+    const job = await rs.use(request, () => read.send(1));
+    const emitted = await job.result();
+    const types = ['started', 'progress'];
+    const oldest = await first(request.events({ types, after: 'start' }));
+    assert.deepEqual([oldest.cursor, oldest.data, oldest.jobId], [cursor, {}, null]);
+    const next = await first(request.events({ types, after: cursor }));
+    assert.deepEqual([next.cursor, next.data, next.jobId], [emitted, { text: '3 of 8 read' }, job.id]);
+    assert.deepEqual((await job.status()).event, next);
+    for (const args of [['task.failed'], ['progress', [1]], ['progress', { at: new Date() }]]) {
+      await assert.rejects(rs.emit(...args), { name: 'ConfigError' });
+    }
+  });
+
+  it('emit fails in a cancelled job, but not in another space or when the result overtakes it', async (t) => {
+    const [{ proxied, serve }, elsewhere] = [await start(t), await start(t)];
+    const [{ proxy, client }, late, lost] = [await proxied(), deferred(), deferred()];
+    const queue = client.queue('read', async (input) => {
+      if (input === 'returns') return late.resolve(client.emit('progress'));
+      await queue.job(context().jobId).cancel();
+      lost.resolve(await Promise.allSettled([client.emit('progress'), elsewhere.rs.emit('progress')]));
+    });
+    const job = await queue.send('returns');
+    proxy.fault = async ({ path }) => void (path.endsWith('/events') && (await job.result()));
+    serve({}, client);
+    assert.match(await late.promise, /^evt_/);
+    await queue.send('is cancelled');
+    assert.deepEqual(
+      (await lost.promise).map(({ reason }) => reason?.name),
+      ['LeaseLostError', undefined],
+    );
+  });
+
+  it('names the feature level that is missing', async (t) => {
+    const { rs, serve } = await start(t, { featureLevel: 2 });
+    const queue = rs.queue('research', postpone, { attempts: 1 });
+    const [job, run] = [await queue.send(1), rs.scope(await rs.runId())];
+    serve();
+    for (const call of [
+      () => job.result(),
+      () => job.wake(),
+      () => job.cancel(),
+      () => run.task(job.id).wake(),
+      () => run.timers.create({ name: 'poll', everySeconds: 60, update: true }),
+      () => queue.schedule('nightly', { every: '1d' }),
+      () => queue.unschedule('nightly'),
+      () => queue.gather([1], { name: 'parts' }),
+      () => rs.queue('research', { partition: String }).send(2),
+      () => rs.emit('progress'),
+    ]) {
+      await assert.rejects(call, /ConfigError: .* needs feature level 3/);
+    }
+  });
+});
