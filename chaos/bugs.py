@@ -41,6 +41,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas.state import QUOTAS
 from runstate_statemachine.primitives.tasks import retries, submission
+from runstate_statemachine.primitives.timers import scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.runs import handlers as run_handlers
 from runstate_statemachine.runs import state as runs
@@ -141,7 +142,7 @@ def forget_answers() -> None:
 def hand_out_after_cancel() -> None:
     """A task is reported as cancelled but is still delivered."""
 
-    def cancel(context: Context, task: Message, reason: str) -> Message:
+    def cancel(context: Context, task: Message, reason: str, **options: Any) -> Message:
         return msgspec.structs.replace(task, state="CANCELLED")
 
     replace(lifecycle, "cancel", lambda old: cancel)
@@ -367,6 +368,58 @@ def wake_too_early() -> None:
         return armed
 
     replace(timers, "arm", make)
+
+
+@bug
+def exceed_the_partition_cap() -> None:
+    """A partition with a cap above 1 runs one job too many."""
+
+    def make(add: Callable[..., Message]) -> Callable[..., Message]:
+        def added(context: Context, task: Message, **facts: Any) -> Message:
+            cap = task.per_partition or 0
+            return add(context, msgspec.structs.replace(task, per_partition=cap + 1) if cap > 1 else task, **facts)
+
+        return added
+
+    replace(lifecycle, "add", make)
+
+
+@bug
+def requeue_at_the_back() -> None:
+    """A job whose lease expired loses its position in its partition."""
+
+    def make(expire: Callable[[Context, Message], None]) -> Callable[[Context, Message], None]:
+        return lambda context, task: expire(
+            context, msgspec.structs.replace(task, ready_ms=context.lease_now_ms) if task.partition else task
+        )
+
+    replace(lifecycle, "_expire_lease", make)
+
+
+@bug
+def miss_a_scheduled_time() -> None:
+    """A schedule omits the time after each firing."""
+    replace(timers, "next_occurrence", lambda old: lambda seconds, *times_ms: old(seconds, *times_ms) + seconds * 1000)
+
+
+@bug
+def submit_a_time_twice() -> None:
+    """Each firing of a schedule submits a second job."""
+
+    def make(submit: Callable[..., Message]) -> Callable[..., Message]:
+        def submitted(scope_id: str, scheduled: Any, context: Context, at_ms: int) -> Message:
+            submit(scope_id, scheduled, context, at_ms + 1)
+            return submit(scope_id, scheduled, context, at_ms)
+
+        return submitted
+
+    replace(scheduled_tasks, "submit", make)
+
+
+@bug
+def ignore_an_early_wake() -> None:
+    """A wake has no effect while the job's handler is running."""
+    replace(lifecycle, "wake", lambda old: lambda context, task: task if task.state == "LEASED" else old(context, task))
 
 
 @bug

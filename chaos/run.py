@@ -101,9 +101,18 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         resource = FencedResource(background)
         agents, requests = cluster.space("agents"), cluster.space("requests")
         _keep_all_events(agents)
+        level = cluster.nodes[0].operator_call("GET", "/cluster").body["featureLevel"]
+        if level < 3:
+            outcome.skipped.append(f"the workloads of feature level 3: the cluster uses level {level}")
         with (
             WorkerProcesses(
-                agents, directory / "workers", resource.address, size=WORKERS, seed=str(plan.seed), with_node=with_node
+                agents,
+                directory / "workers",
+                resource.address,
+                size=WORKERS,
+                seed=str(plan.seed),
+                with_node=with_node,
+                feature_level=level,
             ) as workers,
             Load(
                 requests,
@@ -142,7 +151,7 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         outcome.verdicts.append(
             run_check("the final state is readable", lambda: _read_final_state(agents, events, audit, budgets, pools))
         )
-        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit, pools)
+        evidence = Evidence(outcome.history, events, budgets, outcome.healed_ns, with_node, audit, pools, level)
         outcome.verdicts += check_workers(evidence)
         outcome.verdicts += check_requests(outcome.requests)
         outcome.verdicts += check_nodes(

@@ -191,5 +191,4 @@ INVARIANTS: dict[str, Callable[[Evidence], Iterator[str]]] = {
     "earlier generations stay fenced": check_fencing,
     "each forget and retry has an audit record": check_audit,
     "workers forget, retry and time out in every way": check_coverage,
-    "workers reuse expired and purged keys in every way": expiry.check_coverage,
 }

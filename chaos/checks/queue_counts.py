@@ -13,6 +13,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.queues.counts import Counts, counts
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.partitions import PARTITIONS
 from runstate_statemachine.primitives.queues.records import (
     DEAD,
     DELAYED,
@@ -22,6 +23,8 @@ from runstate_statemachine.primitives.queues.records import (
     LEASED,
     READY,
     TASK_COUNTS,
+    UNSETTLED,
+    partition_key,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.runs import state as runs
@@ -57,6 +60,16 @@ def find_miscounts(machine: Machine) -> Iterator[str]:
         if reported != found:
             yield f"queue {mailbox.name} reports {reported}, but a recount gives {found}"
     yield from _find_miscounted_failures(view)
+    yield from _find_miscounted_partitions(view)
+
+
+def _find_miscounted_partitions(view: View) -> Iterator[str]:
+    """Yield a violation for each partition whose size differs from its tasks. An empty one must have no record."""
+    found = Counter(partition_key(one) for one in view.rows(MESSAGES).all() if one.partition and one.state in UNSETTLED)
+    reported = {partition.key: partition.size for partition in view.rows(PARTITIONS).all()}
+    for key in sorted(found.keys() | reported.keys()):
+        if reported.get(key) != found.get(key):
+            yield f"partition {key} reports {reported.get(key, 'no')} tasks, but a recount gives {found[key]}"
 
 
 def _find_miscounted_failures(view: View) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """A worker process that runs all workloads concurrently until SIGTERM.
 
-Usage: `python -m chaos.workloads NAME FOLDER FENCED_RESOURCE_ADDRESS SEED`. The SDK's environment variables identify
-the cluster.
+Usage: `python -m chaos.workloads NAME FOLDER FENCED_RESOURCE_ADDRESS SEED FEATURE_LEVEL`. The SDK's environment
+variables identify the cluster.
 """
 
 import asyncio
@@ -9,14 +9,27 @@ import signal
 import sys
 from pathlib import Path
 
-from chaos.history import HistoryWriter
-from chaos.workloads import admission, cancel, expiry, gather, groups, holds, pool, quota, watch
+from chaos.workloads import (
+    admission,
+    cancel,
+    expiry,
+    gather,
+    groups,
+    holds,
+    partitions,
+    pool,
+    quota,
+    schedules,
+    wakes,
+    watch,
+)
 from chaos.workloads.queue import declare_flaky_queue, declare_queue
-from chaos.workloads.registry import ROUNDS
-from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker, history_path
+from chaos.workloads.registry import ROUNDS, at_level
+from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
+LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -32,16 +45,19 @@ async def prepare(worker: Worker) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def main(name: str, folder: str, resource_address: str, seed: str) -> None:
-    worker = Worker(name, HistoryWriter(history_path(Path(folder), name), name), resource_address, seed)
+async def main(name: str, folder: str, resource_address: str, seed: str, feature_level: str) -> None:
+    worker = Worker(name, Path(folder), resource_address, seed)
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop.set)
     worker.queue, worker.flaky_queue = declare_queue(worker), declare_flaky_queue(worker)
     worker.gather_queue = gather.declare_queue(worker)
+    if int(feature_level) >= 3:
+        for workload in (partitions, schedules, wakes):
+            workload.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [
         worker.rounds(kind, lane, work, PAUSE_SECONDS)
-        for kind, work in ROUNDS.items()
+        for kind, work in at_level(ROUNDS, int(feature_level)).items()
         for lane in range(LANES.get(kind, 2))
     ]
     await asyncio.gather(*rounds)

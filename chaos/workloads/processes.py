@@ -20,13 +20,21 @@ class WorkerProcesses:
     """A fixed number of worker processes. As a context manager, it kills them on exit."""
 
     def __init__(
-        self, space: Space, folder: Path, resource_address: str, *, size: int, seed: str, with_node: bool
+        self,
+        space: Space,
+        folder: Path,
+        resource_address: str,
+        *,
+        size: int,
+        seed: str,
+        with_node: bool,
+        feature_level: int,
     ) -> None:
         """Start `size` Python workers and, if `with_node` is true, one Node worker."""
         folder.mkdir(parents=True)
         self._space = space
         self._folder = folder
-        self._arguments = (str(folder), resource_address, seed)
+        self._arguments = (str(folder), resource_address, seed, str(feature_level))
         self._rng = random.Random(seed)
         self._names: list[str] = []
         self.programs = [self._start(in_node=False) for _ in range(size)]

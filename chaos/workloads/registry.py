@@ -1,6 +1,8 @@
 """The registry of workloads and their checkers, and the checks that apply to all workloads."""
 
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import TypeVar
 
 from chaos.workloads import (
     admission,
@@ -15,15 +17,20 @@ from chaos.workloads import (
     limit_keys,
     node_worker,
     once,
+    partitions,
     pool,
     queue,
     quota,
+    schedules,
     stacks,
     timers,
+    wakes,
     watch,
 )
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
+
+T = TypeVar("T")
 
 ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "claims": claims.work,
@@ -45,7 +52,13 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "stacks": stacks.work,
     "groups": groups.work,
     "timers": timers.work,
+    "ledgers": partial(partitions.work, cap=1),
+    "tenants": partial(partitions.work, cap=2),
+    "schedules": schedules.work,
+    "wakes": wakes.work,
 }
+# The rounds and workloads that need feature level 3.
+LEVEL_3 = ("once-ttl", "task-ttl", "expiry", "children", "ledgers", "tenants", "partitions", "schedules", "wakes")
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -68,7 +81,22 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "groups": ("a group is finalized once, and none of its tasks starts afterwards", groups.check),
     "timers": ("a timer fires once and not early", timers.check),
     "watch": ("no event is missed, duplicated or reordered", watch.check),
+    "partitions": ("each partition keeps its order and its cap", partitions.check),
+    "schedules": ("each scheduled time submits one job, or has a reason to be skipped", schedules.check),
+    "wakes": ("no wake is lost, even during a running handler", wakes.check),
 }
+# What a workload must have exercised. Otherwise its checker would pass without evidence.
+COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
+    "expiry": ("workers reuse expired and purged keys in every way", expiry.check_coverage),
+    "partitions": ("jobs wait for their partitions in every way", partitions.check_coverage),
+    "schedules": ("schedules skip times, are updated and outlive the faults", schedules.check_coverage),
+    "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
+}
+
+
+def at_level(table: dict[str, T], feature_level: int) -> dict[str, T]:
+    """Return the entries of a table above that a cluster at this feature level supports."""
+    return {name: entry for name, entry in table.items() if feature_level >= 3 or name not in LEVEL_3}
 
 
 def check_expected_errors(evidence: Evidence) -> Iterator[str]:
@@ -85,7 +113,7 @@ def check_liveness(evidence: Evidence) -> Iterator[str]:
     longest_s = ROUND_SECONDS + 4 * (spent[len(spent) // 2] / 1e9 if spent else 0.0)
     if not any(fact.at_ns >= evidence.healed_ns for fact in evidence.of("watch.saw")):
         yield "watch: no worker received an event after the last fault"
-    for kind in [*ROUNDS, *node_worker.ROUNDS] if evidence.with_node else ROUNDS:
+    for kind in (*at_level(ROUNDS, evidence.feature_level), *(node_worker.ROUNDS if evidence.with_node else ())):
         mine = [fact for fact in after if fact["kind"] == kind]
         if not any(not fact["trouble"] for fact in mine):
             yield f"{kind}: no round succeeded after the last fault"

@@ -33,7 +33,11 @@ def check(evidence: Evidence) -> Iterator[str]:
         slept_s = (fact.at_ns - asked[name].at_ns + clock_step_ns(asked[name], fact)) / 1e9
         if slept_s < AFTER_SECONDS - STEP_SECONDS:
             yield f"{name} fired {slept_s:.3f} s after it was first requested, but its delay is {AFTER_SECONDS} s"
-    firings = Counter(event["aggregate"]["id"] for event in evidence.events if event["type"] == "timer.fired")
+    firings = Counter(
+        event["aggregate"]["id"]
+        for event in evidence.events
+        if event["type"] == "timer.fired" and "taskId" not in event.get("payload", ())  # a schedule fires repeatedly
+    )
     for id_, times in firings.items():
         if times > 1:
             yield f"{id_} fired {times} times"

@@ -39,6 +39,8 @@ class Worker:
     """The context that each workload receives.
 
     Attributes:
+        folder: The directory that all workers share.
+        queues: The queues of the partition, schedule and wake workloads, by name.
         run: The handle of the run that all workers share.
         verbs: A client of the same run, for the decorator API.
         flaky_queue: A queue whose jobs often fail or time out.
@@ -46,9 +48,10 @@ class Worker:
         expired_tokens: The token with which this worker last completed each `once` key or task key that has a TTL.
     """
 
-    def __init__(self, name: str, writer: HistoryWriter, resource_address: str, seed: str) -> None:
+    def __init__(self, name: str, folder: Path, resource_address: str, seed: str) -> None:
         self.name = name
-        self.record = writer.record
+        self.folder = folder
+        self.record = HistoryWriter(history_path(folder, name), name).record
         self.rng = random.Random(f"{seed} {name}")
         self.stop = asyncio.Event()
         self.client = AsyncRunstate(holder=name)
@@ -57,6 +60,7 @@ class Worker:
         self.queue: Queue[int, dict[str, str]]
         self.flaky_queue: Queue[int, dict[str, str]]
         self.gather_queue: Queue[str, dict[str, str]]
+        self.queues: dict[str, Queue[str, Any]] = {}
         self.task_tokens: dict[str, tuple[str, str]] = {}
         self.quotes_id: str
         self.expired_tokens: dict[tuple[str, str], str] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from chaos.checks.queue_counts import QueueCountChecker
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.partitions import PARTITIONS, Partition
 from runstate_statemachine.primitives.queues.records import FAILURE_COUNTS, READY, STATE_COUNTS
 from tests.statemachine.support.driver import Driver
 
@@ -42,3 +43,13 @@ def test_a_retried_task_that_still_counts_as_failed_is_reported() -> None:
     recount.check(driver.first)
     (violation,) = recount.violations
     assert f"run {run} reports 2 failed tasks, but a recount gives 1" in violation
+
+
+def test_detects_a_partition_that_outlives_its_tasks() -> None:
+    driver, recount = Driver(checked=False), QueueCountChecker()
+    box, run = driver.do("mailboxes.create", name="jobs")["id"], driver.do("scopes.create")["id"]
+    driver.do("tasks.submit", mailbox_id=box, scope_id=run, task_key="k", partition="acme")
+    driver.write(PARTITIONS, Partition(box, run, "globex", size=0))
+    recount.check(driver.first)
+    (violation,) = recount.violations
+    assert "globex" in violation
