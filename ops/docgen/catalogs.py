@@ -21,7 +21,7 @@ from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecy
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
-from runstate_statemachine.primitives.tasks import admission, subscriptions
+from runstate_statemachine.primitives.tasks import admission, application_events, subscriptions
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.work_limits import state as work_limits
@@ -113,6 +113,7 @@ def limits() -> str:
             "Steps in `POST /calls/begin` or `POST /calls/end`": f"{call_steps.STEPS_MAX}",
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
+            "Data of an application event": f"{application_events.DATA_BYTES_MAX >> 10} KiB",
             "Amount of money": f"{types.MINOR_MAX:,} minor units",
         },
         "Storage and retention": {

@@ -31,16 +31,21 @@ class RunEvent:
         type: The event type, such as `"task.failed"`. A type without a dot comes from `emit`.
         at: When the event happened.
         data: The payload, whose fields depend on the type.
-        cursor: Pass it as `events(after=...)` to resume after this event.
         job_id: The ID of the job that the event is about, or whose handler emitted it. Otherwise `None`.
+        run_id: The ID of the run in which it happened, which may be a descendant.
     """
 
     id: str
     type: str
     at: datetime
     data: dict[str, Any] = field(default_factory=dict)
-    cursor: str = field(default="", compare=False)  # depends on the page in which the event arrived
     job_id: str | None = None
+    run_id: str | None = None
+
+    @property
+    def cursor(self) -> str:
+        """Pass this as `events(after=...)` to resume after the event."""
+        return self.id
 
 
 def run_event(event: WatchedEvent) -> RunEvent:
@@ -48,15 +53,16 @@ def run_event(event: WatchedEvent) -> RunEvent:
     payload, about = event["payload"] or {}, event["aggregate"]
     data = payload if "." in event["type"] else payload["data"]
     job_id = about["id"] if about["type"] == "task" else None
-    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), data, event["cursor"], job_id)
+    return RunEvent(event["eventId"], event["type"], from_rfc3339(event["createdAt"]), data, job_id, event["scopeId"])
 
 
 def last_event(task: Mapping[str, Any]) -> RunEvent | None:
     """Return the latest event that a task's handler has emitted, or None."""
     if (event := task.get("lastEvent")) is None:
         return None
-    id = event["eventId"]
-    return RunEvent(id, event["type"], from_rfc3339(event["createdAt"]), event["data"], id, task["id"])
+    return RunEvent(
+        event["eventId"], event["type"], from_rfc3339(event["createdAt"]), event["data"], task["id"], event["scopeId"]
+    )
 
 
 def event_fields(type: str, data: object) -> dict[str, Any]:

@@ -25,8 +25,8 @@ def test_reader_gets_emitted_events_and_resumes_after_a_cursor(client):
     first = next(events)
     assert (first.id, first.type, first.data, first.job_id) == (cursor, "progress", {"text": "3 of 8 read"}, None)
     asyncio.run(client.aemit("progress", Progress(4, date(2026, 1, 2))))
-    for after in (cursor, first.cursor):
-        assert next(client.events(after=after)).data == {"read": 4, "since": "2026-01-02"}
+    assert (first.cursor, first.run_id) == (cursor, client.run_id())
+    assert next(client.events(after=cursor)).data == {"read": 4, "since": "2026-01-02"}
 
 
 def test_late_reader_starts_at_the_oldest_event_of_its_run(client):

@@ -498,7 +498,7 @@ class TasksModel:
         failed = [(task.id, self.retryable(task)) for task in current if task.state == "FAILED"]
         assert ([(one["id"], one["retryable"]) for one in listed["tasks"]], listed["total"]) == (failed, len(failed))
         alerted = sum(one["count"] for one in self.driver.ask("ops.attention")["attention"] if one["kind"] == "FAILED")
-        assert alerted == sum(map(self.retryable, self.tasks))
+        assert alerted == sum(self.retryable(task) for task in self.tasks if task.state == "FAILED")
         box = self.driver.ask("mailboxes.get", mailbox_id=self.box)
         assert box["ready"] + box["delayed"] == sum(task.state == "PENDING" for task in self.tasks)
         assert box["leased"] == sum(task.state == "RUNNING" for task in self.tasks)

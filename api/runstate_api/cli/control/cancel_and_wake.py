@@ -62,7 +62,7 @@ def _wake(arguments: argparse.Namespace) -> int:
     if task["state"] == "RUNNING":
         return _report(arguments, task, "is running; if this attempt ends with a delay, the delay is skipped")
     if task["state"] == "PENDING":
-        return _report(arguments, task, "is ready")
+        return _report(arguments, task, "has no delay left, and starts in its turn")
     return _report_ended(arguments, task)
 
 

@@ -30,8 +30,8 @@ export const queueName = (id) => queues.get(id) ?? (id ? shortId(id) : '');
 export const budgetOf = (id) => budgets.get(id) ?? null;
 
 const HASHED = /(:[0-9a-f]{8})[0-9a-f]{24}$/; // the end of a key that an SDK computed from arguments
-// A label that the server made from the input, as far as its text shows: JSON other than a string, or shortened.
 const SCHEDULED = /^schedule:[0-9a-f]{24}:/; // the start of a key that a schedule computed
+// A label that the server made from the input, as far as its text shows: JSON other than a string, or shortened.
 const PREVIEW = /^(\{ ?["}].*|\[.*\]|-?\d[\d.]*|true|false)$|…\[[0-9a-f]{6}\]…/;
 
 /** The name of a task or other work, from any response or event that describes it. That is its label, unless the label

@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from runstate._operations.lookup import Key
 from runstate._runtime.shutdown import Event, forward_event, handle_shutdown_signals
 from runstate._runtime.sync_bridge import run_coroutine
 from runstate._values import payloads
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
         timeout: Duration | None
         non_retryable: ErrorTypes | None
         ttl: Duration | None
-        partition: Callable[[I], str | int] | None
+        partition: Callable[[I], Key] | None
         per_partition: int | None
 
 
@@ -76,7 +77,7 @@ class QueueVerbs(Verbs):
         timeout: Duration | None = None,
         non_retryable: ErrorTypes | None = None,
         ttl: Duration | None = None,
-        partition: Callable[[Any], str | int] | None = None,
+        partition: Callable[[Any], Key] | None = None,
         per_partition: int | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.

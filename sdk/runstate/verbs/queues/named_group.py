@@ -43,6 +43,7 @@ class NamedGroup(Group):
         super().__init__(space, address, incremental=incremental, ttl_ms=None)
         self.name = name
         self._parent_id = ""
+        self._closes_early = False
         self._members: frozenset[str] = frozenset()
         self._missed_events = False
         self._retried: dict[str, None] = {}  # unfinished successors of members, least recently read first
@@ -57,6 +58,7 @@ class NamedGroup(Group):
     async def _create(self, body: dict[str, Any], tasks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Create or join the group. An abandoned request is not undone, because another call may have joined."""
         self._parent_id = body["parentScopeId"]
+        self._closes_early = "threshold" in body
         body |= {"name": self.name, "fingerprint": fingerprint(task["taskKey"] for task in tasks)}
         try:
             return (await self.space.request("POST", "/task-groups", body)).body
@@ -112,5 +114,7 @@ class NamedGroup(Group):
 
     async def _raise_if_run_ended(self, reason: str | None) -> None:
         """Check the caller's run, because another call that has enough results can cancel the group's own run."""
-        if reason == "scope_cancelled" and (await self._read(f"/scopes/{self._parent_id}"))["effective"] != "ACTIVE":
+        if reason != "scope_cancelled":
+            return
+        if not self._closes_early or (await self._read(f"/scopes/{self._parent_id}"))["effective"] != "ACTIVE":
             await super()._raise_if_run_ended(reason)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any
+from uuid import UUID
 
+from runstate._operations.lookup import Key
 from runstate._transport.retrying import drop_none
 from runstate.errors import ConfigError
 from runstate.keys import NAME_CHARACTERS
@@ -18,11 +21,11 @@ PER_PARTITION_MAX = 1_000_000
 class Partitioning:
     """The validated `partition=` and `per_partition=` arguments of `queue`."""
 
-    function: Callable[[Any], str | int]
+    function: Callable[[Any], Key]
     limit: int | None
 
     @classmethod
-    def from_arguments(cls, function: Callable[[Any], str | int] | None, limit: int | None) -> Partitioning | None:
+    def from_arguments(cls, function: Callable[[Any], Key] | None, limit: int | None) -> Partitioning | None:
         """Validate the arguments, and return None for a queue without partitions. Raises ConfigError."""
         if function is None:
             if limit is not None:
@@ -35,11 +38,13 @@ class Partitioning:
     def name_of(self, input: Any) -> str:
         """Return the partition of an input. Raises ConfigError."""
         name = self.function(input)
-        if isinstance(name, int) and not isinstance(name, bool):
-            name = str(int(name))
+        name = name.value if isinstance(name, Enum) else name
+        if isinstance(name, (int, UUID)) and not isinstance(name, bool):
+            name = str(name)
         if not isinstance(name, str) or not 1 <= len(name) <= NAME_CHARACTERS:
             raise ConfigError(
-                f"partition: must return an integer or a string of 1 to {NAME_CHARACTERS} characters, not {name!r:.80}"
+                f"partition: must return an integer, a UUID or a string of 1 to {NAME_CHARACTERS} characters, "
+                f"not {name!r:.80}"
             )
         return name
 

@@ -1578,6 +1578,7 @@ export interface components {
         TaskEvent: {
             eventId: string;
             type: string;
+            scopeId: string;
             createdAt: string;
             data: unknown;
         };

@@ -24,6 +24,8 @@ export interface RunEvent {
   cursor: string;
   /** The job that the event is about, or whose handler emitted it. */
   jobId: string | null;
+  /** The run in which it happened, which may be a descendant. */
+  runId: string | null;
 }
 
 export interface EventsOptions extends Pick<WatchOptions, 'types' | 'signal'> {
@@ -46,8 +48,9 @@ export function runEvent({
   type,
   createdAt,
   aggregate,
+  scopeId,
   payload,
-}: Omit<WatchedEvent, 'scopeId' | 'cursor'>): RunEvent {
+}: Omit<WatchedEvent, 'cursor'>): RunEvent {
   return {
     id: eventId,
     type,
@@ -55,6 +58,7 @@ export function runEvent({
     data: type.includes('.') ? payload : (payload.data as RunEvent['data']),
     cursor: eventId,
     jobId: aggregate.type === 'task' ? aggregate.id : null,
+    runId: scopeId,
   };
 }
 

@@ -115,6 +115,7 @@ describe('job control', { concurrency: true }, () => {
     const types = ['started', 'progress'];
     const oldest = await first(request.events({ types, after: 'start' }));
     assert.deepEqual([oldest.cursor, oldest.data, oldest.jobId], [cursor, {}, null]);
+    assert.equal(oldest.runId, await request.runId());
     const next = await first(request.events({ types, after: cursor }));
     assert.deepEqual([next.cursor, next.data, next.jobId], [emitted, { text: '3 of 8 read' }, job.id]);
     assert.deepEqual((await job.status()).event, next);

@@ -60,6 +60,7 @@ class LastEvent(Record, frozen=True):
 
     position: int
     type: str
+    scope_id: str
     at_ms: int
     data: bytes
 

@@ -74,6 +74,6 @@ def emit(context: Context, request: EmitEvent) -> EventEmitted:
     context.emit(request.type, aggregate, run.id, data=Raw(data), **label)
     position = context.latest_number()
     if message is not None and message.task:
-        event = LastEvent(position, request.type, context.wall_now_ms, data)
+        event = LastEvent(position, request.type, run.id, context.wall_now_ms, data)
         context.rows(MESSAGES).put(replace(message, last_event=event))
     return EventEmitted(cursor_of(position))

@@ -24,6 +24,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.queues import backlog, dispatch, lifecycle
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.message_handlers import RUN_END_TEXTS
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
@@ -162,7 +163,8 @@ def can_retry_in(view: View, scope_id: str) -> bool:
 def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
     if task.state == CANCELLED and not task.payload:
-        return f"it is CANCELLED, and its input was not kept; {_SUBMIT_AGAIN}"
+        cause = RUN_END_TEXTS.get(task.reason, "its input was not kept")
+        return f"it is CANCELLED, and {cause}; {_SUBMIT_AGAIN}"
     if task.state not in (FAILED, CANCELLED):
         return f"it is {state_of(view, task)}, and only a FAILED task or one that a client cancelled can be retried"
     if not task.payload:

@@ -35,6 +35,7 @@ class TaskEvent(Response, frozen=True):
 
     event_id: str
     type: str
+    scope_id: str
     created_at: str
     data: Raw
 
@@ -171,4 +172,4 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
 
 
 def _event_view(event: LastEvent) -> TaskEvent:
-    return TaskEvent(cursor_of(event.position), event.type, time_text(event.at_ms), Raw(event.data))
+    return TaskEvent(cursor_of(event.position), event.type, event.scope_id, time_text(event.at_ms), Raw(event.data))

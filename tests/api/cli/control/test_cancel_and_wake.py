@@ -37,7 +37,7 @@ def test_wakes_a_postponed_task_whose_deliveries_use_no_attempt(space):
     assert "is waiting: " in explained
     assert "It is in partition 'acme', which runs at most 1 at a time" in explained
     assert explained.endswith("postponed 2 times, last for 2h; no attempt used\n")
-    assert space.run("wake", task).out.endswith("is ready\n")
+    assert space.run("wake", task).out.endswith("starts in its turn\n")
     space.fail_next(run, queue, "cy")
     assert [line.split()[:2] for line in space.run("explain", task).out.splitlines()[-2:]] == [
         ["-", "bob"],

@@ -1,6 +1,7 @@
 """Tests for `queue(partition=, per_partition=)`."""
 
 import asyncio
+from uuid import UUID
 
 import pytest
 
@@ -40,9 +41,9 @@ def test_gathered_jobs_keep_their_order_through_a_retry(client, name):
     assert seen == {"a": [0, 1, 2, 3], "b": [0, 1, 2, 3]}
 
 
-def test_integer_partition_is_sent_in_decimal(client, name):
-    job = client.queue(name, partition=customer).send([2**63 - 1])
-    assert job.status().partition == "9223372036854775807"
+def test_integer_and_uuid_partitions_are_sent_as_text(client, name):
+    jobs = [client.queue(name, partition=customer).send([id]) for id in (2**63 - 1, UUID(int=17))]
+    assert [job.status().partition for job in jobs] == ["9223372036854775807", "00000000-0000-0000-0000-000000000011"]
 
 
 def test_rejects_invalid_partitions(client, name):
