@@ -65,6 +65,7 @@ class Run(Record, frozen=True):
         purged: The run and its descendants are being purged, and are no longer found.
         key: Identifies the run among its parent's children, until it is purged.
         tags: The sorted (name, value) pairs that the run adds to those of its ancestors.
+        keeps_tasks: Its ended tasks are purged only with the run, because they are the results of a named group.
     """
 
     id: str
@@ -86,6 +87,7 @@ class Run(Record, frozen=True):
     purged: bool | UnsetType = UNSET
     key: str | UnsetType = UNSET
     tags: tuple[tuple[str, str], ...] | UnsetType = UNSET
+    keeps_tasks: bool | UnsetType = UNSET
 
     @property
     def belongs_to_group(self) -> bool:

@@ -168,6 +168,8 @@ def create(
     if parent is not None and (old := context.rows(GROUPS).find(BY_NAME, (parent.id, name))) is not None:
         context.rows(GROUPS).put(msgspec.structs.replace(old, name=UNSET))
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=GROUP_FINALIZED, ends_as=COMPLETED)
+    if name is not None:
+        context.rows(RUNS).put(msgspec.structs.replace(gate, keeps_tasks=True))
     group = context.rows(GROUPS).put(
         Group(
             id=context.new_id("grp"),

@@ -261,7 +261,7 @@ def _retained_until_ms(context: Context, message: Message, state: str) -> int | 
     if message.ttl_ms is not UNSET and state != FAILED:
         return after_ttl_ms(context, context.wall_now_ms, message.ttl_ms)
     for run in map(context.rows(RUNS).get, message.path):
-        if run is not None and run.deadline_ms is not None:
+        if run is not None and (run.deadline_ms is not None or run.keeps_tasks):
             return None
     return _round_up(context.wall_now_ms + key_retention_ms(context))
 
