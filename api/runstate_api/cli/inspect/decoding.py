@@ -92,7 +92,7 @@ class _Masker:
                 return self.fields(_decode_json(value))
             case Kind.EVENTS, bytes():
                 return [
-                    self.fields(dict(zip(_EVENT_FIELDS, head, strict=True), data=_decode_json(data)))
+                    self.fields(dict(zip(_EVENT_FIELDS, head, strict=True))) | {"data": self.apply(Kind.JSON, data)}
                     for *head, data in msgpack.unpackb(value)
                 ]
             case Kind.BY_NODE, dict():

@@ -129,6 +129,11 @@ def test_nested_values_are_decoded_and_masked():
     assert (event["type"], event["data"]) == ("claim.released", {"key": "k", "observation": HIDDEN})
 
 
+def test_data_of_an_application_event_is_a_payload():
+    events = msgspec.msgpack.encode([(1, "progress", "scope", "s_1", "s_1", b'{"data": {"name": "Ada"}}')])
+    assert record("events", {"others": events})["others"][0]["data"] == {"data": HIDDEN}
+
+
 def test_bytes_and_numbers_lose_nothing():
     assert record("cluster", {"members": {"node-1": 2**63 - 1}}) == {"members": {"node-1": "9223372036854775807"}}
     assert record("idempotency_acknowledged", {"bits": b"\xff"}) == {"bits": {"base64": "/w=="}}
