@@ -57,6 +57,7 @@ def files() -> dict[Path, Said]:
     return {path: said(path) for path in sorted(TESTS.rglob("test_*.py")) if path != Path(__file__)}
 
 
+@pytest.mark.slow
 def test_every_pysyncobj_fault_has_a_named_test() -> None:
     """In the name (test_f1_…) or at the beginning of the docstring (F1: …)."""
     tested = {

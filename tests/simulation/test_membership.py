@@ -59,6 +59,7 @@ def followers_of(leader: SimulatedNode) -> list[SimulatedNode]:
 
 
 @pytest.mark.parametrize("limits", [None, EARLY], ids=["from the log", "from a snapshot"])
+@pytest.mark.slow
 def test_a_cluster_grows_from_one_to_five_and_shrinks_to_three(limits: SnapshotSettings | None) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         operator = Operator(cluster)

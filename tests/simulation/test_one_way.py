@@ -17,6 +17,7 @@ TERMS = 3  # allows for split votes
 
 @pytest.mark.parametrize("hears", [False, True], ids=["hears nobody", "is heard by nobody"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
+@pytest.mark.slow
 def test_majority_keeps_serving_during_a_one_way_partition(leads: bool, hears: bool) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

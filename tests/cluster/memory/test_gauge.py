@@ -81,6 +81,7 @@ for _ in range(2):
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 @pytest.mark.parametrize("kind", ["rlimit", "resident"])
 @pytest.mark.parametrize("size", [60, 60_000])
+@pytest.mark.slow
 def test_freeing_memory_ends_pressure_despite_fragmentation(size: int, kind: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FRAGMENT, str(size), kind], capture_output=True, text=True, check=False

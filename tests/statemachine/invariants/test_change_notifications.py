@@ -99,6 +99,7 @@ def silent(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 def test_every_state_change_emits_an_event(silent: set[str]) -> None:
     for path in SCRIPTS:
         Script(Driver(checked=False, reload_every=1_000)).run(Path(path).read_text(encoding="utf-8"))

@@ -142,6 +142,7 @@ def test_sparse_segments_are_merged_and_empty_ones_deleted(node: SegmentedNode) 
     assert reserved_keys(node) == [META_KEY]
 
 
+@pytest.mark.slow
 def test_the_file_stops_growing_when_records_are_purged_as_fast_as_they_finish(node: SegmentedNode) -> None:
     sizes, kept, step = [], 3000, 300
     for first in range(1, 5 * kept, step):
