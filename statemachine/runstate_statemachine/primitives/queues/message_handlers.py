@@ -312,7 +312,7 @@ def complete(context: Context, request: CompleteMessage) -> MessageSettled:
 def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
     outcome = None if request.result is None else bytes(request.result.payload)
     digest = _digest("complete", outcome)
-    message = _find_by_token(context, request)
+    message = _find_by_token(context, request.message_id, request.token)
     if not _is_retry(context, message, digest):
         message = deliveries.complete(
             context, _require_leased(context, message), outcome if message.task else None, digest
@@ -380,7 +380,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     digest = _digest("nack", request.retry, error, request.delay_seconds, *later)
     if delay_ms is None and request.delay_seconds is not None:
         delay_ms = request.delay_seconds * 1000
-    message = _find_by_token(context, request)
+    message = _find_by_token(context, request.message_id, request.token)
     if not _is_retry(context, message, digest):
         message = deliveries.fail(
             context,
@@ -417,7 +417,7 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     Its resources are released as by a nack. A task that was woken during this delivery is ready at once.
     """
     digest = _digest("postpone", request.delay_ms)
-    message = _find_by_token(context, request)
+    message = _find_by_token(context, request.message_id, request.token)
     if not _is_retry(context, message, digest):
         message = deliveries.postpone(context, _require_leased(context, message), request.delay_ms, digest)
     return _settled_response(message)
@@ -428,7 +428,7 @@ def postpone(context: Context, request: PostponeMessage) -> MessageSettled:
     "POST /messages/{messageId}/renew",
     idempotent=True,
     urgent=True,
-    renews=lambda view, request: _find_by_token(view, request).lease,
+    renews=lambda view, request: _find_by_token(view, request.message_id, request.token).lease,
     errors=(STALE_CLAIM, SCOPE_CANCELLED, DEADLINE_EXCEEDED, LEASE_RENEWALS_EXHAUSTED),
 )
 def renew(context: Context, request: RenewMessage) -> MessageRenewed:
@@ -438,7 +438,7 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     DEADLINE_EXCEEDED if the run that the worker polled has ended, and with STALE_CLAIM if only the message's own run
     has. In both cases the worker can still complete or nack the message until the lease expires.
     """
-    message = _require_leased(context, _find_by_token(context, request))
+    message = find_leased(context, request.message_id, request.token)
     runs.require_active(context, message.through)
     if (reason := cancellation_reason(context, message)) is not None:
         text = (
@@ -468,13 +468,13 @@ def cancellations(view: View, request: ListCancellations) -> Cancellations:
 
 def find_leased(view: View, message_id: str, token: str) -> Message:
     """Return the message if the token is that of its current delivery. Raises STALE_CLAIM."""
-    return _require_leased(view, _find_by_token(view, RenewMessage(message_id, token)))
+    return _require_leased(view, _find_by_token(view, message_id, token))
 
 
-def _find_by_token(view: View, request: CompleteMessage | NackMessage | PostponeMessage | RenewMessage) -> Message:
+def _find_by_token(view: View, message_id: str, token: str) -> Message:
     """Return the message if the token is that of its last delivery, which may have ended. Raises STALE_CLAIM."""
-    message = view.rows(MESSAGES).get(request.message_id)
-    if message is None or message.lease is None or message.lease.token != request.token:
+    message = view.rows(MESSAGES).get(message_id)
+    if message is None or message.lease is None or message.lease.token != token:
         raise leases.stale()
     if not runs.is_visible(view, message):
         raise leases.stale()
