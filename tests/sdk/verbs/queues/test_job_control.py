@@ -31,7 +31,7 @@ def polls(monkeypatch):
     return seen
 
 
-def test_cancelled_handler_is_told_why_before_its_renewal_and_can_be_retried(client, name, polls):
+def test_cancelled_handler_gets_the_reason_before_its_renewal_and_can_be_retried(client, name, polls):
     signals, finish = {}, threading.Event()
 
     @client.queue(name, concurrency=2, lease="10m")
