@@ -356,9 +356,10 @@ class Run:
         """Refresh the run's state periodically, until it ends or no call is in progress."""
         while True:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            cached = self._cached()
+            # An idle client may have no settings left, which `_cached` needs.
+            ended = self._active_calls[private_loop()] and self._cached().flag.is_set()
             with self._lock:
-                if not self._active_calls[private_loop()] or cached.flag.is_set():
+                if ended or not self._active_calls[private_loop()]:
                     self._polling_loop = None
                     return
             await self._refresh()
