@@ -71,7 +71,10 @@ async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str,
     Raises:
         NotFoundError: The resource does not exist, and no settings were given.
         ConflictError: It exists with other settings, which `details["differs"]` lists.
+        ConfigError: The settings split a budget, and the cluster is below feature level 3.
     """
+    if "perRun" in settings or "byTag" in settings:
+        await space.require_feature_level(3, f"""{'per="run"' if "perRun" in settings else "by="} of budget {name!r}""")
     return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", settings)).body
 
 

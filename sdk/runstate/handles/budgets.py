@@ -12,23 +12,20 @@ Example:
 
 from __future__ import annotations
 
-import re
-import warnings
 from collections.abc import Mapping
 from typing import Any, TypedDict, cast
 
 from runstate._operations import resource_settings
 from runstate._operations.billing import budgets
+from runstate._operations.billing.settings import budget_settings
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_named
 from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate.errors import ConfigError, NotFoundError
+from runstate.errors import NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
-from runstate.units import Amount, check_count, to_minor
-
-SCALE_MAX = 9
+from runstate.units import Amount
 
 
 class BudgetSettings(TypedDict):
@@ -88,19 +85,6 @@ class BudgetStatus(BudgetSettings):
     reserved: str
     available: str
     reservations: list[ReservationStatus]
-
-
-def budget_settings(currency: str, scale: int, limit: Amount) -> dict[str, Any]:
-    """Validate a budget's settings and return them as request fields. Raises ConfigError."""
-    check_count(scale, "scale", 0, SCALE_MAX)
-    if not isinstance(currency, str) or re.fullmatch("[A-Za-z]{3}", currency) is None:
-        raise ConfigError(f"currency: must be three letters, such as 'USD', not {currency!r:.80}")
-    minor = to_minor(limit, scale, "limit")
-    rounded = int(minor) * money.minor_unit(scale)
-    if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
-        text = f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
-        warnings.warn(text, stacklevel=4)
-    return {"currency": currency.upper(), "scale": scale, "limitMinor": minor}
 
 
 async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:

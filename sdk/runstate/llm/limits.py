@@ -12,7 +12,7 @@ from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.llm.model_names import find_entry
 from runstate.units import Amount, check_count
-from runstate.verbs.budget import declared_budget_settings
+from runstate.verbs.budget_settings import declared_budget_settings
 
 # A hold waits for the first quota that is short, so the narrowest come first.
 QUOTAS = ("output_tpm", "input_tpm", "tpm", "rpm")

@@ -17,9 +17,9 @@ from runstate._runtime import money
 from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate.errors import BudgetExceededError, ConfigError, ConflictError
-from runstate.handles.budgets import budget_settings
 from runstate.keys import check_name
 from runstate.units import Amount, Duration, parse_duration
+from runstate.verbs.budget_settings import declared_budget_settings
 from runstate.verbs.calls.blocks import BlockVerb, PerCall
 from runstate.verbs.calls.hooks import BillingHooks, CallHooks, StackableHooks
 from runstate.verbs.calls.stacks import Layer
@@ -41,18 +41,6 @@ if TYPE_CHECKING:
         scale: int | None
         timeout: Duration | None
         on_expiry: OnExpiry | None
-
-
-def declared_budget_settings(limit: Amount | None, currency: str | None, scale: int | None) -> dict[str, Any]:
-    """Return the request fields that declare a budget, or {} if `limit` is None. Raises ConfigError."""
-    if limit is None:
-        if currency is not None or scale is not None:
-            raise ConfigError("currency= and scale= require limit=; add it to declare the budget, or remove them")
-        return {}
-    settings = budget_settings("USD" if currency is None else currency, 2 if scale is None else scale, limit)
-    if settings["limitMinor"] == "0":
-        raise ConfigError(f"limit: must be more than 0 at {settings['scale']} decimal places; raise limit= or scale=")
-    return settings
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from runstate.errors import ConfigError
 from runstate.handles.quotas import Mode
 from runstate.keys import check_name
 from runstate.units import Amount, Per
-from runstate.verbs.budget import declared_budget_settings
+from runstate.verbs.budget_settings import declared_budget_settings
 from runstate.verbs.capacity.limit import quota_settings
 from runstate.verbs.capacity.slots import pool_settings
 from runstate.verbs.declarations import declare_now, declare_or_update

@@ -8,26 +8,19 @@
 import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
-import { amountField, type Budget, budgetSettings, type Exact, reserve, withExact } from '../operations/budgets.js';
+import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields, limitField } from '../operations/budget-fields.js';
+import { amountField, type Budget, type Exact, reserve, withExact } from '../operations/budgets.js';
 import { putByName, withBudget } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
+export type { BudgetDeclaration };
 export type BudgetSettings = Budget;
 export type BudgetStatus = Wire<'BudgetView'> & Required<Pick<Wire<'BudgetView'>, 'reservations'>>;
 export type ReservationState = Wire<'Reserved'>['state'];
 export type Settled = Exact<Wire<'Settled'>>;
 export type Voided = Exact<Wire<'Voided'>>;
-
-export interface BudgetDeclaration {
-  /** The spending limit. A string must fit the scale exactly. A number is rounded to the nearest minor unit. */
-  limit: Amount;
-  /** A three-letter code. Defaults to `'USD'`. */
-  currency?: string | undefined;
-  /** The number of decimal places of the minor unit, from 0 to 9. Defaults to 2. */
-  scale?: number | undefined;
-}
 
 export interface ReserveOptions extends Abortable {
   amount: Amount;
@@ -56,16 +49,15 @@ export class BudgetsAPI {
 
   /** Creates a budget if it does not exist. Throws `ConflictError` if it exists with different settings. */
   async ensure(name: string, options: BudgetDeclaration): Promise<BudgetSettings> {
-    const { limit, currency, scale } = checkOptions(options, ['limit', 'currency', 'scale'], 'budgets.ensure');
-    const body = budgetSettings(this.#space, limit, currency, scale);
-    return this.#space.call('PUT /budgets/by-name/{name}', { params: { name }, body });
+    const fields = budgetFields(this.#space, checkOptions(options, BUDGET_OPTIONS, 'budgets.ensure'));
+    return putByName(this.#space, 'budgets', name, fields);
   }
 
   /** Changes the limit for all workers at once. Throws `ConflictError` if more than that is spent or reserved. */
   async update(name: string, options: Pick<BudgetDeclaration, 'limit'>): Promise<BudgetSettings> {
     const { limit } = checkOptions(options, ['limit'], 'budgets.update');
-    const { id, currency, scale } = await putByName(this.#space, 'budgets', name, {});
-    const { limitMinor } = budgetSettings(this.#space, limit, currency, scale);
+    const { id, scale } = await putByName(this.#space, 'budgets', name, {});
+    const limitMinor = limitField(this.#space, limit, scale);
     return update(this.#space, 'budgets', name, { limitMinor }, id);
   }
 

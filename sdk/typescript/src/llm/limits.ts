@@ -4,7 +4,7 @@ import { checkCount, checkName, checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
-import { budgetSettings } from '../operations/budgets.js';
+import { budgetFields } from '../operations/budget-fields.js';
 import type { Space } from '../session/space.js';
 import type { Named } from '../verbs/holds.js';
 import { findEntry } from './model-names.js';
@@ -83,7 +83,7 @@ function parse(space: Space, prefix: string, limits: MeterLimits, where: string)
     resources.pools.push({ name: resourceName(prefix, 'concurrency'), settings: { units } });
   }
   if (budget !== undefined) {
-    const settings = budgetSettings(space, wholeCents(budget, `${where}budget`));
+    const settings = budgetFields(space, { limit: wholeCents(budget, `${where}budget`) });
     resources.budgets.push({ name: checkName(prefix, 'Meter'), settings });
   }
   return resources;

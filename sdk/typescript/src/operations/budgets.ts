@@ -12,9 +12,8 @@
  */
 
 import { randomUUID } from 'node:crypto';
-import { checkCount, show } from '../arguments.js';
-import { ConfigError, ConflictError, NotFoundError, StoppedError } from '../errors.js';
-import { type Amount, decimalToMinor, formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
+import { ConflictError, NotFoundError, StoppedError } from '../errors.js';
+import { formatAmount, minorToDecimal, minorUnit } from '../money.js';
 import { elapsedSince, type Instant, instant } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { type Space, UPGRADE } from '../session/space.js';
@@ -29,29 +28,6 @@ const KEPT_MS = 86_400_000; // from feature level 3, an expired reservation is k
 const MINOR_MAX = 2n ** 63n - 1n;
 
 export type Budget = Wire<'BudgetSettings'>;
-
-/** Validates a budget's settings and returns them as request fields. */
-export function budgetSettings(
-  space: Space,
-  limit: Amount,
-  currency = 'USD',
-  scale = 2,
-): Wire<'BudgetsDeclareRequest'> {
-  checkCount(scale, 'scale', 0, 9);
-  if (typeof currency !== 'string' || !/^[a-z]{3}$/i.test(currency)) {
-    throw new ConfigError(`currency: must be three letters, such as 'USD', not ${show(currency)}`);
-  }
-  const limitMinor = decimalToMinor(limit, scale, 'limit');
-  const [exact, rounded] = [parseAmount(limit, 'limit'), BigInt(limitMinor) * minorUnit(scale)];
-  if (rounded === 0n && exact > 0n) {
-    throw new ConfigError(`limit: ${limit} is 0 at ${scale} decimal places; raise limit or scale`);
-  }
-  if (rounded > exact) {
-    const warning = `limit: ${limit} is rounded up to ${formatAmount(rounded)} at scale ${scale}. Pass a higher scale.`;
-    space.session.warnOnce(warning);
-  }
-  return { currency: currency.toUpperCase(), scale, limitMinor };
-}
 
 /** A response in which each `xMinor` field has an exact counterpart `x`, in major units. */
 export type Exact<T> = T & {

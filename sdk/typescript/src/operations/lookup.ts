@@ -30,6 +30,9 @@ export async function putByName<K extends Kind>(
   name: string,
   settings: SettingsOf<K> | undefined,
 ): Promise<ResourceOf<K>> {
+  if (settings && ('perRun' in settings || 'byTag' in settings)) {
+    await space.requireLevel(3, `${'perRun' in settings ? "per: 'run'" : 'by'} of budget '${name}'`);
+  }
   const parts = { params: { name }, body: settings ?? {} } as unknown as RequestParts<ByName<K>>;
   return (await space.send<ResourceOf<K>>(operation<ByName<K>>(`PUT /${kind}/by-name/{name}`, parts))).body;
 }

@@ -6,11 +6,13 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.js';
 import { type Amount, formatAmount, parseAmount } from '../money.js';
 import { type Account, Bill } from '../operations/bills.js';
+import { BUDGET_OPTIONS } from '../operations/budget-fields.js';
 import { type Budget, Charge, chargeable, release, reserveForCall, SETTLE_MS } from '../operations/budgets.js';
 import type { AnyFunction } from '../operations/call.js';
 import type { HoldRequest, ResourceHold } from '../operations/holds.js';
 import type { Space } from '../session/space.js';
-import { alreadyDeclared, declare, declaredBudget, type OptionalBudget, withDeclared } from './declarations.js';
+import { declaredBudget, type OptionalBudget } from './budget-settings.js';
+import { alreadyDeclared, declare, withDeclared } from './declarations.js';
 import { holdDeclared, holdStep, type Named } from './holds.js';
 import type { Hold } from './plan.js';
 import type { Run } from './run.js';
@@ -84,11 +86,7 @@ export function budget(
     cost,
     timeout,
     onExpiry = 'release',
-  } = checkOptions(
-    options,
-    ['reserve', 'cost', 'limit', 'currency', 'scale', 'timeout', 'onExpiry', 'signal'],
-    'budget',
-  );
+  } = checkOptions(options, ['reserve', 'cost', ...BUDGET_OPTIONS, 'timeout', 'onExpiry', 'signal'], 'budget');
   if (typeof reserve !== 'function') parseReserve(reserve);
   checkCallback(cost, 'cost');
   if (onExpiry !== 'release' && onExpiry !== 'charge') {

@@ -8,10 +8,8 @@
 import { checkCount, show } from '../arguments.js';
 import { delayMs, type Duration, durationMs, type Per, windowSeconds } from '../durations.js';
 import { ConfigError, ConflictError } from '../errors.js';
-import type { BudgetDeclaration } from '../handles/budgets.js';
 import type { QuotaMode } from '../handles/quotas.js';
 import { LEASE_SECONDS } from '../operations/acquire.js';
-import { budgetSettings } from '../operations/budgets.js';
 import { type Kind, putByName, type ResourceOf, type SettingsOf, withCurrent } from '../operations/lookup.js';
 import { update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
@@ -32,9 +30,6 @@ export interface SlotsDeclaration {
   max?: number | undefined;
 }
 
-/** With `limit`, the budget is created if it does not exist. Without it, the budget must exist. */
-export type OptionalBudget = { [K in keyof BudgetDeclaration]?: BudgetDeclaration[K] | undefined };
-
 /** A resource's current settings. `replaced` lists the request fields whose declared values an update has replaced. */
 type Declared<K extends Kind> = ResourceOf<K> & { replaced?: string[] };
 
@@ -53,16 +48,6 @@ export function limitSettings({ max, per, mode }: LimitDeclaration): SettingsOf<
 
 export function slotsSettings({ max }: SlotsDeclaration): SettingsOf<'permits'> {
   return max === undefined ? {} : { units: checkCount(max, 'max') };
-}
-
-export function declaredBudget(space: Space, { limit, currency, scale }: OptionalBudget): SettingsOf<'budgets'> {
-  if (limit !== undefined) {
-    const settings = budgetSettings(space, limit, currency, scale);
-    if (settings.limitMinor === '0') throw new ConfigError('limit: must be more than 0, or no call could start');
-    return settings;
-  }
-  if (currency === undefined && scale === undefined) return {};
-  throw new ConfigError('currency and scale require limit; add it to declare the budget, or remove them');
 }
 
 export function checkAttempts(attempts: number): number {

@@ -6,14 +6,13 @@ import { isPlainObject } from '../json.js';
 import type { Amount } from '../money.js';
 import type { Kind, SettingsOf } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
+import { type OptionalBudget, parseBudget } from './budget-settings.js';
 import {
   checkAttempts,
-  declaredBudget,
   declareNow,
   declareOrUpdate,
   type LimitDeclaration,
   limitSettings,
-  type OptionalBudget,
   type SlotsDeclaration,
   slotsSettings,
 } from './declarations.js';
@@ -35,7 +34,8 @@ export interface QueueDeclaration {
 export interface SetupOptions {
   limits?: Record<string, LimitDeclaration> | undefined;
   slots?: Record<string, SlotsDeclaration> | undefined;
-  budgets?: Record<string, OptionalBudget> | undefined;
+  /** A plain amount means `{ limit: amount }`. */
+  budgets?: Record<string, Amount | OptionalBudget> | undefined;
   queues?: Record<string, QueueDeclaration> | undefined;
   /** Whether to change existing resources to these settings. Code that declares the earlier ones keeps running. */
   update?: boolean | undefined;
@@ -52,8 +52,8 @@ export async function setup(space: Space, options: SetupOptions): Promise<void> 
     limitSettings(checkOptions(each, ['max', 'per', 'mode'], 'setup')),
   );
   const pools = parse('slots', options.slots, (each) => slotsSettings(checkOptions(each, ['max'], 'setup')));
-  const budgets = parse('budgets', options.budgets, (each) =>
-    declaredBudget(space, checkOptions(each, ['limit', 'currency', 'scale'], 'setup')),
+  const budgets = entries('budgets', options.budgets).map(
+    ([name, each, what]) => [name, parseBudget(space, each, what)] as const,
   );
   const queues = parse('queues', options.queues, queueSettings);
 
@@ -84,20 +84,28 @@ function queueSettings(declaration: QueueDeclaration): { maxAttempts?: number; r
   };
 }
 
+/** Returns each resource's name, its declaration, and how messages refer to it. */
+function entries<D>(group: string, declarations: Record<string, D> | undefined): [string, D, string][] {
+  if (declarations !== undefined && !isPlainObject(declarations)) {
+    throw new ConfigError(`${group}: must be an object that maps names to settings, not ${show(declarations)}`);
+  }
+  return Object.entries(declarations ?? {}).map(([name, declaration]) => {
+    const what = `${group}['${name}']`;
+    return [checkName(name, `${what}: name`), declaration, what];
+  });
+}
+
 /** Returns the name and validated settings of each resource. Throws a `ConfigError` that names it. */
 function parse<D, S>(
   group: string,
   declarations: Record<string, D> | undefined,
   read: (declaration: D) => S,
 ): [string, S][] {
-  if (declarations !== undefined && !isPlainObject(declarations)) {
-    throw new ConfigError(`${group}: must be an object that maps names to settings, not ${show(declarations)}`);
-  }
-  return Object.entries(declarations ?? {}).map(([name, declaration]) => {
+  return entries(group, declarations).map(([name, declaration, what]) => {
     try {
-      return [checkName(name, 'name'), read(declaration)];
+      return [name, read(declaration)];
     } catch (cause) {
-      throw new ConfigError(`${group}['${name}']: ${(cause as Error).message}`, { cause });
+      throw new ConfigError(`${what}: ${(cause as Error).message}`, { cause });
     }
   });
 }

@@ -228,7 +228,7 @@ describe('budget', { concurrency: true }, () => {
       [{ reserve: 1, limit: 0 }, /limit/],
       [{ reserve: 1, limit: 0.004 }, /raise limit or scale/],
       [{ reserve: 1, limit: '0.005' }, /decimal places/],
-      [{ reserve: 1, currency: 'EUR' }, /require limit/],
+      [{ reserve: 1, currency: 'EUR' }, /currency requires limit/],
       [{ reserve: 1, limit: 1, currency: '$' }, /currency/],
     ]) {
       assert.throws(() => rs.budget('llm', () => 1, options), { name: 'ConfigError', message });

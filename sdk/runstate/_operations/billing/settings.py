@@ -1,0 +1,74 @@
+"""Validate the settings of a budget, and convert them to request fields. Every function raises ConfigError."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from typing import Any, Literal
+
+from runstate._runtime import money
+from runstate.errors import ConfigError
+from runstate.units import Amount, check_count, to_minor
+
+BudgetPeriod = Literal["day", "week", "month", "never"]
+BudgetPer = Literal[BudgetPeriod, "run"]
+
+SCALE_MAX = 9
+
+_TAG_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+
+
+def budget_settings(
+    currency: str,
+    scale: int,
+    limit: Amount,
+    per: BudgetPer | None = None,
+    by: str | None = None,
+    warn_at: Amount | None = None,
+) -> dict[str, Any]:
+    """Return the request fields that declare a budget. A setting that is None is omitted, and so is not checked."""
+    check_count(scale, "scale", 0, SCALE_MAX)
+    if not isinstance(currency, str) or re.fullmatch("[A-Za-z]{3}", currency) is None:
+        raise ConfigError(f"currency: must be three letters, such as 'USD', not {currency!r:.80}")
+    fields = {"currency": currency.upper(), "scale": scale, "limitMinor": limit_minor(limit, scale)}
+    if per is not None:
+        fields |= per_field(per)
+    if by is not None:
+        if not isinstance(by, str) or _TAG_NAME.fullmatch(by) is None:
+            raise ConfigError(f"by: must be the name of a run's tag, such as 'customer', not {by!r:.80}")
+        if per == "run":
+            raise ConfigError("by: cannot be combined with per='run'; declare one budget for each")
+        fields["byTag"] = by
+    if warn_at is not None:
+        fields["softLimitMinor"] = soft_limit_minor(warn_at, scale, str(fields["limitMinor"]))
+    return fields
+
+
+def limit_minor(limit: Amount, scale: int) -> str:
+    """Convert `limit=` to minor units."""
+    minor = to_minor(limit, scale, "limit")
+    rounded = int(minor) * money.minor_unit(scale)
+    if rounded > money.parse(limit, "limit"):  # only a warning: existing budgets were declared with the rounded limit
+        text = f"limit: {limit} is rounded up to {money.text(rounded)} at scale={scale}. Pass a higher scale=."
+        warnings.warn(text, stacklevel=5)
+    return minor
+
+
+def per_field(per: BudgetPer) -> dict[str, Any]:
+    """Convert `per=` to its request field."""
+    if per not in ("day", "week", "month", "run", "never"):
+        raise ConfigError(f"per: must be 'day', 'week', 'month', 'run' or 'never', not {per!r:.80}")
+    return {"perRun": True} if per == "run" else {"resetEvery": per.upper()}
+
+
+def soft_limit_minor(warn_at: Amount, scale: int, limit: str) -> str:
+    """Convert `warn_at=` to minor units. `limit` is the budget's limit in minor units."""
+    unit = money.minor_unit(scale)
+    minor, rest = divmod(money.parse(warn_at, "warn_at"), unit)
+    if rest:
+        raise ConfigError(f"warn_at: {warn_at} has more than {scale} decimal places; round it")
+    if minor > int(limit):
+        raise ConfigError(
+            f"warn_at: must be an amount of at most the limit of {money.text(int(limit) * unit)}, not {warn_at}"
+        )
+    return str(minor)
