@@ -18,6 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from runstate_api.core.limits import DIAGNOSED_BYTES, NESTING
+from runstate_statemachine.runs.handlers import TagName, TagValue
 from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
@@ -42,6 +43,8 @@ _PATTERNS = {
     _pattern(types.Minor): "of 0-9",
     _pattern(types.Exact): 'that is a decimal with at most 12 places, such as "0.0004"',
     _pattern(types.Currency): "of A-Z and a-z",
+    _pattern(TagName): "of A-Z, a-z, 0-9, _, . and -",
+    _pattern(TagValue): "without U+0000",
 }
 
 

@@ -191,7 +191,7 @@ def scan_resources(view: View, recent: RecentEvents) -> Iterator[Finding]:
     for budget in view.rows(budgets.BUDGETS).ordered(budgets.IN_SPACE, view.space):
         yield from check_head_waiter(view, budgets.WAIT_QUEUE_KIND, budget.id)
         # Check the stored totals first: they are cheap and never lower than the effective ones.
-        if _is_nearly_used(budget, budget.spent + reservations.held(view, budget)):
+        if not budget.is_split and _is_nearly_used(budget, budget.spent + reservations.held(view, budget)):
             spent, reserved = budgets.spent(view, budget), reservations.reserved(view, budget)
             if _is_nearly_used(budget, spent + reserved):
                 yield Finding("BUDGET", None, budget.id, partial(_budget_alert, budget, spent, reserved))

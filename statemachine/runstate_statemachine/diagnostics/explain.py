@@ -28,7 +28,7 @@ from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import QUEUE, SIGNALED, WAITERS, Waiter
 from runstate_statemachine.leasing.waiter_outcomes import WaiterOutcome
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.claims import state as claims
 from runstate_statemachine.primitives.holds import state as holds
@@ -302,9 +302,9 @@ def _explain_waiting(view: View, waiter: Waiter) -> Explained:
     reasons = list(_waiter_reasons(view, waiter))
     explained = _explain_waiter(view, waiter, waiter.state, wait_queue.position(view, waiter), reasons)
     if waiter.kind == budgets.WAIT_QUEUE_KIND:
-        budget = view.rows(budgets.BUDGETS)[waiter.line]
+        budget = accounts.get(view, waiter.line)
         amount = amounts.text(needed_money(view, waiter), budget.scale)
-        return replace(explained, amount=amount, currency=budget.currency)
+        explained = replace(explained, amount=amount, currency=budget.currency)
     key = summarize_resource(view, waiter.kind, waiter.line).key
     return explained if key is UNSET else replace(explained, key=key.name)
 
@@ -365,11 +365,9 @@ def _name(view: View, waiter: Waiter | WaiterOutcome) -> str:
     if waiter.kind == claims.WAIT_QUEUE_KIND:
         return claims.key_of(waiter.line)
     queue_id = waiter.line
-    resource = (
-        view.rows(pools.POOLS).get(queue_id)
-        or view.rows(quotas.QUOTAS).get(queue_id)
-        or view.rows(budgets.BUDGETS).get(queue_id)
-    )
+    if waiter.kind == budgets.WAIT_QUEUE_KIND:  # only holds wait for money, and they leave no outcome
+        return accounts.get(view, queue_id).full_name
+    resource = view.rows(pools.POOLS).get(queue_id) or view.rows(quotas.QUOTAS).get(queue_id)
     return queue_id if resource is None else resource.name
 
 
@@ -469,7 +467,7 @@ def _served_at_ms(quota: Quota, ahead: list[Waiter], from_ms: int) -> int:
 
 
 def _budget_reasons(view: View, waiter: Waiter, before: list[Waiter]) -> Iterator[Reason]:
-    budget = view.rows(budgets.BUDGETS)[waiter.line]
+    budget = accounts.get(view, waiter.line)
     free = reservations.available(view, budget)
     missing = sum(needed_money(view, one) for one in (*before, waiter)) - free
     if missing > 0:

@@ -1,4 +1,4 @@
-"""The alert rules for the keys of pools and quotas.
+"""The alert rules for the keys of pools, quotas and budgets.
 
 Keys can be very many, so they are found through the oldest waiters and the recent pauses, and never enumerated.
 """
@@ -23,9 +23,7 @@ from runstate_statemachine.diagnostics.alert_rules import (
 from runstate_statemachine.diagnostics.alert_types import Finding, Trouble
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.wait_queue import WAITERS
-from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.quotas import state as quotas
-from runstate_statemachine.primitives.quotas.state import Quota
 from runstate_statemachine.schema.plurals import pluralize
 
 WAITERS_MAX = 2_000  # waiters examined per query to find starved keys
@@ -39,7 +37,7 @@ class KeyScanner:
         self.partial = False
 
     def scan(self) -> Iterator[Finding]:
-        """Yield one finding of each kind for all keys of a pool or quota."""
+        """Yield one finding of each kind for all keys of a resource."""
         found: dict[tuple[str, str], list[Finding]] = {}
         for parent_id, finding in chain(self._cooldowns(), self._starved()):
             found.setdefault((parent_id, finding.kind), []).append(finding)
@@ -56,21 +54,20 @@ class KeyScanner:
                 yield quota.key.parent_id, cooldown_finding(view, quota, paused)
 
     def _starved(self) -> Iterator[tuple[str, Finding]]:
-        view, kinds = self._view, dict[str, str]()
+        view, queues = self._view, dict[str, tuple[str, str]]()
         for examined, waiter in enumerate(view.rows(WAITERS).ordered(wait_queue.IN_SPACE, view.space)):
             if view.read_now_ms - waiter.since_ms < WAITER_STARVED_MS:
                 break
             if examined == WAITERS_MAX:
                 self.partial = True
                 break
-            kinds[waiter.line] = waiter.kind
-        for queue_id, kind in kinds.items():
-            resource = view.rows(pools.POOLS).get(queue_id) or view.rows(quotas.QUOTAS).get(queue_id)
-            if resource is None or resource.key is UNSET:
-                continue
-            if not isinstance(resource, Quota) or resource.cooldown_until_ms <= view.read_now_ms:
+            if waiter.parent_id is not UNSET:
+                queues[waiter.line] = waiter.kind, waiter.parent_id
+        for queue_id, (kind, parent_id) in queues.items():
+            quota = view.rows(quotas.QUOTAS).get(queue_id)
+            if quota is None or quota.cooldown_until_ms <= view.read_now_ms:
                 for finding in check_head_waiter(view, kind, queue_id):
-                    yield resource.key.parent_id, finding
+                    yield parent_id, finding
 
 
 def _keys_alert(oldest: Finding, count: int) -> Trouble:

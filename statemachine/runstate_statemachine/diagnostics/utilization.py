@@ -175,9 +175,10 @@ def _pool(view: View, pool: Pool) -> Utilization:
 
 def _budget(view: View, budget: Budget) -> Utilization:
     limit = budget.limit
-    left = limit - budgets.spent(view, budget) - reservations.held(view, budget)
+    # A split budget is measured as an unused key. A key that reaches its limit is no reason to alert an operator.
+    left = limit if budget.is_split else limit - budgets.spent(view, budget) - reservations.held(view, budget)
     permille = 1000 - 1000 * left // limit if limit else 0
-    waiting = wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id)
+    waiting = wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id) + wait_queue.length_of_keys(view, budget.id)
     amounts = {"limit": limit, "left": max(left, 0), "permille": permille, "waiting": waiting}
     return Utilization(budget.space, budget.name, (permille, limit), amounts, budget.currency, budget.scale + PLACES)
 

@@ -27,7 +27,7 @@ from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import IN_SPACE, QUEUE, SIGNALED, WAITERS, Waiter
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.barriers.state import Barrier
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.claims import state as claims
 from runstate_statemachine.primitives.holds.state import HOLDS
@@ -116,6 +116,7 @@ class BudgetPlace(Place, frozen=True, kw_only=True):
 
     budget: str
     budget_id: str
+    key: str | UnsetType = UNSET
     currency: str
     amount: str
     available: str
@@ -144,7 +145,7 @@ class WaitersByKind(msgspec.Struct):
 class ResourceSummary(msgspec.Struct, frozen=True):
     """The resource that a wait queue is for: its holders, available (`free`) and total (`of`) units, and cooldown.
 
-    `key` is set for a key of a pool or quota. `money` has the fields of a `BudgetPlace` that describe the budget.
+    `key` is set for a key of a resource. `money` has the fields of a `BudgetPlace` that describe the budget.
     """
 
     name: str
@@ -188,7 +189,7 @@ def group_by_kind(view: View, waiters: Iterable[Waiter]) -> WaitersByKind:
                 found.quotas.append(AllowancePlace(**fields, **units, allowance=resource.name, allowance_id=queue_id))
             case budgets.WAIT_QUEUE_KIND:
                 amount = amounts.text(needed_money(view, waiter), view.rows(budgets.BUDGETS)[queue_id].scale)
-                fields |= resource.money
+                fields |= resource.money | {"key": units.get("key", UNSET)}
                 found.budgets.append(BudgetPlace(**fields, budget=resource.name, budget_id=queue_id, amount=amount))
             case _:
                 found.claims.append(ClaimPlace(**fields, key=resource.name))
@@ -226,13 +227,14 @@ def summarize_resource(view: View, kind: str, queue_id: str) -> ResourceSummary:
             left = quota.rate.limit - algorithms.used(quota.rate, quota.meter, view.wall_now_ms)
             return ResourceSummary(quota.name, [], max(left, 0), quota.rate.limit, until, max(-left, 0), quota.key)
         case budgets.WAIT_QUEUE_KIND:
-            budget = view.rows(budgets.BUDGETS)[queue_id]
+            budget = accounts.get(view, queue_id)
             money = {
                 "currency": budget.currency,
                 "available": amounts.text(reservations.available(view, budget), budget.scale),
                 "reserved": amounts.text(reservations.reserved(view, budget), budget.scale),
             }
-            return ResourceSummary(budget.name, [], money=money)
+            key_of = UNSET if budget.key is None else KeyOf(budget.budget_id, budget.key, 0)
+            return ResourceSummary(budget.full_name, [], key=key_of, money=money)
         case claims.WAIT_QUEUE_KIND:
             scope_id, _, key = queue_id.partition("/")
             claim = view.rows(claims.CLAIMS).get((scope_id, key))

@@ -115,7 +115,7 @@ class Waiter(Record, frozen=True):
         patient_until_ms: The original wait timeout of a signalled waiter.
         check_at_ms: The lease time at which `waiter_probes.check` runs.
         hold_id: The hold that waits, if the waiter is one of a hold's.
-        parent_id: The named quota or pool, if the waiter waits for one of its keys.
+        parent_id: The named quota, pool or budget, if the waiter waits for one of its keys.
     """
 
     id: str
@@ -393,8 +393,8 @@ def length(view: View, kind: str, queue_id: str) -> int:
 
 
 def length_of_keys(view: View, parent_id: str) -> int:
-    """Return the total `length` of the queues of a quota's or pool's keys."""
-    return view.rows(WAITERS).total(ON_KEYS, parent_id)
+    """Return the total `length` of the queues of a resource's keys."""
+    return view.rows(WAITERS).count(OF_KEYS, parent_id)
 
 
 def size(view: View, kind: str, queue_id: str) -> int:
@@ -438,7 +438,7 @@ LAST_SIGNALLED: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: -w.pla
 BY_UNITS: Ordered[Waiter] = Ordered(group=queue_of, order=lambda w: (w.units, w.place), states=(WAITING, ABSENT))
 REQUESTED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(WAITING,))
 RESERVED: Sum[Waiter] = Sum(group=queue_of, amount=lambda w: w.units, states=(SIGNALED,))
-ON_KEYS: Sum[Waiter] = Sum(group=lambda w: w.parent_id or None, amount=lambda w: 1, states=(WAITING, SIGNALED))
+OF_KEYS: Ordered[Waiter] = Ordered(group=lambda w: w.parent_id or None, order=QUEUE.order, states=(WAITING, SIGNALED))
 IN_RUN: Ordered[Waiter] = Ordered(group=lambda w: w.scope_id, order=lambda w: w.place, fixed=True)
 IN_SPACE: Ordered[Waiter] = Ordered(group=lambda w: w.space, order=lambda w: w.place, fixed=True)
 # A lease that was passed to a waiter does not make its agent active until it is fetched.
@@ -454,7 +454,7 @@ WAITERS = Table(
     space=lambda w: w.space,
     weight=lambda w: 512 + len(w.line),
     also=lambda w: (w.line,) if w.hold_id is UNSET else (w.line, w.hold_id),
-    indexes=(QUEUE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, REQUESTED, RESERVED, ON_KEYS, IN_RUN, IN_SPACE, UNFETCHED),
+    indexes=(QUEUE, UNSIGNALLED, LAST_SIGNALLED, BY_UNITS, REQUESTED, RESERVED, OF_KEYS, IN_RUN, IN_SPACE, UNFETCHED),
     due=(Due("lines.leave", "lease", at=lambda w: w.due_ms, run=leave), _CHECK),
 )
 

@@ -68,12 +68,15 @@ def require_fields(declared: Operation, given: bytes | Request, store: Store) ->
 
 
 def _has(value: msgspec.Raw, path: list[str]) -> bool:
-    """Return whether a JSON value has a field at the path, in any item of the lists on the way."""
+    """Return whether a JSON value has a field at the path, in any item of the lists on the way.
+
+    A path that ends in a number asks for the item of a list at that index.
+    """
     if not path:
         return True
     parts = _split_nested(value)
     if isinstance(parts, list):
-        return any(_has(item, path) for item in parts)
+        return len(parts) > int(path[0]) if path[0].isdigit() else any(_has(item, path) for item in parts)
     return parts is not None and path[0] in parts and _has(parts[path[0]], path[1:])
 
 

@@ -429,6 +429,11 @@ def tags_of(view: View, run: Run) -> dict[str, str]:
     return dict(sorted(tag for ancestor in lineage(view, run) for tag in ancestor.tags or ()))
 
 
+def nearest_keyed(view: View, run: Run) -> Run:
+    """Return the nearest run that has a key among this one and its ancestors, or else the top-level run."""
+    return next(one for one in lineage(view, run) if one.key is not UNSET or one.parent_id is None)
+
+
 def in_subtree(view: View, scope_id: str, root_id: str) -> bool:
     """Return whether a run is `root_id` or one of its descendants. A purged run matches only itself."""
     if scope_id == root_id:

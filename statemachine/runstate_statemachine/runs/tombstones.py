@@ -6,6 +6,9 @@ events are retained. It is not charged to the space, because a purge must make r
 
 from __future__ import annotations
 
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
 from runstate_statemachine.core import cleanup_hooks, events
 from runstate_statemachine.core.context import Context, View, last_number
 from runstate_statemachine.runs import state as runs
@@ -24,6 +27,8 @@ class Tombstone(Record, frozen=True):
         ancestor_id: The nearest ancestor that was kept.
         position: No event from before the purge has a later position.
         forget_at_ms: The wall time by which those events are too old to be retained.
+        keyed_id: The run's `runs.nearest_keyed`, from feature level 3. With `tags`, it directs late charges.
+        tags: The run's tags, with those that it inherited.
     """
 
     id: str
@@ -31,6 +36,8 @@ class Tombstone(Record, frozen=True):
     ancestor_id: str
     position: int
     forget_at_ms: int
+    keyed_id: str | UnsetType = UNSET
+    tags: tuple[tuple[str, str], ...] | UnsetType = UNSET
 
 
 def is_or_was_in_subtree(view: View, scope_id: str, root_id: str) -> bool:
@@ -47,7 +54,11 @@ def _leave(context: Context, scope_id: str, budget: int) -> int:
     if not marked or (ancestor_id := marked[-1].parent_id) is None or scope_id in rows:
         return 0
     forget_at_ms = context.wall_now_ms + (context.rows(SPACES)[run.space].settings.event_days + 1) * DAY_MS
-    rows.put(Tombstone(scope_id, run.space, ancestor_id, last_number(context), forget_at_ms))
+    tombstone = Tombstone(scope_id, run.space, ancestor_id, last_number(context), forget_at_ms)
+    if context.feature_level >= 3:
+        tags = tuple(runs.tags_of(context, run).items()) or UNSET
+        tombstone = replace(tombstone, keyed_id=runs.nearest_keyed(context, run).id, tags=tags)
+    rows.put(tombstone)
     changed, floor = 1, events.floor(context.store, run.space)
     while changed < min(budget, 1 + DROPPED_MAX) and (oldest := rows.first(IN_SPACE, run.space)):
         if oldest.position > floor:

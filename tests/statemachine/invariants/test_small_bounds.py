@@ -13,7 +13,7 @@ from runstate_statemachine import machine
 from runstate_statemachine.core import cleanup_hooks, events
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.barriers import state as barriers
-from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import keys, reservations
 from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.pools import state as pools
@@ -32,6 +32,7 @@ STEPS = [
     (events, "TRIM", 2),
     (groups, "STEP_RECORDS", 2),
     (holds, "CHANGES_MAX", 2),
+    (keys, "STEP_RECORDS", 2),
     (keyed, "CHANGES_MAX", 1),
     (wait_queue, "PASSED_MAX", 1),
     (machine, "CHANGED_BYTES_MAX", 64),

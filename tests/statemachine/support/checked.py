@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Self
+from typing import Any, Self
 from unittest.mock import patch
 
 import msgspec
@@ -11,6 +11,8 @@ from runstate_statemachine import machine
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Machine, Outcome
+from runstate_statemachine.primitives.queues import budget_keys
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import Command, decode_operation
 from tests.statemachine.support.conformance import conforms
@@ -58,7 +60,9 @@ class CheckedMachine(Replica):
             assert (outcome.status, outcome.body) == (200, shortcut), "the shortcut and the operation disagree"
             assert not changes, "the shortcut skips a change"
         if offered is not None and not outcome.code and not outcome.replayed:
-            assert (outcome.status != 204) == offered, "the offer and the delivery disagree"
+            assert (outcome.status != 204 or self._passed_over(changes)) == offered, (
+                "the offer and the delivery disagree"
+            )
         if (outcome.code and not _leaves(command, outcome)) or outcome.replayed:
             assert not changes, f"{outcome.code} left changes: {changes}"
             if before is not None and len(self.store.changes) == mark:
@@ -66,6 +70,11 @@ class CheckedMachine(Replica):
         events = [event[1] for _, event in self.store.events[told:]]
         conforms(OPERATIONS[command.name], outcome, events)
         return outcome
+
+    def _passed_over(self, changes: list[Any]) -> bool:
+        """Return whether an admission has marked or failed a task because of the key of a budget."""
+        tasks = [self.store.rows(MESSAGES).get(change[1]) for change in changes if change[0].table is MESSAGES]
+        return any(task and (task.awaits or task.reason.startswith(budget_keys.REASON)) for task in tasks)
 
     def _found(self, command: Command) -> bytes | None:
         """Return the response that a node gives from a lookup, without proposing."""

@@ -67,6 +67,9 @@ SMALL: dict[str, list[Any]] = {
     "softLimitMinor": ["0", "5", "100"],
     "amountMinor": ["1", "3", "007", "60", "9223372036854775807"],
     "amount": ["0.0004", "0.03", "0.999999999999", "7", "92233720368547758.069"],
+    "byTag": ["customer"],
+    "spent": ["0", "0.0004", "7"],
+    "priceList": ["prices 1", "prices 2"],
     "workKey": ["w", "v"],
     "maxOutstanding": [1, 2, 5],
     "target": [1, 2, 3],
@@ -120,6 +123,8 @@ SMALL: dict[str, list[Any]] = {
 OWN: dict[str, dict[str, list[Any]]] = {
     "events.emit": {"payload": [{}, {"done": 3}, {"large": msgspec.Raw(b"1e999")}]},
     "spending.list": {"tag": ["customer", "plan"]},
+    **{name: {"key": ["acme", "globex"]} for name in ("budgets.set-key-limit", "budgets.restore-key")},
+    "budgets.list-keys": {"order": ["key", "spent"]},
     "holds.acquire": {
         "requirements": [
             {"quotas": [{"name": "nightly", "units": 3}]},
@@ -152,6 +157,13 @@ DEPENDENT: dict[str, dict[str, Callable[[Mapping[str, Any]], bool]]] = {
     "scopes.create": {"key": lambda sent: "parentId" in sent},
     "purges.create": {"resultsOlderThanSeconds": lambda sent: "scopeId" in sent and "olderThanSeconds" not in sent},
     "spending.list": {"tag": lambda sent: sent.get("by") == "tag" and "scopeId" not in sent},
+    **{
+        name: {
+            "perRun": lambda sent: "resetEvery" not in sent,
+            "byTag": lambda sent: "perRun" not in sent and "softLimitMinor" in sent,
+        }
+        for name in ("budgets.create", "budgets.declare")
+    },
     "tasks.submit": {"perPartition": lambda sent: "partition" in sent},
     "groups.submit": {"perPartition": lambda sent: "partition" in sent},
     "groups.create": {"name": lambda sent: "parentScopeId" in sent, "fingerprint": lambda sent: "name" in sent},

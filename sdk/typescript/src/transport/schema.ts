@@ -196,6 +196,19 @@ export interface components {
             timeoutMs?: number;
             suspected?: boolean;
         };
+        BudgetKey: {
+            key: string;
+            name: string;
+            limit: string;
+            spent: string;
+            reserved: string;
+            available: string;
+            overridden: boolean;
+        };
+        BudgetKeys: {
+            keys: components["schemas"]["BudgetKey"][];
+            nextCursor: string | null;
+        };
         BudgetPlace: {
             waiterId: string;
             holdId?: string;
@@ -207,6 +220,7 @@ export interface components {
             heldBy: components["schemas"]["HeldBy"][];
             budget: string;
             budgetId: string;
+            key?: string;
             currency: string;
             amount: string;
             available: string;
@@ -221,6 +235,8 @@ export interface components {
             softLimitMinor: string | null;
             resetEvery: "DAY" | "MONTH" | "NEVER" | "WEEK";
             resetsAt: string | null;
+            perRun?: boolean;
+            byTag?: string;
         };
         BudgetStep: {
             budgetId: string;
@@ -236,6 +252,8 @@ export interface components {
             softLimitMinor: string | null;
             resetEvery: "DAY" | "MONTH" | "NEVER" | "WEEK";
             resetsAt: string | null;
+            perRun?: boolean;
+            byTag?: string;
             spentMinor: string;
             reservedMinor: string;
             availableMinor: string;
@@ -246,6 +264,9 @@ export interface components {
             createdAt: string;
             reservations?: components["schemas"]["ReservationView"][];
             waiting?: number;
+            keys?: number;
+            key?: string;
+            overridden?: boolean;
         };
         Budgets: {
             budgets: components["schemas"]["BudgetView"][];
@@ -268,6 +289,8 @@ export interface components {
             limitMinor: string;
             softLimitMinor?: string | null;
             resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
+            perRun?: boolean | null;
+            byTag?: string | null;
         };
         BudgetsDeclareRequest: {
             currency?: string | null;
@@ -276,6 +299,8 @@ export interface components {
             softLimitMinor?: string | null;
             resetEvery?: ("DAY" | "MONTH" | "NEVER" | "WEEK") | null;
             acceptEarlier?: boolean;
+            perRun?: boolean | null;
+            byTag?: string | null;
         };
         BudgetsReserveRequest: {
             scopeId: string;
@@ -284,6 +309,14 @@ export interface components {
             settleBy?: string | null;
             amount?: string;
             onExpiry?: "CHARGE" | "RELEASE";
+        };
+        BudgetsRestoreKeyRequest: {
+            key: string;
+            spent: string;
+        };
+        BudgetsSetKeyLimitRequest: {
+            key: string;
+            limitMinor: string | null;
         };
         BudgetsSettleRequest: {
             reservationId: string;
@@ -761,6 +794,8 @@ export interface components {
             inputTokens?: number;
             outputTokens?: number;
             transient?: boolean;
+            estimated?: boolean;
+            priceList?: string | null;
         };
         HoldsWithdrawRequest: {
             idempotencyKey: string;
@@ -1358,6 +1393,7 @@ export interface components {
             reserved: string;
             spent: string;
             endedAt?: string;
+            key?: string;
         };
         Reserved: {
             reservationId: string;
@@ -1495,6 +1531,8 @@ export interface components {
             inputTokens?: number;
             outputTokens?: number;
             transient?: boolean;
+            estimated?: boolean;
+            priceList?: string | null;
         };
         Settled: {
             reservationId: string;
@@ -1537,6 +1575,8 @@ export interface components {
             calls: number;
             inputTokens: number;
             outputTokens: number;
+            estimated?: string;
+            priceLists?: string[];
         };
         Storage: {
             now: string;
@@ -1963,6 +2003,9 @@ export interface components {
                 response: components["schemas"]["ResourceDeleted"];
             };
             "GET /budgets/{budgetId}": {
+                query: {
+                    key?: string;
+                };
                 response: components["schemas"]["BudgetView"];
             };
             "PATCH /budgets/{budgetId}": {
@@ -1972,6 +2015,22 @@ export interface components {
             "POST /budgets/{budgetId}/charge": {
                 body: components["schemas"]["BudgetsChargeRequest"];
                 response: components["schemas"]["Settled"];
+            };
+            "POST /budgets/{budgetId}/key-limit": {
+                body: components["schemas"]["BudgetsSetKeyLimitRequest"];
+                response: components["schemas"]["BudgetKey"];
+            };
+            "POST /budgets/{budgetId}/key-spending": {
+                body: components["schemas"]["BudgetsRestoreKeyRequest"];
+                response: components["schemas"]["BudgetKey"];
+            };
+            "GET /budgets/{budgetId}/keys": {
+                query: {
+                    order?: "key" | "spent";
+                    limit?: number;
+                    cursor?: string;
+                };
+                response: components["schemas"]["BudgetKeys"];
             };
             "POST /budgets/{budgetId}/reserve": {
                 body: components["schemas"]["BudgetsReserveRequest"];

@@ -84,6 +84,7 @@ def facts(view: View, scale: int, **named: int) -> dict[str, Any]:
 
 def balance(limit: int, spent: int, reserved: int) -> tuple[int, int, int]:
     """Return spent, reserved and available in minor units. They add up to the limit, even in an overdrawn budget."""
+    reserved = min(reserved, limit)
     spent_minor = round_up(min(spent, limit - reserved))
     available_minor = round_down(max(limit - spent - reserved, 0))
     return spent_minor, round_down(limit) - spent_minor - available_minor, available_minor

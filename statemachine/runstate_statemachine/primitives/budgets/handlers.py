@@ -1,7 +1,7 @@
 """Operations and queries on budgets: create, declare by name, change, get and list.
 
 Names are unique within a space. Creating or declaring an existing budget checks the given settings; only `PATCH`
-changes them. The currency and scale can never change.
+changes them. The currency, the scale and how a budget is split can never change.
 """
 
 from __future__ import annotations
@@ -16,18 +16,26 @@ from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.leasing import wait_queue
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, keys, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import NEWEST, RESERVATIONS, Reservation
 from runstate_statemachine.primitives.budgets.state import BUDGETS, BUDGETS_MAX, IN_SPACE, Budget, Terms
+from runstate_statemachine.runs import state as runs
+from runstate_statemachine.runs.handlers import TagName, TagValue
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, RESOURCE_EXHAUSTED, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Currency, Id, Minor, Name, Request, Response, minor, time_text
 
 CONFIGURE = frozenset({Permission.RESOURCE_CONFIG})
 CHANGEABLE = ("limitMinor", "softLimitMinor", "resetEvery")
+SPLIT_FIELDS = {"per_run": 3, "by_tag": 3}
 
 Scale: TypeAlias = Annotated[int, Meta(ge=0, le=9)]
 ResetEvery: TypeAlias = Literal["NEVER", "DAY", "WEEK", "MONTH"]
+PerRun: TypeAlias = Annotated[
+    bool,
+    Meta(description="Keep a total for each run that has a `key`, and for each top-level run, until it is purged."),
+]
+ByTag: TypeAlias = Annotated[TagName, Meta(description="Keep a total for each value of this tag of runs.")]
 
 
 class CreateBudget(Request, frozen=True):
@@ -44,6 +52,8 @@ class CreateBudget(Request, frozen=True):
     limit_minor: Minor
     soft_limit_minor: Minor | None = None
     reset_every: ResetEvery | None = None
+    per_run: PerRun | None = None
+    by_tag: ByTag | None = None
 
 
 class DeclareBudget(Request, frozen=True):
@@ -56,6 +66,8 @@ class DeclareBudget(Request, frozen=True):
     soft_limit_minor: Minor | None = None
     reset_every: ResetEvery | None = None
     accept_earlier: bool = False
+    per_run: PerRun | None = None
+    by_tag: ByTag | None = None
 
 
 class ChangeBudget(Request, frozen=True):
@@ -71,7 +83,7 @@ class BudgetSettings(Response, frozen=True):
     """The settings of a budget.
 
     Amounts are in minor units: 250 at scale 2 is 2.50. `resetsAt` is when spending resets to 0, or null if it never
-    does.
+    does. A *split* budget has `perRun` or `byTag`. Its limits apply to each *key*: a run's ID, or a value of the tag.
     """
 
     id: str
@@ -82,6 +94,8 @@ class BudgetSettings(Response, frozen=True):
     soft_limit_minor: str | None
     reset_every: ResetEvery
     resets_at: str | None
+    per_run: bool | UnsetType = UNSET
+    by_tag: str | UnsetType = UNSET
 
 
 # ---------------------------------------------------------------------- settings
@@ -92,6 +106,7 @@ class BudgetSettings(Response, frozen=True):
     "POST /budgets",
     permissions=CONFIGURE,
     audited=True,
+    later_fields=SPLIT_FIELDS,
     errors=(CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -123,7 +138,7 @@ def _look_up(view: View, request: DeclareBudget) -> BudgetSettings | None:
     audited=True,
     idempotent=True,
     lookup=_look_up,
-    later_fields=settings_history.LATER_FIELDS,
+    later_fields=settings_history.LATER_FIELDS | SPLIT_FIELDS,
     errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
     events=("budget.created",),
 )
@@ -157,14 +172,14 @@ def declare(context: Context, request: DeclareBudget) -> BudgetSettings:
 def change(context: Context, request: ChangeBudget) -> BudgetSettings:
     """Change the limit, soft limit or reset period of a budget.
 
-    Fails with CONFLICT if the limit is lowered below the amount that is spent and reserved.
+    Fails with CONFLICT if the limit is lowered below the amount that is spent and reserved, unless the budget is split.
     """
     requested = _requested_settings(request)
     budget = budgets.find(context, request.budget_id)
-    terms = _terms(requested, budget.terms)
+    terms = _terms(requested, budget.terms, per_run=bool(budget.per_run))
     if terms == budget.terms:
         return settings(context, budget)
-    if terms.limit_minor < budget.terms.limit_minor:
+    if terms.limit_minor < budget.terms.limit_minor and not budget.is_split:
         budget = reservations.current(context, budget)
         spent, reserved = budget.spent, reservations.held(context, budget)
         if amounts.join(terms.limit_minor) < spent + reserved:
@@ -183,32 +198,39 @@ def _requested_settings(request: CreateBudget | DeclareBudget | ChangeBudget) ->
     if not isinstance(request, ChangeBudget):
         # Uppercase as bytes: `str.upper` depends on Unicode tables, which differ between Python versions.
         currency = None if request.currency is None else request.currency.encode().upper().decode()
-        requested = {"currency": currency, "scale": request.scale}
+        requested = {"currency": currency, "scale": request.scale, "perRun": request.per_run, "byTag": request.by_tag}
     for field, digits in (("limitMinor", request.limit_minor), ("softLimitMinor", request.soft_limit_minor)):
         requested[field] = None if digits is None else minor(field, digits)
     requested["resetEvery"] = request.reset_every
     return {field: value for field, value in requested.items() if value is not None}
 
 
-def _terms(requested: dict[str, Any], old: Terms) -> Terms:
-    """Apply the requested settings to `old`. Raises VALIDATION_FAILED if the soft limit exceeds the limit."""
+def _terms(requested: dict[str, Any], old: Terms, *, per_run: bool) -> Terms:
+    """Apply the requested settings to `old`. Raises VALIDATION_FAILED if they contradict each other."""
     soft_minor = requested.get("softLimitMinor", old.soft_limit_minor) or None
     terms = Terms(
         requested.get("limitMinor", old.limit_minor), soft_minor, requested.get("resetEvery", old.reset_every)
     )
     if soft_minor is not None and soft_minor > terms.limit_minor:
         raise ApiError(VALIDATION_FAILED, f"softLimitMinor: must be at most limitMinor ({terms.limit_minor})")
+    if per_run and terms.reset_every != budgets.NEVER:
+        raise ApiError(VALIDATION_FAILED, "resetEvery: a budget per run never resets; omit it")
     return terms
 
 
 def _add(context: Context, request: CreateBudget | DeclareBudget, requested: dict[str, Any]) -> BudgetSettings:
-    terms = _terms(requested, Terms(0))
+    if request.per_run and request.by_tag is not None:
+        raise ApiError(VALIDATION_FAILED, "byTag: cannot be combined with perRun; use two budgets")
+    terms = _terms(requested, Terms(0), per_run=bool(request.per_run))
     if context.rows(BUDGETS).count(IN_SPACE, context.space) >= BUDGETS_MAX:
         raise ApiError(
             RESOURCE_EXHAUSTED,
             f"failed to create budget {request.name!r}: the space has its maximum of {BUDGETS_MAX} budgets",
         )
-    created = budgets.create(context, request.name, requested["currency"], requested["scale"], terms)
+    currency, scale = requested["currency"], requested["scale"]
+    created = budgets.create(
+        context, request.name, currency, scale, terms, per_run=request.per_run or UNSET, by_tag=request.by_tag or UNSET
+    )
     context.mark_created()
     return settings(context, created)
 
@@ -221,6 +243,8 @@ def _current_settings(budget: Budget) -> dict[str, Any]:
         "limitMinor": budget.terms.limit_minor,
         "softLimitMinor": budget.terms.soft_limit_minor or 0,
         "resetEvery": budget.terms.reset_every,
+        "perRun": bool(budget.per_run),
+        "byTag": budget.by_tag or None,
     }
 
 
@@ -251,7 +275,7 @@ def settings(view: View, budget: Budget) -> BudgetSettings:
     """Build the response that describes a budget's settings."""
     terms, resets_at_ms = budget.terms, budgets.resets_at(view, budget)
     return BudgetSettings(
-        budget.id,
+        budget.budget_id,
         budget.name,
         budget.currency,
         budget.scale,
@@ -259,7 +283,24 @@ def settings(view: View, budget: Budget) -> BudgetSettings:
         None if terms.soft_limit_minor is None else str(terms.soft_limit_minor),
         terms.reset_every,  # type: ignore[arg-type]
         None if resets_at_ms is None else time_text(resets_at_ms),
+        budget.per_run,
+        budget.by_tag,
     )
+
+
+def require_split(budget: Budget) -> Budget:
+    """Return the budget. Raises VALIDATION_FAILED unless it is split."""
+    if not budget.is_split:
+        text = f"budget {budget.name!r} has no keys, because it is not split by run or by a tag"
+        raise ApiError(VALIDATION_FAILED, text)
+    return budget
+
+
+def require_key(view: View, budget: Budget, key: str) -> None:
+    """Raise VALIDATION_FAILED or NOT_FOUND unless the budget can have this key."""
+    if require_split(budget).per_run and (keyed_id := runs.nearest_keyed(view, runs.find(view, key)).id) != key:
+        text = f"key: run {key} has no total of its own in budget {budget.name!r}; its charges count for run {keyed_id}"
+        raise ApiError(VALIDATION_FAILED, text, key=keyed_id)
 
 
 OPEN_SHOWN_MAX = 10_000  # per response: active reservations and those released in the last day
@@ -273,6 +314,17 @@ class OneBudget(Request, frozen=True):
     budget_id: Id
 
 
+class GetBudget(Request, frozen=True):
+    """Get a budget.
+
+    Attributes:
+        key: Get this key of a split budget: a value of its tag, or the ID of a run.
+    """
+
+    budget_id: Id
+    key: TagValue | None = None
+
+
 class ListBudgets(Request, frozen=True):
     pass
 
@@ -284,6 +336,7 @@ class ReservationView(Response, frozen=True):
     - `reserved`: The amount still held.
     - `spent`: The amount charged.
     - `stale`: The reservation has no `settleBy` and has been active for an hour or more.
+    - `key`: Its key, in a split budget.
     """
 
     id: str
@@ -300,9 +353,10 @@ class ReservationView(Response, frozen=True):
     reserved: str
     spent: str
     ended_at: str | UnsetType = UNSET
+    key: str | UnsetType = UNSET
 
 
-class BudgetView(BudgetSettings, frozen=True):
+class BudgetView(BudgetSettings, frozen=True, kw_only=True):
     """A budget and its balance in the current period.
 
     `limit`, `spent`, `reserved` and `available` are exact, in major units. `spentMinor` (rounded up), `reservedMinor`
@@ -312,6 +366,10 @@ class BudgetView(BudgetSettings, frozen=True):
     newest 1,000 that were settled or voided. It is absent when budgets are listed.
 
     `waiting` is the number of holds that wait for reserved money, if any.
+
+    Of a split budget, `spent`, `reserved` and `waiting` are sums over all keys, `available` is what an unused key has,
+    and `keys` counts the keys that have spent or have their own limit. If one `key` was requested, all figures are its
+    own, `overridden` says that it has its own limit, and `reservations` has those of the budget's list that are its.
     """
 
     spent_minor: str
@@ -324,6 +382,9 @@ class BudgetView(BudgetSettings, frozen=True):
     created_at: str
     reservations: list[ReservationView] | UnsetType = UNSET
     waiting: int | UnsetType = UNSET
+    keys: int | UnsetType = UNSET
+    key: str | UnsetType = UNSET
+    overridden: bool | UnsetType = UNSET
 
 
 class Budgets(Response, frozen=True):
@@ -331,10 +392,19 @@ class Budgets(Response, frozen=True):
 
 
 @query("budgets.get", "GET /budgets/{budgetId}", errors=(NOT_FOUND,))
-def get(view: View, request: OneBudget) -> BudgetView:
-    """Get a budget's spent, reserved and available amounts, and its reservations."""
-    budget = budgets.find(view, request.budget_id)
-    return msgspec.structs.replace(_view(view, budget), reservations=_reservations(view, budget))
+def get(view: View, request: GetBudget) -> BudgetView:
+    """Get the spent, reserved and available amounts of a budget or of one of its keys, and the reservations."""
+    budget, key, overridden = budgets.find(view, request.budget_id), request.key, False
+    if key is not None:
+        require_key(view, budget, key)
+        overridden = accounts.total_of(view, budget, key).limit_minor is not None
+    account = accounts.of_key(view, budget, key)
+    return msgspec.structs.replace(
+        _view(view, account),
+        reservations=_reservations(view, account),
+        key=key or UNSET,
+        overridden=overridden or UNSET,
+    )
 
 
 @query("budgets.list", "GET /budgets")
@@ -345,6 +415,9 @@ def list_all(view: View, request: ListBudgets) -> Budgets:
 
 def _view(view: View, budget: Budget) -> BudgetView:
     spent, reserved = budgets.spent(view, budget), reservations.reserved(view, budget)
+    reserved += view.rows(RESERVATIONS).total(reservations.RESERVED_IN_KEYS, budget.id)
+    available = budget.limit if budget.is_split else reservations.available(view, budget)
+    waiting = wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id) + wait_queue.length_of_keys(view, budget.id)
     spent_minor, reserved_minor, available_minor = amounts.balance(budget.limit, spent, reserved)
     return BudgetView(
         **msgspec.structs.asdict(settings(view, budget)),
@@ -354,9 +427,10 @@ def _view(view: View, budget: Budget) -> BudgetView:
         limit=amounts.text(budget.limit, budget.scale),
         spent=amounts.text(spent, budget.scale),
         reserved=amounts.text(reserved, budget.scale),
-        available=amounts.text(reservations.available(view, budget), budget.scale),
+        available=amounts.text(available, budget.scale),
         created_at=time_text(budget.created_at_ms),
-        waiting=wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id) or UNSET,
+        waiting=waiting or UNSET,
+        keys=keys.count(view, budget.id) if budget.is_split else UNSET,
     )
 
 
@@ -364,11 +438,11 @@ def _reservations(view: View, budget: Budget) -> list[ReservationView]:
     rows = view.rows(RESERVATIONS)
     shown: list[Reservation] = []
     for open_, most in ((True, OPEN_SHOWN_MAX), (False, ENDED_SHOWN_MAX)):
-        shown += islice(rows.ordered(NEWEST, (budget.id, open_)), most)
+        shown += islice(rows.ordered(NEWEST, (budget.budget_id, open_)), most)
     return [
         _reservation(view, one, budget.scale)
         for one in shown
-        if one.forget_at_ms is None or one.forget_at_ms > view.wall_now_ms
+        if (one.forget_at_ms is None or one.forget_at_ms > view.wall_now_ms) and budget.key in (None, one.key)
     ]
 
 
@@ -393,4 +467,5 @@ def _reservation(view: View, reservation: Reservation, scale: int) -> Reservatio
         amounts.text(left, scale),
         amounts.text(reservation.charged, scale),
         UNSET if ended_at_ms is None else time_text(ended_at_ms),
+        reservation.key,
     )

@@ -12,7 +12,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import operation
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import (
     ACTIVE,
@@ -168,7 +168,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     """Reserve an amount of a budget before spending it.
 
     Fails with INSUFFICIENT_BUDGET if the amount is not available. To wait for money that is only reserved, use a
-    hold.
+    hold. A split budget reserves from the key of the run, and fails with VALIDATION_FAILED if the run lacks its tag.
     """
     settle_by_ms = None if request.settle_by is None else time_ms(request.settle_by)
     if settle_by_ms is not None and settle_by_ms <= context.wall_now_ms:
@@ -177,7 +177,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     if charged and settle_by_ms is None:
         raise ApiError(VALIDATION_FAILED, "onExpiry: CHARGE needs settleBy, the time at which the reservation expires")
     budget, amount = _budget_and_amount(context, request)
-    runs.require_active(context, request.scope_id)
+    budget = accounts.for_run(context, budget, runs.require_active(context, request.scope_id))
     shortage = reservations.shortage(context, budget, amount)
     if shortage is not None:
         raise shortage
@@ -235,13 +235,16 @@ def charge(context: Context, request: Charge) -> Settled:
 
     The amount is charged in full, even above the budget's limit and while new work is rejected. It is recorded as a
     settled reservation. A retry with the same `workKey` charges nothing more, for as long as that is retained.
+
+    A split budget charges the key of the run. If that is unknown, the amount counts only in the budget's own `spent`.
     """
     budget = budgets.find(context, request.budget_id)
     amount, key = amounts.parse("amount", request.amount, budget.scale), request.work_key
     reservation = context.rows(RESERVATIONS).find(BY_CHARGE_KEY, (budget.id, key))
     if reservation is None:
         scope_id = _run_or_heir(context, request.scope_id)
-        reservation = reservations.reserve(context, budget, scope_id, request.holder, 0, charge_key=key)
+        account = accounts.for_past_work(context, budget, request.scope_id)
+        reservation = reservations.reserve(context, account, scope_id, request.holder, 0, charge_key=key)
         stored = reservations.settle(context, reservation, amount, key, final=True)
     else:
         stored = context.rows(reservations.RESPONSES)[reservation.id, SETTLE, key]

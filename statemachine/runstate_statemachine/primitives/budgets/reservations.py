@@ -15,6 +15,8 @@ The response to each settle or void request is stored under its work key for as 
 a retry gets the same response. Ended reservations and stored responses do not affect the balance. A client that
 will not read them again marks its request as transient, which keeps them only for retries.
 
+The `budget` that these functions take is an account (see `accounts`).
+
 To reserve atomically with other resources, call `shortage` and then `reserve` in one operation.
 """
 
@@ -29,8 +31,9 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.primitives.budgets import amounts, spending
+from runstate_statemachine.primitives.budgets import accounts, amounts, spending
 from runstate_statemachine.primitives.budgets import state as budgets
+from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, NOT_FOUND, ApiError
@@ -61,6 +64,8 @@ class Reservation(Record, frozen=True):
         model: The model that the money is spent on, for `spending`.
         heir_id: The nearest ancestor that was kept when the run was purged. It took over the run's spending.
         charge_key: The work key of the direct charge that created this reservation.
+        key: The key, in a split budget.
+        estimated: The spending report counts the provisional charge as an estimate, as it does from feature level 3.
     """
 
     id: str
@@ -84,6 +89,12 @@ class Reservation(Record, frozen=True):
     model: str | UnsetType = UNSET
     heir_id: str | UnsetType = UNSET
     charge_key: str | UnsetType = UNSET
+    key: str | UnsetType = UNSET
+    estimated: bool | UnsetType = UNSET
+
+    @property
+    def account_id(self) -> str:
+        return budgets.join_id(self.budget_id, self.key)
 
     @property
     def charged_run_id(self) -> str:
@@ -125,10 +136,13 @@ def next_deadline_ms(reservation: Reservation) -> int | None:
 
 # ---------------------------------------------------------------------- indexes
 
-RESERVED: Sum[Reservation] = Sum(group=lambda r: r.budget_id, amount=lambda r: r.left)
+RESERVED: Sum[Reservation] = Sum(group=lambda r: r.account_id, amount=lambda r: r.left)
+RESERVED_IN_KEYS: Sum[Reservation] = Sum(
+    group=lambda r: None if r.key is UNSET else r.budget_id, amount=lambda r: r.left, states=(ACTIVE,)
+)
 ACTIVE_COUNT: Sum[Reservation] = Sum(group=lambda r: r.budget_id, states=(ACTIVE,), fixed=True)
 BY_SETTLE_BY: Ordered[Reservation] = Ordered(
-    group=lambda r: None if r.release_at_ms is None else r.budget_id,
+    group=lambda r: None if r.release_at_ms is None else r.account_id,
     order=lambda r: (r.settle_by_ms, r.number),
 )
 # Newest first, in two groups per budget: active or released, and settled or voided.
@@ -261,7 +275,7 @@ def reserve(
         f"rsv_{number:020x}",
         number,
         context.space,
-        budget.id,
+        budget.budget_id,
         scope_id,
         holder,
         created_at_ms=context.wall_now_ms,
@@ -269,6 +283,7 @@ def reserve(
         charge_on_expiry=charge_on_expiry or UNSET,
         model=model,
         charge_key=charge_key,
+        key=budget.key or UNSET,
         **amounts.stored(amount=amount, left=amount),
     )
     context.rows(RESERVATIONS).put(created)
@@ -292,8 +307,7 @@ def charge(
     work_key: str = "",
     *,
     final: bool,
-    input_tokens: int = 0,
-    output_tokens: int = 0,
+    report: spending.Report = spending.NO_REPORT,
 ) -> tuple[Reservation, int]:
     """Charge a reservation, and any excess that the budget covers. Charging all that is left, or more, ends it.
 
@@ -302,9 +316,9 @@ def charge(
     """
     assert reservation.state == ACTIVE or final, reservation
     assert 0 <= amount <= amounts.AMOUNT_MAX, amount
-    budget = budgets.find(context, reservation.budget_id)
+    budget = accounts.get(context, reservation.account_id)
     if final:  # not `current`, which could release or evict this very reservation
-        budget = budgets.current(context, budget)
+        budget = accounts.current(context, budget)
         headroom = budgets.ceiling(context, budget) - budget.spent - held(context, budget)
     else:
         budget = current(context, budget)
@@ -316,14 +330,17 @@ def charge(
         changes |= amounts.stored(left=reservation.left - charged)
         after = context.rows(RESERVATIONS).put(msgspec.structs.replace(reservation, **changes))
     else:
-        after = _end(context, reservation, SETTLED, provisional_minor=UNSET, **changes)
+        after = _end(context, reservation, SETTLED, provisional_minor=UNSET, estimated=UNSET, **changes)
     moved = {"charged": charged, "uncharged": amount - charged, "remaining": after.left}
     _emit(context, "budget.settled", budget, after, work_key, **moved, **({"replaced": replaced} if replaced else {}))
     added = charged - replaced
-    if added < 0 and reservation.provisional_period != budget.resets:  # a reset has already cleared that charge
-        added = 0
-    calls = int(not reservation.parts and bool(charged or input_tokens or output_tokens))
-    _spend(context, budget, after, added, calls=calls, input_tokens=input_tokens, output_tokens=output_tokens)
+    if replaced and reservation.provisional_period != budget.resets:  # a reset has already cleared that charge
+        added = max(added, 0)
+        estimated = added if report.estimated else 0
+    else:
+        estimated = (charged if report.estimated else 0) - (replaced if reservation.estimated else 0)
+    calls = int(not reservation.parts and bool(charged or report.input_tokens or report.output_tokens))
+    _spend(context, budget, after, added, report.totals(added, calls, estimated))
     return after, charged
 
 
@@ -332,23 +349,24 @@ def expire(context: Context, reservation: Reservation) -> None:
     if not reservation.charge_on_expiry:
         release(context, reservation)
         return
-    budget, left = budgets.current(context, context.rows(budgets.BUDGETS)[reservation.budget_id]), reservation.left
+    budget, left = accounts.current(context, accounts.get(context, reservation.account_id)), reservation.left
     fields = amounts.stored(charged=reservation.charged + left, provisional=left)
+    fields["estimated"] = context.feature_level >= 3 or UNSET
     after = _end(context, reservation, SETTLED, parts=reservation.parts + 1, provisional_period=budget.resets, **fields)
     _emit(context, "budget.settled", budget, after, charged=left, uncharged=0, remaining=0)
-    _spend(context, budget, after, left, calls=int(not reservation.parts))
+    added = spending.totals(left, int(not reservation.parts), 0, 0, left if after.estimated else 0)
+    _spend(context, budget, after, left, added)
 
 
-def _spend(context: Context, budget: Budget, reservation: Reservation, amount: int, **counts: int) -> None:
-    budget = budgets.charge(context, budget, amount)
-    _require_covered(context, budget)
-    if context.feature_level >= 2 and (amount or any(counts.values())):
-        spending.record(context, budget, reservation, amount, **counts)
+def _spend(context: Context, budget: Budget, reservation: Reservation, amount: int, added: spending.Totals) -> None:
+    _require_covered(context, accounts.charge(context, budget, amount, reservation.scope_id))
+    if context.feature_level >= 2:
+        spending.record(context, context.rows(budgets.BUDGETS)[reservation.budget_id], reservation, added)
 
 
 def void(context: Context, reservation: Reservation, work_key: str) -> StoredResponse:
     """Free the remainder of an active reservation at the client's request."""
-    budget = current(context, budgets.find(context, reservation.budget_id))
+    budget = current(context, accounts.get(context, reservation.account_id))
     released = reservation.left
     reservation = _end(context, reservation, VOIDED)
     _require_covered(context, budget)
@@ -363,7 +381,7 @@ def release(context: Context, reservation: Reservation) -> None:
     """Free the remainder of an active reservation without charging it."""
     released = reservation.left
     ended = _end(context, reservation, RELEASED)
-    budget = context.rows(budgets.BUDGETS)[reservation.budget_id]
+    budget = accounts.get(context, reservation.account_id)
     _require_covered(context, budget)
     _emit(context, "budget.released", budget, ended, released=released)
 
@@ -389,7 +407,7 @@ def current(context: Context, budget: Budget) -> Budget:
     """Return the budget after applying a due reset and releasing up to OVERDUE_MAX overdue reservations."""
     for reservation in _overdue(context, budget):
         release(context, reservation)
-    return budgets.current(context, context.rows(budgets.BUDGETS)[budget.id])
+    return accounts.current(context, budget)
 
 
 def _end(context: Context, reservation: Reservation, state: str, **changes: Any) -> Reservation:
@@ -404,7 +422,7 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
         reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **amounts.stored(left=0), **changes
     )
     rows.put(ended)
-    budgets.wake_waiter(context, ended.budget_id)
+    budgets.wake_waiter(context, ended.account_id)
     counted = (ENDED, ENDED_LATE) if context.feature_level < 3 else (ENDED_LATE if ended.is_late else ENDED,)
     if sum(rows.count(index, ended.space) for index in counted) > ENDED_MAX:
         oldest = _oldest(context, ended.space, *counted)
@@ -435,9 +453,9 @@ def _emit(
         facts["provisional"] = True
     context.emit(
         type_,
-        ("budget", budget.id),
+        ("budget", reservation.budget_id),
         reservation.scope_id or None,
-        name=budget.name,
+        **budget.subject,
         reservationId=reservation.id,
         holder=reservation.holder,
         state=reservation.state,
@@ -508,9 +526,14 @@ def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
     resets_at_ms = budgets.resets_at(view, budget)
     left, limit = amounts.text(free, budget.scale), amounts.text(budget.limit, budget.scale)
     needed = amounts.text(amount, budget.scale)
-    message = f"budget {budget.name!r} has {left} of {limit} {budget.currency} available, {needed} needed"
-    facts: dict[str, Any] = {} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)}
+    message = f"budget {budget.full_name!r} has {left} of {limit} {budget.currency} available, {needed} needed"
+    facts: dict[str, Any] = budget.subject | ({} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)})
     return ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
+
+
+def is_exhausted(view: View, budget: Budget, amount: int) -> bool:
+    """Return whether spending alone leaves less than the amount, so that waiting for reservations cannot help."""
+    return amount > max(0, budget.limit - budgets.spent(view, budget))
 
 
 def _overdue(view: View, budget: Budget) -> list[Reservation]:
@@ -522,9 +545,11 @@ def _overdue(view: View, budget: Budget) -> list[Reservation]:
     return found
 
 
-def topics(budget_id: str) -> tuple[Topic, ...]:
-    """Return the topics that are notified when more of the budget may have become available."""
-    return (RESERVATIONS.name, budget_id), (budgets.BUDGETS.name, budget_id)
+def topics(account_id: str) -> tuple[Topic, ...]:
+    """Return the topics that are notified when more of the account may have become available."""
+    budget_id, key = budgets.split_id(account_id)
+    found = (RESERVATIONS.name, account_id), (budgets.BUDGETS.name, budget_id)
+    return found if key is None else (*found, (KEYS.name, budget_id))
 
 
 # ---------------------------------------------------------------------- table
@@ -551,10 +576,11 @@ RESERVATIONS = Table(
     Reservation,
     key=lambda r: r.id,
     space=lambda r: r.space,
-    weight=lambda r: 512 + len(r.holder) + len(r.model or ""),
-    topic=lambda r: r.budget_id,
+    weight=lambda r: 512 + len(r.holder) + len(r.model or "") + len(r.key or ""),
+    topic=lambda r: r.account_id,
     indexes=(
         RESERVED,
+        RESERVED_IN_KEYS,
         ACTIVE_COUNT,
         BY_SETTLE_BY,
         NEWEST,

@@ -13,6 +13,7 @@ A reset changes no record here. Each record names the period of its last charge,
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from itertools import islice
 from typing import Protocol
 
@@ -37,6 +38,7 @@ PURGED = ""  # the `scope_id` and `path` of spending whose run tree is gone
 ALL_VALUES = ""  # of a tag
 IDLE_VALUES = "\x00"
 VALUES_MAX = 100_000  # per budget and tag; a further value replaces the one that would be idle first
+PRICE_LISTS_MAX = 4  # per record; the latest are kept
 
 
 class Charged(Protocol):
@@ -49,39 +51,85 @@ class Charged(Protocol):
 
 
 class Totals(Record, frozen=True):
-    """Money, calls and tokens. A correction of an earlier period's charge can make the amount negative."""
+    """Money, calls and tokens. A correction of an earlier period's charge can make the amount negative.
+
+    From feature level 3, `estimated_minor` is the part of the amount that is an estimate, and `price_lists` names the
+    price lists that clients reported, the latest last.
+    """
 
     amount_minor: amounts.Stored = 0
     calls: int = 0
     input_tokens: int = 0
     output_tokens: int = 0
+    estimated_minor: amounts.Stored | UnsetType = UNSET
+    price_lists: tuple[str, ...] | UnsetType = UNSET
 
     @property
     def amount(self) -> int:
         return amounts.join(self.amount_minor)
 
+    @property
+    def estimated(self) -> int:
+        return amounts.join(self.estimated_minor or 0)
+
     def plus(self, other: Totals) -> Totals:
         """Add totals. Each sum stops at the largest value that a record can store."""
+        later = other.price_lists or ()
         return totals(
             self.amount + other.amount,
             self.calls + other.calls,
             self.input_tokens + other.input_tokens,
             self.output_tokens + other.output_tokens,
+            self.estimated + other.estimated,
+            (*[name for name in self.price_lists or () if name not in later], *later),
         )
 
 
 NOTHING = Totals()
 
 
-def totals(amount: int, calls: int, input_tokens: int, output_tokens: int) -> Totals:
-    """Return totals within the bounds of a record."""
-    minor, fraction = divmod(max(-amounts.AMOUNT_MAX, min(amount, amounts.AMOUNT_MAX)), amounts.MINOR_UNIT)
+def totals(
+    amount: int,
+    calls: int,
+    input_tokens: int,
+    output_tokens: int,
+    estimated: int = 0,
+    price_lists: tuple[str, ...] = (),
+) -> Totals:
+    """Return totals within the bounds of a record. Empty totals have no price list."""
+    if not (amount or calls or input_tokens or output_tokens or estimated):
+        return NOTHING
     return Totals(
-        (minor, fraction) if fraction else minor,
+        _stored(amount),
         min(calls, COUNT_MAX),
         min(input_tokens, COUNT_MAX),
         min(output_tokens, COUNT_MAX),
+        _stored(estimated) if estimated else UNSET,
+        price_lists[-PRICE_LISTS_MAX:] or UNSET,
     )
+
+
+def _stored(amount: int) -> amounts.Stored:
+    minor, fraction = divmod(max(-amounts.AMOUNT_MAX, min(amount, amounts.AMOUNT_MAX)), amounts.MINOR_UNIT)
+    return (minor, fraction) if fraction else minor
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a client says about a charge, besides its amount."""
+
+    input_tokens: int = 0
+    output_tokens: int = 0
+    estimated: bool = False
+    price_list: str | None = None
+
+    def totals(self, amount: int, calls: int, estimated: int) -> Totals:
+        """Return what the charge adds to the spending."""
+        price_lists = () if self.price_list is None else (self.price_list,)
+        return totals(amount, calls, self.input_tokens, self.output_tokens, estimated, price_lists)
+
+
+NO_REPORT = Report()
 
 
 class Spending(Record, frozen=True):
@@ -118,18 +166,8 @@ class Deletion(Record, frozen=True):
     at_ms: int
 
 
-def record(
-    context: Context,
-    budget: Budget,
-    reservation: Charged,
-    amount: int,
-    *,
-    calls: int = 0,
-    input_tokens: int = 0,
-    output_tokens: int = 0,
-) -> None:
-    """Count a charge. `amount` is the change of the budget's `spent`, and is negative for a correction."""
-    added = totals(amount, calls, input_tokens, output_tokens)
+def record(context: Context, budget: Budget, reservation: Charged, added: Totals) -> None:
+    """Count a charge. Its amount is the change of the budget's `spent`, and is negative for a correction."""
     if added == NOTHING:
         return
     rows, model = context.rows(BY_MODEL), reservation.model or NO_MODEL
@@ -229,7 +267,7 @@ def _has_totals(run: Run) -> bool:
 
 
 def _weight(one: Spending) -> int:
-    return 512 + len(one.model) + len(one.path)
+    return 512 + len(one.model) + len(one.path) + 2 * sum(map(len, one.overall.price_lists or ()))
 
 
 MODELS: Ordered[Spending] = Ordered(group=lambda s: s.budget_id, order=lambda s: s.model, fixed=True)

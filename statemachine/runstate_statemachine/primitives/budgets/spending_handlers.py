@@ -65,6 +65,9 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     UNTRACKED: spending of the current period from before feature level 2.
 
     An amount is negative if it corrects a charge of an earlier period.
+
+    `estimated` is the part of `amount` that is an estimate, if any: charges that a client marked so, and those of
+    expired reservations. `priceLists` names the latest four price lists that clients reported, if any.
     """
 
     budget_id: str
@@ -79,6 +82,8 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     calls: int
     input_tokens: int
     output_tokens: int
+    estimated: str | UnsetType = UNSET
+    price_lists: list[str] | UnsetType = UNSET
 
 
 class SpendingReport(Response, frozen=True):
@@ -220,7 +225,9 @@ def _tag_row(view: View, budget: Budget, value: str, records: list[Spending], pe
     if value == spending.ALL_VALUES:
         everything = _sum(view, budget, list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id)), period)
         totals = everything.plus(
-            spending.totals(-totals.amount, -totals.calls, -totals.input_tokens, -totals.output_tokens)
+            spending.totals(
+                -totals.amount, -totals.calls, -totals.input_tokens, -totals.output_tokens, -totals.estimated
+            )
         )
     if totals == NOTHING:
         return []
@@ -239,9 +246,15 @@ def _row(budget: Budget, kind: Kind, totals: Totals, **subject: Any) -> Spending
         budget=budget.name,
         currency=budget.currency,
         kind=kind,
-        amount="-" * (totals.amount < 0) + amounts.text(abs(totals.amount), budget.scale),
+        amount=_signed(totals.amount, budget),
         calls=totals.calls,
         input_tokens=totals.input_tokens,
         output_tokens=totals.output_tokens,
+        estimated=_signed(totals.estimated, budget) if totals.estimated else UNSET,
+        price_lists=list(totals.price_lists or ()) or UNSET,
         **subject,
     )
+
+
+def _signed(amount: int, budget: Budget) -> str:
+    return "-" * (amount < 0) + amounts.text(abs(amount), budget.scale)

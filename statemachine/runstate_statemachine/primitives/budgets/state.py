@@ -7,11 +7,14 @@ A budget can reset every UTC day, week or month. At the boundary, `spent` become
 charged to the period in which they are settled. No reset is scheduled while nothing is spent, so an idle budget causes
 no writes. A soft limit blocks nothing: it emits an event each time spending reaches it.
 
+From feature level 3, a budget can be *split* by run or by a tag. Its terms then apply to each key (see `accounts`).
+
 Only holds wait for money. Every change to a budget, and the end of every reservation, wakes the first of them.
 """
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -20,8 +23,8 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
-from runstate_statemachine.leasing import wait_queue
-from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.leasing import keyed, wait_queue
+from runstate_statemachine.primitives.budgets import amounts, keys
 from runstate_statemachine.schema import periods
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import MINOR_MAX, Record, time_text
@@ -30,12 +33,14 @@ from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 NEVER = "NEVER"  # `reset_every` of a budget that never resets
 WAIT_QUEUE_KIND = "budgets"  # stored in waiter records
 BUDGETS_MAX = 10_000  # per space, because the list is not paginated
+WOKEN_MAX = 128  # waiters of its keys that a change or reset of a budget wakes; any others wake when a reservation ends
 
 event_types(
     budget_created="a budget was created",
     budget_changed="the settings of a budget were changed",
+    budget_key_limit_changed="one key of a split budget got its own `limit`, or with null, the budget's again",
     budget_reset="a budget's period ended and its spending was reset to zero; `spentMinor` is the period's total",
-    budget_soft_limit_reached="a budget's spending reached its soft limit",
+    budget_soft_limit_reached="the spending of a budget, or of its `key`, reached the soft limit",
 )
 
 
@@ -56,6 +61,8 @@ class Budget(Record, frozen=True):
         spent_minor: The amount spent in the current period.
         resets_at_ms: Wall time at which `spent_minor` becomes 0. None if it is 0, or if the budget never resets.
         resets: The number of resets since feature level 2, which identifies the current period.
+        per_run: The budget is split by the nearest run that has a key, or else by the top-level run.
+        by_tag: The budget is split by the values of this tag.
     """
 
     id: str
@@ -68,6 +75,32 @@ class Budget(Record, frozen=True):
     spent_minor: amounts.Stored = 0
     resets_at_ms: int | None = None
     resets: int | UnsetType = UNSET
+    per_run: bool | UnsetType = UNSET
+    by_tag: str | UnsetType = UNSET
+
+    @property
+    def is_split(self) -> bool:
+        """Whether its terms apply to its keys, and not to itself. False for the account of a key."""
+        return bool(self.per_run or self.by_tag) and self.key is None
+
+    @property
+    def budget_id(self) -> str:
+        """The ID that clients know. It differs from `id` for the account of a key."""
+        return split_id(self.id)[0]
+
+    @property
+    def key(self) -> str | None:
+        return split_id(self.id)[1]
+
+    @property
+    def full_name(self) -> str:
+        """The name for messages, with the key if it has one."""
+        return self.name if self.key is None else keyed.full_name(self.name, self.key)
+
+    @property
+    def subject(self) -> dict[str, Any]:
+        """The fields that identify it in events and errors."""
+        return {"name": self.name} if self.key is None else {"name": self.name, "key": self.key}
 
     @property
     def spent(self) -> int:
@@ -78,12 +111,33 @@ class Budget(Record, frozen=True):
         return amounts.join(self.terms.limit_minor)
 
 
+def join_id(budget_id: str, key: str | UnsetType | None) -> str:
+    """Return the ID of an account: of a budget, or of one of its keys."""
+    return f"{budget_id}/{key}" if key else budget_id
+
+
+def split_id(account_id: str) -> tuple[str, str | None]:
+    """Return the budget ID and the key of an account."""
+    budget_id, _, key = account_id.partition("/")
+    return budget_id, key or None
+
+
 # ---------------------------------------------------------------------- transitions
 
 
-def create(context: Context, name: str, currency: str, scale: int, terms: Terms) -> Budget:
+def create(
+    context: Context,
+    name: str,
+    currency: str,
+    scale: int,
+    terms: Terms,
+    *,
+    per_run: bool | UnsetType = UNSET,
+    by_tag: str | UnsetType = UNSET,
+) -> Budget:
     """Store a new budget and emit `budget.created`."""
-    created = Budget(context.new_id("bdg"), context.space, name, currency, scale, terms, context.wall_now_ms)
+    id_, now_ms = context.new_id("bdg"), context.wall_now_ms
+    created = Budget(id_, context.space, name, currency, scale, terms, now_ms, per_run=per_run, by_tag=by_tag)
     _put(context, created)
     context.emit(
         "budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **_facts(context, created)
@@ -91,28 +145,22 @@ def create(context: Context, name: str, currency: str, scale: int, terms: Terms)
     return created
 
 
-def charge(context: Context, budget: Budget, amount: int) -> Budget:
-    """Add an amount to `spent`, or subtract a correction. All spending goes through here.
-
-    The caller has checked that the amount is covered.
-    """
-    budget = current(context, budget)
-    if not amount:
-        return budget
-    before = budget
-    resets_at_ms = budget.resets_at_ms
-    if not budget.spent + amount:
+def add_spending(context: Context, budget: Budget, amount: int) -> Budget:
+    """Add an amount to the `spent` of a budget that is in its current period. Only `accounts.charge` calls this."""
+    total, resets_at_ms = budget.spent + amount, budget.resets_at_ms
+    if budget.is_split:  # only each key's total is checked against the ceiling
+        total = max(0, min(total, amounts.AMOUNT_MAX))
+    if not total:
         resets_at_ms = None
     elif resets_at_ms is None and budget.terms.reset_every != NEVER:
         resets_at_ms = periods.next_start(budget.terms.reset_every, context.wall_now_ms)
-    budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, **amounts.stored(spent=budget.spent + amount))
+    budget = msgspec.structs.replace(budget, resets_at_ms=resets_at_ms, **amounts.stored(spent=total))
     _put(context, budget)
-    _emit_soft_limit(context, before, budget)
     return budget
 
 
 def change(context: Context, budget: Budget, terms: Terms) -> Budget:
-    """Replace the budget's terms. The caller has checked that a lowered limit covers `spent + reserved`."""
+    """Replace the budget's terms. Unless it is split, a lowered limit must cover `spent + reserved`."""
     before = budget = current(context, budget)
     resets_at_ms = budget.resets_at_ms
     if terms.reset_every != budget.terms.reset_every:
@@ -121,7 +169,8 @@ def change(context: Context, budget: Budget, terms: Terms) -> Budget:
     budget = msgspec.structs.replace(budget, terms=terms, resets_at_ms=resets_at_ms)
     _put(context, budget)
     context.emit("budget.changed", ("budget", budget.id), name=budget.name, **_facts(context, budget))
-    _emit_soft_limit(context, before, budget)
+    emit_soft_limit(context, before, budget)
+    _wake_keys(context, budget)
     return budget
 
 
@@ -144,6 +193,8 @@ def _reset(context: Context, budget: Budget) -> None:
         **amounts.facts(context, budget.scale, spent=budget.spent),
         periodEnded=time_text(budget.resets_at_ms),
     )
+    keys.clean_up(context, budget.id, resets or 0)
+    _wake_keys(context, budget)
 
 
 def _put(context: Context, budget: Budget) -> None:
@@ -156,22 +207,28 @@ def _put(context: Context, budget: Budget) -> None:
     wake_waiter(context, budget.id)
 
 
-def wake_waiter(context: Context, budget_id: str) -> None:
+def wake_waiter(context: Context, account_id: str) -> None:
     """Let the first waiter check whether its amount is available now, or never will be."""
-    first = wait_queue.head(context, WAIT_QUEUE_KIND, budget_id)
+    first = wait_queue.head(context, WAIT_QUEUE_KIND, account_id)
     if first is not None:
         wait_queue.wake_hold(context, first)
 
 
-def _emit_soft_limit(context: Context, before: Budget, after: Budget) -> None:
-    """Emit an event when spending rises to the soft limit, or the soft limit is lowered to the amount spent."""
-    if _soft_limit_reached(before) or not _soft_limit_reached(after):
+def _wake_keys(context: Context, budget: Budget) -> None:
+    for waiter in list(islice(context.rows(wait_queue.WAITERS).ordered(wait_queue.OF_KEYS, budget.id), WOKEN_MAX)):
+        wake_waiter(context, waiter.line)
+
+
+def emit_soft_limit(context: Context, before: Budget, after: Budget, scope_id: str = "") -> None:
+    """Emit an event if the run's charge has taken an account to its soft limit, or that was lowered to its spending."""
+    if after.is_split or _soft_limit_reached(before) or not _soft_limit_reached(after):
         return
     soft_limit = amounts.join(after.terms.soft_limit_minor or 0)
     context.emit(
         "budget.soft-limit-reached",
-        ("budget", after.id),
-        name=after.name,
+        ("budget", after.budget_id),
+        scope_id or None,
+        **after.subject,
         **amounts.facts(context, after.scale, softLimit=soft_limit, spent=after.spent, limit=after.limit),
     )
 
@@ -241,9 +298,16 @@ BUDGETS = Table(
     due=(Due("budgets.reset", "wall", at=lambda b: b.resets_at_ms, run=_reset),),
 )
 
-wait_queue.declare(
-    WAIT_QUEUE_KIND,
-    moved=wake_waiter,
-    describe=lambda view, queue_id: {"budgetId": queue_id, "name": view.rows(BUDGETS)[queue_id].name},
-)
+
+def _describe_queue(view: View, account_id: str) -> dict[str, Any]:
+    budget_id, key = split_id(account_id)
+    return {"budgetId": budget_id, "name": view.rows(BUDGETS)[budget_id].name} | ({} if key is None else {"key": key})
+
+
+def _parent_of_queue(view: View, account_id: str) -> str | UnsetType:
+    budget_id, key = split_id(account_id)
+    return UNSET if key is None else budget_id
+
+
+wait_queue.declare(WAIT_QUEUE_KIND, moved=wake_waiter, describe=_describe_queue, parent=_parent_of_queue)
 cleanup_hooks.register_space("budgets", remove=cleanup_hooks.delete_step(BUDGETS, IN_SPACE))

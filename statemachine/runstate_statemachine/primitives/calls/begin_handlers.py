@@ -16,7 +16,13 @@ from runstate_statemachine.core.declarations import OPERATIONS, operation
 from runstate_statemachine.core.steps import run_step
 from runstate_statemachine.primitives.budgets.reservation_handlers import OnExpiry, Reserve, Reserved
 from runstate_statemachine.primitives.calls.steps import STEPS_MAX, unwrap
-from runstate_statemachine.primitives.holds.handlers import ACQUIRE_EVENTS, AcquireHold, HoldAcquired, HoldRequirements
+from runstate_statemachine.primitives.holds.handlers import (
+    ACQUIRE_EVENTS,
+    THIRD_BUDGET,
+    AcquireHold,
+    HoldAcquired,
+    HoldRequirements,
+)
 from runstate_statemachine.primitives.once.handlers import AcquireOnce, OnceAcquired, known_outcome
 from runstate_statemachine.primitives.pools.grant_handlers import AcquireUnits, UnitsGranted
 from runstate_statemachine.primitives.pools.handlers import Units as Slots
@@ -159,7 +165,7 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
     events=("once.acquired", "once.lapsed", "once.exhausted", *ACQUIRE_EVENTS),
     shortcut=_known_outcome,
     since=2,
-    later_fields={"steps.once.ttlMs": 3},
+    later_fields={"steps.once.ttlMs": 3, f"steps.hold.requirements.{THIRD_BUDGET}": 3},
 )
 def begin(context: Context, request: BeginCall) -> CallBegun:
     """Acquire several resources in the given order, without waiting.

@@ -105,7 +105,8 @@ _HANDLERS: Mapping[str, Callable[[Context, Any], Any]] = {
     since=2,
     later_fields={
         f"steps.{step}.transient": 3 for step in ("settleReservation", "voidReservation", "settleHold", "releaseHold")
-    },
+    }
+    | {f"steps.settleHold.{field}": 3 for field in ("priceList", *holds.LATER_SETTLE_FIELDS)},
 )
 def end(context: Context, request: EndCall) -> CallEnded:
     """Settle, release and complete several resources in the given order.

@@ -16,7 +16,7 @@ from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, event_types, operation
 from runstate_statemachine.leasing import keyed, wait_queue
-from runstate_statemachine.primitives.budgets import reservations, spending
+from runstate_statemachine.primitives.budgets import keys, reservations, spending
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.handlers import OneBudget
 from runstate_statemachine.primitives.pools import state as pools
@@ -109,7 +109,7 @@ def delete_pool(context: Context, request: OnePool) -> ResourceDeleted:
     since=2,
 )
 def delete_budget(context: Context, request: OneBudget) -> ResourceDeleted:
-    """Delete a budget, with its record of spending.
+    """Delete a budget, with its keys and its record of spending.
 
     Fails with CONFLICT while it has an active reservation, or a queue or an unfinished task requires it.
     """
@@ -120,9 +120,11 @@ def delete_budget(context: Context, request: OneBudget) -> ResourceDeleted:
         budget.name,
         *_counted(active, "active reservation", "settle or void each one"),
         *_waiters(context, budgets.WAIT_QUEUE_KIND, budget.id),
+        *_counted(wait_queue.length_of_keys(context, budget.id), "waiting client", "wait until it is idle"),
         *_work(context, budget.id),
     )
     spending.forget(context, budget.id)
+    keys.clean_up(context, budget.id, None)
     return _delete(context, budgets.BUDGETS, "budget", budget.id, budget.name)
 
 

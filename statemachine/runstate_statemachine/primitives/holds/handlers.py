@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Annotated, Any
 
 import msgspec
@@ -11,7 +12,7 @@ from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import Wait, operation
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.wait_timeout import WaitTtlSeconds, timeout_ms
-from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.budgets import accounts, amounts
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservation_handlers import OnExpiry
 from runstate_statemachine.primitives.holds import state as holds
@@ -43,6 +44,9 @@ from runstate_statemachine.schema.types import (
     WaitMs,
 )
 
+BUDGETS_MAX = 4  # per hold
+THIRD_BUDGET = "budgets.2"  # in `later_fields`
+
 
 class HeldUnits(NeededUnits, frozen=True):
     """Units of a quota or pool, or of one of its keys."""
@@ -51,11 +55,14 @@ class HeldUnits(NeededUnits, frozen=True):
 
 
 class HoldRequirements(Request, frozen=True):
-    """The resources of a hold. It waits for keys first, then for quotas, pools and budgets, each in the given order."""
+    """The resources of a hold. It waits for keys first, then for quotas, pools and budgets, each in the given order.
+
+    The keys include those of split budgets. More than two budgets need feature level 3.
+    """
 
     quotas: Annotated[tuple[HeldUnits, ...], Meta(max_length=8)] = ()
     pools: Annotated[tuple[HeldUnits, ...], Meta(max_length=4)] = ()
-    budgets: Annotated[tuple[NeededMoney, ...], Meta(max_length=2)] = ()
+    budgets: Annotated[tuple[NeededMoney, ...], Meta(max_length=BUDGETS_MAX)] = ()
 
 
 class AcquireHold(Request, frozen=True):
@@ -100,7 +107,7 @@ class HoldAcquired(Response, frozen=True):
 
 
 class HoldWaiting(WaitingResponse, frozen=True):
-    """`shortage` has the `kind` and `name` of the resource that was short when the response was made."""
+    """`shortage` has the `kind` and `name` of the resource that was short, and the `key` of a split budget."""
 
     waiter_id: str
     hold_id: str
@@ -141,6 +148,7 @@ ACQUIRE_EVENTS = (*RESOURCE_EVENTS, "allowance.consumed", "budget.reserved", "gr
     events=ACQUIRE_EVENTS,
     wait=Wait(take="holds.take", topic=_topic, resume=_resume),
     since=2,
+    later_fields={f"requirements.{THIRD_BUDGET}": 3},
 )
 def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaiting:
     """Acquire quota units, pool slots and money together, or none of them.
@@ -148,16 +156,17 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
     With `waitMs`, the request waits in FIFO order. Fails with CAPACITY_UNAVAILABLE while a resource is short, which
     includes money that is only reserved; its details have the `kind` and `name` of that resource, and for a quota
     `cooldownUntil`, which is null outside a cooldown. Fails with INSUFFICIENT_BUDGET if spending alone leaves too
-    little.
+    little, and with VALIDATION_FAILED if the run lacks the tag of a split budget.
     """
+    id_, run = context.new_id("hld"), runs.require_active(context, request.scope_id)
     hold = Hold(
-        id=context.new_id("hld"),
+        id=id_,
         space=context.space,
-        scope_id=runs.require_active(context, request.scope_id).id,
+        scope_id=run.id,
         holder=request.holder,
         session=request.holder_session,
         lease_seconds=request.lease_seconds or LEASE_SECONDS_DEFAULT,
-        needs=_needs(context, request.requirements),
+        needs=_needs(context, run, request.requirements),
         charge_on_expiry=request.on_expiry == "CHARGE",
         since_ms=context.wall_now_ms,
         due_ms=0,
@@ -173,23 +182,26 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
     return _waiting(context, holds.wait_for(context, hold, shortage))
 
 
-def _needs(context: Context, wanted: HoldRequirements) -> tuple[Need, ...]:
+def _needs(context: Context, run: runs.Run, wanted: HoldRequirements) -> tuple[Need, ...]:
     """Resolve the requirements, and put them in the order in which the hold waits for them."""
     money = dict(resolve(context, Requirements(wanted.pools, wanted.quotas, wanted.budgets)).money())
-    listed = [(QUOTA, one) for one in wanted.quotas] + [(POOL, one) for one in wanted.pools]
-    needs = []
-    for kind, one in sorted(listed, key=lambda item: item[1].key is None):
+    ranked: list[tuple[int, Need]] = []  # the narrowest first: a run's money, other keys, shared resources
+    for kind, one in [(QUOTA, one) for one in wanted.quotas] + [(POOL, one) for one in wanted.pools]:
         found = (quotas.find_by_name if kind == QUOTA else pools.find_by_name)(context, one.name)
         assert found is not None, one
-        needs.append(Need(kind, found.id, one.name, one.key, one.units, context.number()))
-    for reserved in wanted.budgets:
+        ranked.append((2 if one.key is None else 1, Need(kind, found.id, one.name, one.key, one.units, 0)))
+    for position, reserved in enumerate(wanted.budgets):
         budget = budgets.find_by_name(context, reserved.name)
         assert budget is not None, reserved
-        units, exact = amounts.round_up(money[budget.id]), amounts.stored(amount=money[budget.id])
-        needs.append(Need(BUDGET, budget.id, budget.name, None, units, context.number(), budget.scale, **exact))
-    if not needs:
+        units, fields = amounts.round_up(money[budget.id]), amounts.stored(amount=money[budget.id])
+        if (key := accounts.for_run(context, budget, run).key) is not None:
+            fields["position"] = position
+        need = Need(BUDGET, budget.id, budget.name, key, units, 0, budget.scale, **fields)
+        ranked.append((2 if key is None else 0 if budget.per_run else 1, need))
+    if not ranked:
         raise ApiError(VALIDATION_FAILED, "requirements: must list at least one quota, pool or budget")
-    return tuple(needs)
+    ranked.sort(key=itemgetter(0))
+    return tuple([msgspec.structs.replace(need, place=context.number()) for _, need in ranked])
 
 
 @operation(
@@ -244,7 +256,8 @@ def _wait_ended_error() -> ApiError:
 def _waiting(context: Context, hold: Hold) -> HoldWaiting:
     context.mark_waiting()
     need = next(need for need in hold.needs if wait_queue.id_of(need.place) == hold.waiter_ids[-1])
-    return HoldWaiting(hold.waiter_ids[-1], hold.id, {"kind": API_KINDS[need.kind], "name": need.name})
+    key = {"key": need.key} if need.kind == BUDGET and need.key is not None else {}
+    return HoldWaiting(hold.waiter_ids[-1], hold.id, {"kind": API_KINDS[need.kind], "name": need.name, **key})
 
 
 def _acquired(context: Context, hold: Hold) -> HoldAcquired:
@@ -253,4 +266,12 @@ def _acquired(context: Context, hold: Hold) -> HoldAcquired:
     found = [context.rows(pools.GRANTS).get(id_) for id_ in hold.taken(POOL)]
     grants = [HeldGrant(grant.id, grant.lease.token) for grant in found if grant is not None]
     expires_at = context.lease_text(hold.lease.deadline_ms)
-    return HoldAcquired(hold.id, hold.lease.token, expires_at, grants, list(hold.taken(BUDGET)))
+    return HoldAcquired(hold.id, hold.lease.token, expires_at, grants, _reservation_ids(hold))
+
+
+def _reservation_ids(hold: Hold) -> list[str]:
+    """Return the reservations in the order of the request's budgets, by which clients tell them apart."""
+    found = [need.taken_id for need in hold.needs if need.kind == BUDGET and need.position is UNSET]
+    for position, id_ in sorted((need.position, need.taken_id) for need in hold.needs if need.position is not UNSET):
+        found.insert(position, id_)
+    return found

@@ -16,10 +16,10 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import amounts, reservations, spending
 from runstate_statemachine.primitives.budgets.reservation_handlers import Transient
 from runstate_statemachine.primitives.holds import state as holds
-from runstate_statemachine.primitives.holds.handlers import RESOURCE_EVENTS
+from runstate_statemachine.primitives.holds.handlers import BUDGETS_MAX, RESOURCE_EVENTS, THIRD_BUDGET
 from runstate_statemachine.primitives.holds.resources import BUDGET, POOL, QUOTA, Need
 from runstate_statemachine.primitives.holds.state import EXPIRED, HELD, READY, SETTLED, WAITING, Hold, Usage
 from runstate_statemachine.primitives.queues.receive_handlers import Withdraw
@@ -47,6 +47,7 @@ from runstate_statemachine.schema.types import (
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
 
 SETTLE_EVENTS = (*RESOURCE_EVENTS, "allowance.paused", "budget.settled", "budget.soft-limit-reached")
+LATER_SETTLE_FIELDS = {"estimated": 3, THIRD_BUDGET: 3}
 
 
 class RenewHold(Request, frozen=True):
@@ -73,15 +74,22 @@ class UsedMoney(Request, frozen=True):
 
 
 class SettleHold(Request, frozen=True):
-    """Settle a hold. The token counts are for the spending report."""
+    """Settle a hold. The token counts are for the spending report.
+
+    Attributes:
+        estimated: The report shows the money as an estimate.
+        price_list: The name and version of the price list that gave the cost, for the report.
+    """
 
     hold_id: Id
     token: Token
     quotas: Annotated[tuple[UsedUnits, ...], Meta(max_length=8)] = ()
-    budgets: Annotated[tuple[UsedMoney, ...], Meta(max_length=2)] = ()
+    budgets: Annotated[tuple[UsedMoney, ...], Meta(max_length=BUDGETS_MAX)] = ()
     input_tokens: Count = 0
     output_tokens: Count = 0
     transient: Transient = False
+    estimated: bool = False
+    price_list: Name | None = None
 
 
 class ReleaseHold(Request, frozen=True):
@@ -138,7 +146,7 @@ def renew(context: Context, request: RenewHold) -> HoldRenewed:
     errors=(STALE_CLAIM, CONFLICT),
     events=SETTLE_EVENTS,
     since=2,
-    later_fields={"transient": 3},
+    later_fields={"transient": 3, "price_list": 3, **LATER_SETTLE_FIELDS},
 )
 def settle(context: Context, request: SettleHold) -> HoldSettled:
     """Record what a hold used, and free the rest. A quota or budget that is not listed was used in full.
@@ -156,7 +164,8 @@ def settle(context: Context, request: SettleHold) -> HoldSettled:
     for money in request.budgets:
         need = _listed(hold, BUDGET, "budgets", money.name, used)
         used[need.resource_id] = amounts.parse("budgets.amount", money.amount, need.scale)
-    usage = Usage(used, cooldowns_ms, request.input_tokens, request.output_tokens)
+    report = spending.Report(request.input_tokens, request.output_tokens, request.estimated, request.price_list)
+    usage = Usage(used, cooldowns_ms, report)
     return _settle(context, hold, usage, transient=request.transient)
 
 

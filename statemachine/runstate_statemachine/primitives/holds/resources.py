@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from msgspec import UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.leasing import wait_queue
 from runstate_statemachine.leasing.leases import Lease
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations, spending
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.primitives.pools import state as pools
@@ -39,6 +39,7 @@ class Need(Record, frozen=True):
         scale: The scale of a budget.
         taken_id: Once taken, the ID of the quota or its key, of the grant, or of the reservation.
         rate: The settings of the quota when it was taken.
+        position: For a budget's key, which is waited for first, its position among the budgets of the request.
     """
 
     kind: str
@@ -51,6 +52,7 @@ class Need(Record, frozen=True):
     amount_minor: amounts.Stored = 0
     taken_id: str = ""
     rate: Rate | None = None
+    position: int | UnsetType = UNSET
 
     @property
     def amount(self) -> int:
@@ -74,8 +76,8 @@ def require_possible(view: View, need: Need) -> None:
     elif need.kind == POOL:
         pools.require_within_total(pools.find(view, need.resource_id), need.units)
     else:
-        budget = budgets.find(view, need.resource_id)
-        if need.amount > max(0, budget.limit - budgets.spent(view, budget)):
+        budget = _account(view, need)
+        if reservations.is_exhausted(view, budget, need.amount):
             raise reservations.shortage(view, budget, need.amount) or ApiError(INSUFFICIENT_BUDGET)
 
 
@@ -103,7 +105,10 @@ def _unavailable_error(view: View, need: Need, resource: Quota | Pool | Budget, 
         retry_after_ms = min(wait_ms, RETRY_AFTER_MS_MAX)
         cooling = resource.cooldown_until_ms > view.wall_now_ms
         details["cooldownUntil"] = time_text(resource.cooldown_until_ms) if cooling else None
-    text = f"{NOUNS[need.kind]} {resource.name!r} {cause}"
+    name = resource.name
+    if isinstance(resource, Budget):
+        name, details = resource.full_name, details | resource.subject
+    text = f"{NOUNS[need.kind]} {name!r} {cause}"
     return ApiError(CAPACITY_UNAVAILABLE, text, retry_after_ms=retry_after_ms, **details)
 
 
@@ -132,7 +137,11 @@ def _locate(context: Context, need: Need) -> Quota | Pool | Budget:
         return quotas.for_key(context, quotas.find(context, need.resource_id), need.key)
     if need.kind == POOL:
         return pools.for_key(context, pools.find(context, need.resource_id), need.key)
-    return budgets.find(context, need.resource_id)
+    return _account(context, need)
+
+
+def _account(view: View, need: Need) -> Budget:
+    return accounts.of_key(view, budgets.find(view, need.resource_id), need.key)
 
 
 def take(context: Context, need: Need, scope_id: str, lease: Lease, *, charge: bool, model: str | UnsetType) -> Need:
@@ -155,6 +164,8 @@ def queue_of_taken(view: View, need: Need) -> str:
     """Return the wait queue of the resource or key from which a need was taken."""
     if need.kind == QUOTA:
         return need.taken_id
+    if need.kind == BUDGET:
+        return budgets.join_id(need.resource_id, need.key)
     grant = view.rows(pools.GRANTS).get(need.taken_id)
     return need.resource_id if grant is None else grant.pool_id
 
@@ -174,7 +185,7 @@ def settle_quota(context: Context, need: Need, units: int, cooldown_ms: int, sco
         quotas.correct(context, quota, need.units, units, lease.since_ms, scope_id, lease.holder)
 
 
-def settle_budget(context: Context, need: Need, amount: int, input_tokens: int, output_tokens: int) -> None:
+def settle_budget(context: Context, need: Need, amount: int, report: spending.Report) -> None:
     """Charge an amount in full and free the rest. A deleted budget is skipped.
 
     Raises NOT_FOUND if the reservation has been purged.
@@ -184,9 +195,7 @@ def settle_budget(context: Context, need: Need, amount: int, input_tokens: int, 
         return
     reservation = reservations.find(context, budget, need.taken_id)
     if reservation.accepts_final:  # else a client has settled the reservation directly
-        reservations.charge(
-            context, reservation, amount, final=True, input_tokens=input_tokens, output_tokens=output_tokens
-        )
+        reservations.charge(context, reservation, amount, final=True, report=report)
 
 
 def expire(context: Context, need: Need, *, used: bool) -> None:

@@ -36,6 +36,7 @@ from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases, wait_queue, waiter_probes
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.leasing.wait_queue import WAITERS, Waiter
+from runstate_statemachine.primitives.budgets import spending
 from runstate_statemachine.primitives.holds import resources
 from runstate_statemachine.primitives.holds.resources import BUDGET, POOL, QUOTA, Need, Shortage
 from runstate_statemachine.primitives.pools import state as pools
@@ -107,8 +108,7 @@ class Usage:
 
     amounts: Mapping[str, int]
     cooldowns_ms: Mapping[str, int] = field(default_factory=dict)
-    input_tokens: int = 0
-    output_tokens: int = 0
+    report: spending.Report = spending.NO_REPORT
 
 
 def nothing_used(hold: Hold) -> Usage:
@@ -246,7 +246,7 @@ def settle(context: Context, hold: Hold, usage: Usage, returned: bytes) -> Hold:
             cooldown_ms = usage.cooldowns_ms.get(need.resource_id, 0)
             resources.settle_quota(context, need, amount, cooldown_ms, hold.scope_id, hold.lease)
         elif need.kind == BUDGET:
-            resources.settle_budget(context, need, amount, usage.input_tokens, usage.output_tokens)
+            resources.settle_budget(context, need, amount, usage.report)
         else:
             pools.release(context, need.taken_id)
     return _end(context, replace(hold, returned=returned), SETTLED)

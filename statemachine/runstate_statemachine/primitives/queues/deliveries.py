@@ -76,6 +76,7 @@ def deliver(
             returned=b"",
             postponed=UNSET,
             woken=UNSET,
+            awaits=UNSET,
         ),
     )
     context.delivered_id = message.id

@@ -157,9 +157,10 @@ def bucket_shortage(view: View, queue: Queue, wants: BucketKey, known: ShortageC
 
 def bucket_requirements(queue: Queue, wants: BucketKey) -> tuple[ResourceRequirements, str]:
     """Return the current resource requirements of a bucket and the ID of the work limit in which it needs a slot."""
-    own, limit_id = wants
+    own, limit_id, account_id = wants
     # A producer without exact amounts sends the rounded form of the queue's requirements, which may reserve nothing.
-    return queue.needs if own is None or queue.needs.refines(own) else own, limit_id
+    needs = queue.needs if own is None or queue.needs.refines(own) else own
+    return needs.with_account(account_id) if account_id else needs, limit_id
 
 
 def check_bucket_limit(view: View, queue: Queue, root_id: str) -> None:

@@ -52,7 +52,7 @@ UNDELIVERED = b"undelivered"  # value of `Message.returned` after a rollback
 
 Turn: TypeAlias = tuple[int, int]  # a lease time and a sequence number
 PartitionKey: TypeAlias = tuple[str, str, str]  # queue ID, ID of the top-level run, name
-Wants: TypeAlias = str | tuple[ResourceRequirements | None, str]  # see `bucket_key`
+Wants: TypeAlias = str | tuple[ResourceRequirements | None, str, str]  # see `bucket_key`
 
 
 class LastEvent(Record, frozen=True):
@@ -113,6 +113,7 @@ class Message(Record, frozen=True):
         postponed: Whether the worker postponed the last delivery.
         woken: Whether the task was woken during its last delivery, which must therefore end without a delay.
         last_event: The latest application event that a worker emitted for the task.
+        awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
     """
 
     id: str
@@ -163,6 +164,7 @@ class Message(Record, frozen=True):
     postponed: bool | UnsetType = UNSET
     woken: bool | UnsetType = UNSET
     last_event: LastEvent | UnsetType = UNSET
+    awaits: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -228,6 +230,11 @@ def tree_place(mailbox_id: str, root_id: str) -> tuple[str, str]:
     return mailbox_id, root_id
 
 
+def awaiting_place(mailbox_id: str, root_id: str) -> tuple[str, str, bool]:
+    """Return the place in which those of tasks that await the key of a budget are counted instead."""
+    return mailbox_id, root_id, True
+
+
 def _key(_: str, number: int) -> str:
     return id_of(number)
 
@@ -279,7 +286,8 @@ def _partition_and_state(task: Message) -> tuple[PartitionKey, str] | None:
 def _counted_bucket(message: Message) -> Placement | None:
     if not message.task:
         return None
-    return (tree_place(message.mailbox_id, message.path[0]),), bucket_key(message)
+    place = tree_place if message.awaits is UNSET else awaiting_place
+    return (place(message.mailbox_id, message.path[0]),), bucket_key(message)
 
 
 def _runs_and_state(message: Message) -> tuple[tuple[str, str], ...]:
@@ -314,13 +322,14 @@ def _failures_by(group: Callable[[Message], str]) -> Ordered[Message]:
 
 
 def bucket_key(message: Message) -> Wants:
-    """Return what admission requires: PLAIN for a plain message, otherwise (requirements, work limit ID).
+    """Return what admission requires: PLAIN for a plain message, otherwise (requirements, work limit ID, account ID).
 
-    The requirements are None if the queue's apply. The ID is "" if the task has no work limit or already holds a slot.
+    The requirements are None if the queue's apply. The work limit is "" if the task has none or already holds a slot.
+    The account is "" unless the task awaits the key of a budget.
     """
     if not message.task:
         return PLAIN
-    return message.needs, "" if message.slot else message.limit_id
+    return message.needs, "" if message.slot else message.limit_id, message.awaits or ""
 
 
 def weight(message: Message) -> int:

@@ -152,7 +152,7 @@ def requirements_view(view: View, requirements: ResourceRequirements) -> Require
     )
 
 
-def _money(view: View, budget_id: str, minor: int, amount: int) -> MoneyNeeded:
-    budget = view.rows(budgets.BUDGETS)[budget_id]
+def _money(view: View, account_id: str, minor: int, amount: int) -> MoneyNeeded:
+    budget = view.rows(budgets.BUDGETS)[budgets.split_id(account_id)[0]]
     exact = UNSET if amount == amounts.join(minor) else amounts.text(amount, budget.scale)
     return MoneyNeeded(budget.name, str(minor), exact)

@@ -3,6 +3,8 @@
 Admission acquires all of them in one operation, or none. A resource that has waiters admits no task, and neither
 does a quota in cooldown. `shortage` uses the same sums as acquisition. If it returns None, `take` succeeds in the same
 operation.
+
+A split budget is checked only if the requirements name the account of one of its keys (see `budget_keys`).
 """
 
 from __future__ import annotations
@@ -12,12 +14,14 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.leasing import wait_queue
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import ACTIVE
+from runstate_statemachine.primitives.budgets.state import Budget
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
@@ -55,6 +59,11 @@ class ResourceRequirements(Record, frozen=True):
             return [(id_, amounts.join(minor)) for id_, minor in self.budgets]
         return [(id_, amounts.join(pair)) for (id_, _), pair in zip(self.budgets, self.exact, strict=True)]
 
+    def with_account(self, account_id: str) -> ResourceRequirements:
+        """Return these requirements with the account of a key in place of its budget. They must not be stored."""
+        budget_id, _ = budgets.split_id(account_id)
+        return replace(self, budgets=tuple([(account_id if id_ == budget_id else id_, n) for id_, n in self.budgets]))
+
     def refines(self, other: ResourceRequirements) -> bool:
         """Return whether `other` is the rounded form of these requirements."""
         return self.exact is not UNSET and other == ResourceRequirements(self.pools, self.quotas, self.budgets)
@@ -65,7 +74,8 @@ NO_REQUIREMENTS = ResourceRequirements()
 
 def without_deleted(view: View, requirements: ResourceRequirements) -> ResourceRequirements:
     """Return a finished task's requirements without the resources that have been deleted since."""
-    money = [at for at, (id_, _) in enumerate(requirements.budgets) if id_ in view.rows(budgets.BUDGETS)]
+    existing = view.rows(budgets.BUDGETS)
+    money = [at for at, (id_, _) in enumerate(requirements.budgets) if budgets.split_id(id_)[0] in existing]
     exact = () if requirements.exact is UNSET else tuple(requirements.exact[at] for at in money)
     return ResourceRequirements(
         tuple(one for one in requirements.pools if one[0] in view.rows(pools.POOLS)),
@@ -184,16 +194,23 @@ def _check_quota(view: View, quota_id: str, units: int) -> Shortage | None:
     return Shortage("allowance", quota_id, quota.name, text, topics, again_at_ms)
 
 
-def _check_budget(view: View, budget_id: str, amount: int) -> Shortage | None:
-    budget = view.rows(budgets.BUDGETS)[budget_id]
+def _check_budget(view: View, account_id: str, amount: int) -> Shortage | None:
+    budget = accounts.get(view, account_id)
+    if not _can_block(view, budget, amount):
+        return None
     error = reservations.shortage(view, budget, amount)
-    waiting = _head_waiter_topics(view, budgets.WAIT_QUEUE_KIND, budget_id)
+    waiting = _head_waiter_topics(view, budgets.WAIT_QUEUE_KIND, account_id)
     if error is None and not waiting:
         return None
-    text = f"other clients are already waiting for the budget {budget.name!r}" if error is None else error.message
+    text = f"other clients are already waiting for the budget {budget.full_name!r}" if error is None else error.message
     # No retry time is needed: a period reset notifies these topics, as does every other change that frees money.
-    topics = (*reservations.topics(budget_id), *([wait_queue.topic(budget_id), *waiting] if waiting else []))
-    return Shortage("budget", budget_id, budget.name, text, topics)
+    topics = (*reservations.topics(account_id), *([wait_queue.topic(account_id), *waiting] if waiting else []))
+    return Shortage("budget", budget.budget_id, budget.full_name, text, topics)
+
+
+def _can_block(view: View, budget: Budget, amount: int) -> bool:
+    """Return whether tasks wait for this account. Those of a run that has spent its own are selected, and fail."""
+    return not budget.is_split and not (budget.per_run and reservations.is_exhausted(view, budget, amount))
 
 
 def _head_waiter_topics(view: View, kind: str, queue_id: str, *, unsignalled: bool = False) -> list[Topic]:
@@ -214,21 +231,28 @@ def admission_capacity(view: View, requirements: ResourceRequirements, limit_id:
         quota = view.rows(quotas.QUOTAS)[quota_id]
         left = algorithms.left(quota.rate, quota.meter, view.wall_now_ms)
         found[quotas.topics(quota_id)[0]] = left // units
-    for budget_id, amount in requirements.money():
-        if amount:
-            available = reservations.available(view, view.rows(budgets.BUDGETS)[budget_id])
-            found[reservations.topics(budget_id)[0]] = available // amount
+    for account_id, amount in requirements.money():
+        if amount and _can_block(view, budget := accounts.get(view, account_id), amount):
+            found[reservations.topics(account_id)[0]] = reservations.available(view, budget) // amount
     return found
 
 
 def take(
-    context: Context, requirements: ResourceRequirements, *, scope_id: str, holder: str, session: str, seconds: int
+    context: Context,
+    requirements: ResourceRequirements,
+    *,
+    scope_id: str,
+    holder: str,
+    session: str,
+    seconds: int,
+    task_run_id: str = "",
 ) -> AcquiredResources:
     """Acquire everything except the work limit slot. `shortage` must have returned None in this operation.
 
     Args:
         scope_id: The run that will own the grants and reservations.
         seconds: Lease duration of the pool grants.
+        task_run_id: The run that will own the reservations in the keys of split budgets instead.
     """
     if requirements is NO_REQUIREMENTS:
         return NOTHING_ACQUIRED
@@ -241,9 +265,11 @@ def take(
     for quota_id, units in requirements.quotas:
         quota = context.rows(quotas.QUOTAS)[quota_id]
         consumptions.append(quotas.take(context, quota, units, scope_id, holder))
-    for budget_id, amount in requirements.money():
-        budget = context.rows(budgets.BUDGETS)[budget_id]
-        reserved.append(reservations.reserve(context, budget, scope_id, holder, amount).id)
+    for account_id, amount in requirements.money():
+        budget = accounts.get(context, account_id)
+        assert not budget.is_split, budget
+        owner = scope_id if budget.key is None else task_run_id
+        reserved.append(reservations.reserve(context, budget, owner, holder, amount).id)
     return AcquiredResources(tuple(grants), tuple(consumptions), tuple(reserved))
 
 

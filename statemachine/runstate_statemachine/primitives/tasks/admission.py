@@ -14,14 +14,16 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, Raw, UnsetType
 
+from runstate_statemachine.core import steps
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Offer, Park, operation
-from runstate_statemachine.primitives.queues import deliveries, dispatch, requirements
+from runstate_statemachine.primitives.queues import budget_keys, deliveries, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
 from runstate_statemachine.primitives.queues.records import Message, task_id_of
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk, retries
 from runstate_statemachine.runs import state as runs
@@ -40,6 +42,7 @@ from runstate_statemachine.tenancy import agent_limit
 
 TASKS_MAX = 64  # admitted by one operation
 INPUT_BYTES_MAX = 256 << 10  # an operation admits no further task once their inputs reach this size
+PASSED_OVER_MAX = 256  # tasks that the keys of budgets keep from starting, before an admission gives up
 
 ADMIT_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED)
 ADMIT_EVENTS = (
@@ -51,6 +54,8 @@ ADMIT_EVENTS = (
     "budget.reserved",
     "budget.released",
     "budget.reset",
+    "task.failed",
+    *lifecycle.TASK_END_GROUP_EVENTS,
 )
 
 
@@ -150,6 +155,9 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
 
     Waits up to `waitMs`, and returns 204 if no task can start. `includeDescendants` also admits tasks of descendant
     runs. Fails with SCOPE_CANCELLED if the run has ended for any reason.
+
+    A split budget reserves from the key of the task's run. A task fails here, without an attempt, if its run lacks the
+    budget's tag or has spent its budget per run.
     """
     dispatch.require_run(context, request.scope_id)
     return _admit(queues.find(context, request.mailbox_id), context, request)
@@ -192,18 +200,35 @@ def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:
     return dispatch.next_message(view, queue, request.scope_id, worker, descendants=descendants, admission=True)
 
 
+def _select(context: Context, queue: Queue, request: AdmitTask) -> tuple[Message, ResourceRequirements] | None:
+    """Return the first task that can start, with what it takes."""
+    for _ in steps.bounded(context, range(PASSED_OVER_MAX)):
+        task = _next_task(context, queue, request)
+        if task is None:
+            break
+        wanted, _limit_id = dispatch.bucket_requirements(queue, (task.needs, task.limit_id, ""))
+        if not wanted.budgets:
+            return task, wanted
+        if (resolved := budget_keys.resolve(context, task, wanted)) is not None:
+            return task, resolved
+    return None
+
+
 def _admit(
     queue: Queue, context: Context, request: AdmitTask, *, with_requirements: bool = False
 ) -> TaskAdmitted | None:
-    task = _next_task(context, queue, request)
-    if task is None:
+    selected = _select(context, queue, request)
+    if selected is None:
         return None
+    task, wanted = selected
     seconds = request.lease_seconds or LEASE_SECONDS_DEFAULT
-    wanted, _ = dispatch.bucket_requirements(queue, (task.needs, task.limit_id))
     run_id, holder, session = request.scope_id, request.holder, request.holder_session
     run = _handler_run(context, task) if task.use_run else UNSET
     owner = run_id if run is UNSET else run.id
-    taken = queue_resources.take(context, wanted, scope_id=owner, holder=holder, session=session, seconds=seconds)
+    task_run_id = _task_run(context, task).id if wanted.budgets else ""
+    taken = queue_resources.take(
+        context, wanted, scope_id=owner, holder=holder, session=session, seconds=seconds, task_run_id=task_run_id
+    )
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
@@ -235,5 +260,9 @@ def _admit(
 
 
 def _handler_run(view: View, task: Message) -> HandlerRun:
-    run = retries.destination(view, task.scope_id) or view.rows(runs.RUNS)[task.scope_id]
+    run = _task_run(view, task)
     return HandlerRun(run.id, run.name, run.key or None, runs.tags_of(view, run))
+
+
+def _task_run(view: View, task: Message) -> runs.Run:
+    return retries.destination(view, task.scope_id) or view.rows(runs.RUNS)[task.scope_id]

@@ -276,7 +276,12 @@ def test_money_is_counted_once_at_a_period_boundary(driver: Driver, every: str, 
     money = Money(driver, reset_every=every)
     open_, late, last = money.held(30), money.held(30, settle_by=time_text(edge_ms)), money.held(40)
     assert money.settle(last, 40)["chargedMinor"] == "40"  # a millisecond before the boundary
-    assert money.reserve(1).details == {"availableMinor": "0", "available": "0.00", "resetsAt": time_text(edge_ms)}
+    assert money.reserve(1).details == {
+        "availableMinor": "0",
+        "available": "0.00",
+        "name": "llm",
+        "resetsAt": time_text(edge_ms),
+    }
     wanted = [
         driver.operation("budgets.reserve", budget_id=money.budget, scope_id=money.run, holder="b", amount_minor="70"),
         driver.operation(

@@ -9,7 +9,7 @@ import pytest
 from runstate_statemachine import machine
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.primitives.budgets import amounts, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import ENDED, RESERVATIONS, RESERVED, RESPONSES
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Terms
@@ -94,8 +94,8 @@ def test_out_of_range_amounts_fail_an_assertion(driver: Driver, money: Money) ->
     context = context_of(driver)
     budget = driver.first.store.rows(BUDGETS)[money.budget]
     for wrong in (
-        lambda: budgets.charge(context, budget, amounts.AMOUNT_MAX + 1),
-        lambda: budgets.charge(context, budget, -1),
+        lambda: accounts.charge(context, budget, amounts.AMOUNT_MAX + 1, money.run),
+        lambda: accounts.charge(context, budget, -1, money.run),
         lambda: reservations.reserve(context, budget, money.run, "ann", 1),
         lambda: reservations.reserve(context, budget, money.run, "ann", -1),
         lambda: reservations.settle(context, record, -1, "k"),
@@ -111,7 +111,7 @@ def test_stale_budget_record_cannot_spend_twice(driver: Driver, money: Money) ->
     """A caller with a stale budget record, such as one that makes two reservations, cannot spend money twice."""
     context = context_of(driver)
     before = driver.first.store.rows(BUDGETS)[money.budget]
-    budgets.charge(context, before, before.limit)
+    accounts.charge(context, before, before.limit, money.run)
     with pytest.raises(AssertionError):
         reservations.reserve(context, before, money.run, "ann", 1)
     driver.first.store.undo(0, 0)
@@ -173,7 +173,7 @@ def test_expired_reservation_is_available_before_the_sweep(driver: Driver, money
     }
     assert money.settle(late, 1).code == "CONFLICT"
     assert money.void(late).code == "CONFLICT"
-    assert money.reserve(61).details == {"availableMinor": "60", "available": "0.60"}
+    assert money.reserve(61).details == {"availableMinor": "60", "available": "0.60", "name": "llm"}
     assert money.reserve(60).status == 201
     assert money.types()[-2:] == ["released", "reserved"]
     assert money.sums() == (0, 100, 0)
@@ -366,5 +366,5 @@ def test_shortage_reports_the_available_amount(driver: Driver, money: Money) -> 
     assert isinstance(refused, ApiError)
     assert (refused.error.code, refused.details) == (
         "INSUFFICIENT_BUDGET",
-        {"availableMinor": "100", "available": "1.00"},
+        {"availableMinor": "100", "available": "1.00", "name": "llm"},
     )

@@ -204,6 +204,7 @@ def test_a_period_is_over_before_the_sweep(driver: Driver, call: str) -> None:
     assert money.reserve(91).details == {
         "availableMinor": "90",
         "available": "0.90",
+        "name": "llm",
         "resetsAt": time_text(driver.wall_ms + DAY_MS),
     }
     match call:

@@ -339,4 +339,4 @@ def test_dispatch_order_is_by_priority_then_ready_time(yard: Yard) -> None:
     yard.cancel_task(first)
     assert yard.next_up() == late
     rows = yard.driver.first.store.rows(MESSAGES)
-    assert rows.dispatch_index(DISPATCH).count(queue_records.subtree_place(yard.box, yard.root), (None, "")) == 1
+    assert rows.dispatch_index(DISPATCH).count(queue_records.subtree_place(yard.box, yard.root), (None, "", "")) == 1

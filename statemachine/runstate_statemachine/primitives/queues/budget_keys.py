@@ -1,0 +1,54 @@
+"""Admission of tasks that require a split budget. From feature level 3.
+
+Tasks of many runs share a dispatch bucket, so selection cannot check their keys. Admission does so for the task that it
+has selected. If a key is short, the task is marked with that account, which moves it to a bucket of that key. There it
+waits like any other task that lacks a resource, and holds back no other key. Only keys that are short have a bucket.
+
+A task that waiting cannot help fails instead, and can be retried.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.primitives.budgets import accounts, reservations
+from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.primitives.queues import lifecycle, resources
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import DISPATCH, Message, awaiting_place
+from runstate_statemachine.primitives.queues.resources import ResourceRequirements
+from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.schema.errors import ApiError
+
+AWAITED_MAX = 1_000  # buckets of tasks that await a key, per queue and run tree
+REASON = "budget_refused"
+
+
+def resolve(context: Context, task: Message, wanted: ResourceRequirements) -> ResourceRequirements | None:
+    """Return a selected task's requirements with the accounts of its keys, or None if it now waits or has failed."""
+    for budget_id, amount in wanted.money():
+        budget = context.rows(BUDGETS)[budget_id]
+        if not budget.is_split:
+            continue
+        try:
+            account = accounts.for_run(context, budget, context.rows(RUNS)[task.scope_id])
+        except ApiError:
+            _fail(context, task, f"budget '{budget.name}' needs the tag '{budget.by_tag}', which the job's run lacks")
+            return None
+        if account.per_run and reservations.is_exhausted(context, account, amount):
+            _fail(context, task, f"budget '{account.full_name}' has too little left for the job")
+            return None
+        wanted = wanted.with_account(account.id)
+        if resources.shortage(context, wanted, "") is not None:
+            task = lifecycle.transition(context, replace(task, awaits=account.id))
+            index = context.rows(MESSAGES).dispatch_index(DISPATCH)
+            if index.kinds(awaiting_place(task.mailbox_id, task.path[0])) > AWAITED_MAX:
+                _fail(context, task, f"budget '{account.full_name}' is short, and too many keys have waiting jobs")
+            return None
+    return wanted
+
+
+def _fail(context: Context, task: Message, cause: str) -> None:
+    """`cause` is stored, so it uses neither the text of an `ApiError` nor `repr`, which depends on Unicode tables."""
+    lifecycle.give_up(context, task, f"{REASON}: {cause}")
