@@ -8,5 +8,6 @@ The meter runs in the calling process. The cluster receives amounts and model na
 
 from runstate.llm.calls import MeteredCall
 from runstate.llm.meter import Meter
+from runstate.llm.refusals import refusal_of
 
-__all__ = ["Meter", "MeteredCall"]
+__all__ = ["Meter", "MeteredCall", "refusal_of"]

@@ -20,7 +20,7 @@ from runstate._runtime.reporting import report
 from runstate.errors import NotFoundError, ValidationError
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import Limit, Limits
-from runstate.llm.prices import Prices
+from runstate.llm.prices import Bill, Prices
 from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Usage
 from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run
@@ -57,6 +57,7 @@ class Ticket:
         outcome: What the call is charged if it ends now.
         idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
+        pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
     """
 
     _hold: Hold
@@ -70,6 +71,8 @@ class Ticket:
         self.outcome = UNKNOWN
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
+        self.pause_until = 0.0
+        self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = False
         self._pid = os.getpid()
         self._limits = account.limits.of(demand.model)
@@ -78,6 +81,10 @@ class Ticket:
         self._prices = account.prices if any(limit.option == "budget" for limit in self._limits) else None
         self._reserve = self._prices.worst(demand, *self._estimator.worst(demand)) if self._prices else 0
         self._taken: dict[str, int] = {}
+
+    def unpriced(self) -> list[str]:
+        """Return the tools and options of the request that would make its charge an estimate."""
+        return self._prices.unpriced(self.demand) if self._prices else []
 
     def acquire(self) -> None:
         """Block until the call may start."""
@@ -162,7 +169,7 @@ class Ticket:
             (await self._run.join()).id,
             {kind: needed for kind, needed in requirements.items() if needed},
             label=account.label,
-            timeout_ms=account.timeout_ms,
+            timeout_ms=self.timeout_ms,
             charge_on_expiry=True,
             model=self.demand.model[:MODEL_CHARACTERS] or None,
         )
@@ -189,39 +196,51 @@ class Ticket:
             return
         try:
             if outcome.cooldown_seconds is not None:
-                fields = self._cooldown_fields(outcome.cooldown_seconds)
+                fields = self._rate_limited_fields()
             elif outcome.usage is not None:
                 fields = self._usage_fields(outcome.usage, outcome.cost)
         except ValueError as error:  # genai-prices rejects counts that contradict each other
             self.account.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         finally:
-            await self._hold.settle(fields)
+            await self._hold.settle(self._with_pause(fields, outcome.cooldown_seconds))
 
-    def _cooldown_fields(self, seconds: float) -> dict[str, Any]:
+    def _rate_limited_fields(self) -> dict[str, Any]:
         """Keep the units taken: the provider has fewer left than the quotas say, and a refund would keep it so."""
-        low, high = COOLDOWN_SECONDS
-        pause_ms = math.ceil(1000 * min(max(seconds, low), high))
-        paused = [limit.name for limit in self._limits if limit.pauses]
-        return {
-            "quotas": [{"name": name, "units": self._taken[name], "cooldownMs": pause_ms} for name in paused],
-            "budgets": [{"name": limit.name, "amount": "0"} for limit in self._of("budgets")],
-        }
+        return {"budgets": [{"name": limit.name, "amount": "0"} for limit in self._of("budgets")]}
 
-    def _usage_fields(self, usage: Usage, cost: int | None) -> dict[str, Any]:
+    def _with_pause(self, fields: dict[str, Any], cooldown_seconds: float | None) -> dict[str, Any]:
+        low, high = COOLDOWN_SECONDS
+        left = self.pause_until - time.monotonic()
+        seconds = left if cooldown_seconds is None else min(max(cooldown_seconds, low), high)
+        if seconds <= 0:
+            return fields
+        quotas = {quota["name"]: quota for quota in fields.get("quotas", ())}
+        for name in (limit.name for limit in self._limits if limit.pauses):
+            quotas.setdefault(name, {"name": name, "units": self._taken[name]})["cooldownMs"] = math.ceil(
+                1000 * seconds
+            )
+        return {**fields, "quotas": list(quotas.values())}
+
+    def _usage_fields(self, billed: Usage, cost: int | None) -> dict[str, Any]:
+        usage = billed.total()
         ran = usage.input_tokens or usage.output_tokens
         if ran:
             self._estimator.record(self.demand, usage)
-        if cost is None:
-            cost = self._prices.cost(self.demand, usage) if self._prices and ran else 0
-        # Anthropic does not count cache reads against its limits.
-        inputs = usage.input_tokens - (usage.cache_read_tokens if self.demand.api == "messages" else 0)
+        bill = self._prices.bill(self.demand, billed, cost) if self._prices and ran else Bill(cost or 0)
+        for name in bill.unpriced:
+            message = (
+                f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
+            )
+            self.account.warn_once(("unpriced", name), message)
+        # Anthropic and Bedrock do not count cache reads against their limits.
+        inputs = usage.input_tokens - (usage.cache_read_tokens if self.demand.api in ("messages", "converse") else 0)
         quotas = []
         for limit in self._of("allowances"):
             least = self._taken[limit.name] if ran and not self.account.refund else 0
             quotas.append({"name": limit.name, "units": max(least, _units(limit, inputs, usage.output_tokens))})
         return {
             "quotas": quotas,
-            "budgets": [{"name": limit.name, "amount": money.text(cost)} for limit in self._of("budgets")],
+            "budgets": [{"name": limit.name, "amount": money.text(bill.amount)} for limit in self._of("budgets")],
             "inputTokens": usage.input_tokens,
             "outputTokens": usage.output_tokens,
         }

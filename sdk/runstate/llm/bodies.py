@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from runstate.llm.accounting import Ticket
-from runstate.llm.responses import BodyReader
+from runstate.llm.readers import BodyReader
 from runstate.llm.usage import UNKNOWN
 
 

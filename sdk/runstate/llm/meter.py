@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Literal
 
 import runstate as sdk
 from runstate.client import Runstate
@@ -51,6 +51,8 @@ class Meter:
         refund: Whether unused tokens return to the quotas. Pass False if the provider counts `max_tokens`.
         stream_usage: Whether to add `stream_options.include_usage` to chat streams. Pass False if the server
             rejects it.
+        unmetered: `"error"` refuses a request that the meter cannot account for, such as one to an unknown endpoint
+            or with a tool that has no price. `"warn"` sends it, and logs one warning.
         timeout: The maximum wait for capacity, which the provider client's timeout does not include. Defaults to 10
             minutes.
         runstate: The client whose cluster and run to use. Defaults to that of the module-level functions, which
@@ -80,6 +82,7 @@ class Meter:
         estimate: Callable[[Mapping[str, Any]], tuple[int, int]] | None = None,
         refund: bool = True,
         stream_usage: bool = True,
+        unmetered: Literal["warn", "error"] = "warn",
         timeout: Duration | None = None,
         runstate: Runstate | None = None,
     ) -> None:
@@ -92,6 +95,8 @@ class Meter:
         for option, value in (("refund", refund), ("stream_usage", stream_usage)):
             if not isinstance(value, bool):
                 raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
+        if unmetered not in ("warn", "error"):
+            raise ConfigError(f'unmetered: must be "warn" or "error", not {unmetered!r:.80}')
         quotas = {"rpm": rpm, "tpm": tpm, "input_tpm": input_tpm, "output_tpm": output_tpm}
         limits = Limits(name, {**quotas, "concurrency": concurrency, "budget": budget}, models)
         self._account = Account(
@@ -102,7 +107,7 @@ class Meter:
             refund=refund,
             timeout_ms=1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")),
         )
-        self._metering = Metering(self._account, estimate, stream_usage)
+        self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
 
     def client(self, **options: Any) -> Any:
         """Return a metered `httpx2.Client`, for the `http_client` argument of `OpenAI` or `Anthropic`.

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import TYPE_CHECKING
 
@@ -19,11 +20,31 @@ if TYPE_CHECKING:
     from genai_prices.data_snapshot import DataSnapshot
     from genai_prices.types import ModelInfo, Provider
 
-Price = Callable[[Usage], int]
-
 _FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h")
 _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
 _INSTALL = "install genai-prices (the `llm` extra, which needs Python 3.11)"
+_STANDARD = ("default", "auto", "standard", "standard_only", "on_demand", "unspecified", "global", "not_available")
+_FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
+_REPORTS_COST = ("openrouter", "x-ai")
+_REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
+
+
+@dataclass(frozen=True)
+class Bill:
+    """The price of some usage.
+
+    Attributes:
+        amount: The price, as in `runstate._runtime.money`.
+        unpriced: What the amount leaves out or only approximates.
+        listed: Whether genai-prices priced any of it.
+    """
+
+    amount: int
+    unpriced: tuple[str, ...] = ()
+    listed: bool = False
+
+
+Price = Callable[[Usage], Bill]
 
 
 @cache
@@ -60,16 +81,53 @@ class Prices:
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
         written = replace(plain, cache_write_tokens=input_tokens)
         cases = [plain, replace(written, cache_write_1h_tokens=input_tokens if demand.long_cache else 0)]
+        if demand.api == "gemini":  # images and speech are output tokens with a higher price
+            cases += [
+                replace(plain, output_image_tokens=output_tokens),
+                replace(plain, output_audio_tokens=output_tokens),
+            ]
         if demand.variant:  # the provider can fall back to the standard tier
             cases += [replace(case, variant={}) for case in cases]
-        return max(map(price, cases))
+        return max(price(case).amount for case in cases)
 
-    def cost(self, demand: Demand, usage: Usage) -> int:
-        """Return what the provider bills, by the model in the response if that has a price."""
-        return self._find(demand, usage.model)(usage)
+    def bill(self, demand: Demand, usage: Usage, reported: int | None = None) -> Bill:
+        """Return what the provider bills: its `reported` cost, or else the usage at the prices of the billed model.
+
+        A part whose model has no price is charged at the prices of the call's model.
+        """
+        if reported is not None:
+            return Bill(reported)
+        price = self._find(demand, usage.model)
+        bills = [price(usage)]
+        unpriced = [*demand.unreported, *usage.unpriced]
+        for part in usage.parts:
+            own = self._of_tool(demand, part.model) if part.model else None
+            bills.append(own(part) if own else price(replace(part, variant=usage.variant)))
+            unpriced += [*part.unpriced, *([part.model] if part.model and not own else [])]
+        unpriced += [name for bill in bills for name in bill.unpriced]
+        return Bill(sum(bill.amount for bill in bills), tuple(sorted({*unpriced})), any(bill.listed for bill in bills))
+
+    def unpriced(self, demand: Demand) -> list[str]:
+        """Return the tools and options of a request that would make its charge an estimate."""
+        if self._provider in _REPORTS_COST or _REPORTS_COST_URL.match(demand.url or ""):
+            return []
+        trial = Usage(
+            web_searches=demand.tools.count("web_searches"),
+            storage_searches=demand.tools.count("storage_searches"),
+            variant=demand.variant,
+            parts=tuple(Usage(model=model) for model in demand.tool_models),
+            unpriced=tuple(tool for tool in demand.tools if tool not in _FEES),
+        )
+        return list(self.bill(demand, trial).unpriced)
+
+    def _of_tool(self, demand: Demand, model: str) -> Price | None:
+        with suppress(ConfigError):
+            return self._find(replace(demand, model=model), None)
+        return None
 
     def _find(self, demand: Demand, billed_model: str | None) -> Price:
-        models = [billed_model, demand.model] if billed_model else [demand.model]
+        # Bedrock's responses omit the prefix of the model, which selects global or regional prices.
+        models = [billed_model, demand.model] if billed_model and demand.cloud != "aws" else [demand.model]
         if (rates := find_entry(self._rates, *models)) is not None:
             return partial(_custom_cost, rates)
         bundled = _bundled()
@@ -91,6 +149,8 @@ class Prices:
             return bundled.find_provider(None, self._provider, None)
         with suppress(LookupError):
             return bundled.find_provider(None, None, demand.url)
+        if demand.cloud is not None:
+            return bundled.find_provider(None, demand.cloud, None)
         with suppress(LookupError):
             return bundled.find_provider(model.lower(), None, None)
         return bundled.find_provider(None, "anthropic" if demand.api == "messages" else "openai", None)
@@ -108,7 +168,7 @@ def _parse(rates: object, what: str) -> dict[str, int]:
     return parsed
 
 
-def _custom_cost(rates: Mapping[str, int], usage: Usage) -> int:
+def _custom_cost(rates: Mapping[str, int], usage: Usage) -> Bill:
     tokens = {
         "input": usage.input_tokens - usage.cache_read_tokens - usage.cache_write_tokens,
         "output": usage.output_tokens,
@@ -116,11 +176,19 @@ def _custom_cost(rates: Mapping[str, int], usage: Usage) -> int:
         "cache_write": usage.cache_write_tokens - usage.cache_write_1h_tokens,
         "cache_write_1h": usage.cache_write_1h_tokens,
     }
-    return -(-sum(count * rates[name] for name, count in tokens.items()) // 1_000_000)
+    amount = -(-sum(count * rates[name] for name, count in tokens.items()) // 1_000_000)
+    return Bill(amount, tuple(name for name in usage.counts() if name in _FEES or "audio" in name))
 
 
-def _bundled_cost(provider: Provider, model: ModelInfo, usage: Usage) -> int:
+def _bundled_cost(provider: Provider, model: ModelInfo, usage: Usage) -> Bill:
     import genai_prices
 
-    counts = genai_prices.Usage(**usage.counts())
-    return money.parse(model.calc_price(counts, provider, price_context=usage.variant).total_price, "price")
+    counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
+    found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
+    unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
+    # genai-prices ignores the variants of a model that it found under another provider.
+    variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
+    for name, value in usage.variant.items():
+        if value not in _STANDARD and not any(variant.when.get(name) == value for variant in variants):
+            unpriced.append(f"{name}={value}")
+    return Bill(money.parse(found.total_price, "price"), tuple(unpriced), listed=True)

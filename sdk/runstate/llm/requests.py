@@ -4,47 +4,62 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
+from urllib.parse import unquote
 
-from runstate.llm.usage import Api, Demand, count_at, price_variant
+from runstate.llm.fields import Json, at, text_at
+from runstate.llm.formats import FORMATS
+from runstate.llm.formats.base import price_variant
+from runstate.llm.usage import Api, Demand
 
 BYTES_PER_TOKEN = 4  # typical; a token is never shorter than one byte
 TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSON syntax of each message covers
 TOOL_PROMPT_TOKENS = 1024  # the most that a provider's instructions for tools or structured output add
 
-_APIS: dict[str, Api] = {
-    "completions": "chat",
-    "responses": "responses",
-    "embeddings": "embeddings",
-    "messages": "messages",
-}
+_INVOKE = r"/model/(.+)/invoke(?:-with-response-stream)?"
+# The end of a path, its API, and its cloud. A cloud's path names the model.
+_ROUTES: list[tuple[str, Api, str | None]] = [
+    (r"/completions", "chat", None),
+    (r"/responses(?:/compact)?", "responses", None),
+    (r"/embeddings", "embeddings", None),
+    (r"/messages", "messages", None),
+    (r"/model/(.+)/converse(?:-stream)?", "converse", "aws"),
+    (_INVOKE, "messages", "aws"),
+    (r"/publishers/anthropic/models/([^/]+):(?:rawPredict|streamRawPredict)", "messages", "google"),
+    (r"/([^/]+):(?:generateContent|streamGenerateContent)", "gemini", "google"),
+    (r"/([^/]+):(?:embedContent|batchEmbedContents)", "gemini_embeddings", "google"),
+    (r"/models/([^/]*embedding[^/]*):predict", "gemini_embeddings", "google"),
+]
 _FREE = re.compile(
     r"/(count_tokens|input_tokens|tokenize|moderations|cancel|token|threads|threads/[^/]+/messages)$"
+    r"|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$"
     # A deployment or a gateway's prefix can have one of these names.
-    r"|/(files|uploads|conversations|assistants)(?!.*/(completions|responses|embeddings|v1/messages)/?$)(/|$)"
+    r"|/(files|uploads|conversations|assistants)"
+    r"(?!.*/(completions|responses|compact|embeddings|v1/messages)/?$|.*/models?/)(/|$)"
 )
 _ID = re.compile(r"(?<=/)(?=[^/]*[0-9])[^/:]{12,}")
 _DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
-
-_OUTPUT_LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens")
-_TOOL_FIELDS = ("tools", "functions", "response_format", "text", "output_config", "output_format")
-_OPAQUE_FIELDS = (
-    "previous_response_id",
-    "conversation",
-    "container",
-    "mcp_servers",
-    "web_search_options",
-    "audio",
-    "context_management",
-)
-_MEDIA = ("image", "image_url", "input_image", "input_audio", "file", "input_file", "document", "computer_screenshot")
-_STORED = ("item_reference", "reasoning", "compaction")
+_MODEL_ARN = re.compile(r"^arn:[^/]*:(foundation-model|inference-profile)/")
+_TIER_HEADERS = ("x-vertex-ai-llm-shared-request-type", "x-amzn-bedrock-service-tier")
 
 
-def api_of(path: str) -> Api | None:
-    """Return the API of a POST to this path, or None if it is not metered."""
-    return None if _FREE.search(path) else _APIS.get(path.rstrip("/").rpartition("/")[2])
+def api_of(path: str, content: bytes | None = None) -> Api | None:
+    """Return the API of a POST to this path, or None if it is not metered.
+
+    Bedrock's InvokeModel takes each model's own format, so its API is certain only with the `content` of the body.
+    """
+    if content is not None and re.search(_INVOKE + "/?$", path) and b'"anthropic_version"' not in content:
+        return None
+    return None if _FREE.search(path) else _route(path)[0]
+
+
+def _route(path: str) -> tuple[Api | None, str | None, str]:
+    """Return the API, the cloud and the model that a path names."""
+    for pattern, api, cloud in _ROUTES:
+        if found := re.search(pattern + "/?$", path):
+            return api, cloud, _MODEL_ARN.sub("", unquote(found[1])) if cloud else ""
+    return None, None, ""
 
 
 def paid_endpoint(path: str) -> str | None:
@@ -52,34 +67,45 @@ def paid_endpoint(path: str) -> str | None:
     return None if _FREE.search(path) else _ID.sub("{id}", path)
 
 
-def measure(api: Api, url: str, body: Mapping[str, Any], content: bytes) -> Demand:
-    """Return the demand of a request. `content` is the encoded `body`."""
-    blocks = list(_opaque_blocks([body.get("messages"), body.get("input"), body.get("system")]))
-    text_bytes = max(0, len(content) - sum(_characters(block) for block in blocks if block["type"] in _MEDIA))
-    limit: int | None
-    if api == "embeddings":
-        limit, added = 0, 0
-    else:
-        limit = max(count_at(body, name) for name in _OUTPUT_LIMITS) or None
-        added = TEMPLATE_TOKENS + (TOOL_PROMPT_TOKENS if any(body.get(name) for name in _TOOL_FIELDS) else 0)
+def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str] | None = None) -> Demand:
+    """Return the demand of a request. `url` has no query, and `content` is the encoded `body`."""
+    shape = FORMATS[api].describe(body)
+    _, cloud, model = _route(url)
+    text_bytes = max(0, len(content) - _characters(list(shape.media)))
+    added = 0 if shape.output_limit == 0 else TEMPLATE_TOKENS + (TOOL_PROMPT_TOKENS if shape.instructed else 0)
+    tiers = [{"service_tier": (headers or {}).get(name)} for name in _TIER_HEADERS]
     return Demand(
-        model=_model(url, body),
+        model=model or text_at(body, "model") or deployment_of(url) or "",
         input_tokens=-(-text_bytes // BYTES_PER_TOKEN),
         input_bound=text_bytes + added,
-        output_limit=limit,
-        choices=max(1, count_at(body, "n"), count_at(body, "best_of")) * _prompts(body.get("prompt")),
-        opaque=bool(blocks) or _uses_provider_context(body),
+        output_limit=shape.output_limit,
+        choices=shape.choices,
+        opaque=shape.opaque or bool(shape.media),
         long_cache=b'"1h"' in content,
-        variant=price_variant(body),
+        variant={**price_variant(*tiers), **shape.variant},
+        tools=tuple(shape.tools),
+        tool_models=tuple(shape.tool_models),
+        unreported=tuple(shape.unreported),
         api=api,
         url=url,
+        cloud=cloud,
     )
 
 
-def with_stream_usage(api: Api, body: Mapping[str, Any]) -> bytes | None:
+def is_signed(headers: Mapping[str, str], query: str = "") -> bool:
+    """Return whether a request has an AWS signature, which covers its body and expires."""
+    return headers.get("authorization", "").startswith("AWS4-") or "X-Amz-Signature=" in query
+
+
+def lacks_stream_usage(api: Api, body: Json) -> bool:
+    """Return whether a request is for a chat stream, and does not ask for its usage."""
+    return api == "chat" and bool(body.get("stream")) and not at(body, "stream_options", "include_usage")
+
+
+def with_stream_usage(api: Api, body: Json) -> bytes | None:
     """Return a body that asks for the usage of a chat stream, or None if the request needs no change."""
     options = body.get("stream_options") or {}
-    if api != "chat" or not body.get("stream") or not isinstance(options, dict) or options.get("include_usage"):
+    if not lacks_stream_usage(api, body) or not isinstance(options, dict):
         return None
     changed = {**body, "stream_options": {**options, "include_usage": True}}
     # A lone surrogate has no UTF-8 form, and `backslashreplace` writes it as JSON would.
@@ -90,42 +116,6 @@ def deployment_of(url: str) -> str | None:
     """Return the name of the Azure deployment that a URL addresses, or None."""
     deployment = _DEPLOYMENT.search(url)
     return deployment[1] if deployment else None
-
-
-def _model(url: str, body: Mapping[str, Any]) -> str:
-    model = body.get("model")
-    return model if isinstance(model, str) else deployment_of(url) or ""
-
-
-def _prompts(prompt: Any) -> int:
-    """Count the prompts of a legacy completion. A list of integers is one prompt of tokens."""
-    return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
-
-
-def _uses_provider_context(body: Mapping[str, Any]) -> bool:
-    tools = body.get("tools")
-    kinds = [tool.get("type") for tool in tools if isinstance(tool, dict)] if isinstance(tools, list) else []
-    return (
-        any(body.get(name) is not None for name in _OPAQUE_FIELDS)
-        or isinstance(body.get("prompt"), dict)
-        or any(kind not in (None, "function", "custom") for kind in kinds)
-    )
-
-
-def _opaque_blocks(value: Any) -> Iterator[Mapping[str, Any]]:
-    """Yield the content blocks whose size in the request says nothing about their tokens."""
-    if isinstance(value, list):
-        for item in value:
-            if isinstance(item, (list, dict)):
-                yield from _opaque_blocks(item)
-    elif isinstance(value, dict):
-        source = value.get("source")
-        if isinstance(source, dict) and source.get("type") in ("text", "content"):
-            yield from _opaque_blocks(source.get("content"))
-        elif value.get("type") in _MEDIA + _STORED:
-            yield value
-        else:
-            yield from _opaque_blocks([value.get("content"), value.get("output")])
 
 
 def _characters(value: Any) -> int:

@@ -6,20 +6,25 @@ SDK, so the classes here get their base class from the library in use (`derive`)
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 from runstate.errors import ConfigError
-from runstate.llm import requests, responses
+from runstate.llm import rate_limits, requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.bodies import AsyncBody, SyncBody
-from runstate.llm.refusals import passing_through
+from runstate.llm.fields import object_at, parse
+from runstate.llm.readers import reader_for
+from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, Api
 from runstate.units import check_count
 
 Estimate = Callable[[Mapping[str, Any]], tuple[int, int]]
+
+SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
 _NOT_SENT = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError")
 _FRAMING = (b"content-length", b"transfer-encoding")
@@ -38,16 +43,29 @@ class Metering:
     account: Account
     estimate: Estimate | None
     stream_usage: bool
+    refuse_unmetered: bool
+
+    def may_meter(self, request: Any) -> bool:
+        """Return whether `api_of` needs the body of a request. Others, such as uploads, are never buffered."""
+        return request.method == "POST" and requests.api_of(request.url.path) is not None
 
     def api_of(self, request: Any) -> Api | None:
-        """Return the API of a request. If it is not metered, return None and warn if it may cost money."""
+        """Return the API of a request, or None if it is not metered. If that may cost money, warn or raise."""
         if request.method != "POST":
             return None
-        api = requests.api_of(request.url.path)
+        api = requests.api_of(request.url.path, request.content) if self.may_meter(request) else None
         if api is None and (path := requests.paid_endpoint(request.url.path)):
+            if self.refuse_unmetered:
+                raise self.refusal(f"POST {path} is not metered", "Send it with another client, in meter.call(...)")
             message = f"POST {path} is not metered, so its usage is not limited or charged; wrap it in meter.call(...)"
             self.account.warn_once(path, message)
         return api
+
+    def refusal(self, cause: str, remedy: str) -> ConfigError:
+        """Return the error for a request that `unmetered="error"` refuses."""
+        return ConfigError(
+            f'{self.account.label}: {cause}, so the call was not sent. {remedy}, or pass unmetered="warn".'
+        )
 
     def tokens(self, body: Mapping[str, Any]) -> tuple[int, int] | None:
         """Return the user's estimate for a request, if there is one. Raises ConfigError."""
@@ -66,40 +84,54 @@ class _Attempt:
     """The steps of one metered request that need no I/O, shared by the sync and async transports."""
 
     def __init__(self, http: Any, metering: Metering, api: Api, request: Any) -> None:
-        body = responses.parse_object(request.content)
+        body = object_at(parse(request.content))
         if not body:
             raise ConfigError(
                 f"{metering.account.label}: failed to read the body of POST {request.url.path}, so it was not sent; "
                 "send an uncompressed JSON object"
             )
         url = f"{request.url.scheme}://{request.url.host}{request.url.path}"
-        demand = requests.measure(api, url, body, request.content)
+        demand = requests.measure(api, url, body, request.content, request.headers)
         self.ticket = Ticket(metering.account, demand, metering.tokens(body))
         self.request = request
         self._http, self._api, self._streams = http, api, bool(body.get("stream"))
-        content = requests.with_stream_usage(api, body) if metering.stream_usage else None
+        signed = requests.is_signed(request.headers, request.url.query.decode("latin-1"))
+        if signed:
+            self.ticket.timeout_ms = min(self.ticket.timeout_ms, SIGNED_TIMEOUT_MS)
+        content = requests.with_stream_usage(api, body) if metering.stream_usage and not signed else None
         self._hide_usage = content is not None
+        if metering.refuse_unmetered:
+            self._check_accountable(metering, body)
         if content is not None:
             headers = _without(request.headers, *_FRAMING)
             self.request = http.Request(
                 "POST", request.url, headers=headers, content=content, extensions=request.extensions
             )
 
+    def _check_accountable(self, metering: Metering, body: Mapping[str, Any]) -> None:
+        if body.get("background") and not self._streams:
+            raise metering.refusal("a background response does not report its usage", "Remove `background`")
+        if requests.lacks_stream_usage(self._api, body) and not self._hide_usage:
+            raise metering.refusal("the stream would not report its usage", "Set `stream_options.include_usage`")
+        if unpriced := self.ticket.unpriced():
+            cause = f"{unpriced[0]!r} has no known price for model {self.ticket.demand.model!r}"
+            raise metering.refusal(cause, "Remove it from the request")
+
     def note_error(self, error: BaseException) -> None:
-        if isinstance(error, tuple(getattr(self._http, name) for name in _NOT_SENT)):
+        """`error` comes from the wrapped transport, which may be another meter's."""
+        if was_not_sent(error) or isinstance(error, tuple(getattr(self._http, name) for name in _NOT_SENT)):
             self.ticket.outcome = NOT_SENT
 
     def note_rejection(self, response: Any, content: bytes = b"") -> None:
         limited = response.status_code == 429
-        self.ticket.outcome = responses.rate_limited(response.headers, content) if limited else REJECTED
+        self.ticket.outcome = rate_limits.rate_limited(response.headers, content) if limited else REJECTED
 
     def observe(self, response: Any, stream_class: Any) -> Any:
         """Return the response with a decompressed body that settles the ticket when it ends."""
-        content_type = response.headers.get("content-type", "").lower()
-        if "event-stream" in content_type or (self._streams and "json" not in content_type):
-            reader: responses.BodyReader = responses.EventReader(self._api, hide_usage=self._hide_usage)
-        else:
-            reader = responses.BodyReader(self._api)
+        content_type = response.headers.get("content-type", "")
+        streams = self._streams or self.request.url.params.get("alt") == "sse"
+        reader = reader_for(self._api, content_type, streams=streams, hide_usage=self._hide_usage)
+        self.ticket.pause_until = time.monotonic() + (rate_limits.exhausted_seconds(response.headers) or 0)
         response.request = self.request  # for the errors that reading it can raise
         return self._http.Response(
             response.status_code,
@@ -119,19 +151,24 @@ class _Transport:
         self._metering = metering
         self._inner = inner
 
+    def _attempt(self, request: Any) -> _Attempt | None:
+        api = self._metering.api_of(request)
+        return None if api is None else _Attempt(self._http, self._metering, api, request)
+
 
 class MeteredTransport(_Transport):
     """Meters the requests that pass to a synchronous transport."""
 
     def handle_request(self, request: Any) -> Any:
         """Wait for capacity, and send the request."""
-        api = self._metering.api_of(request)
-        if api is None:
+        if self._metering.may_meter(request):
+            request.read()
+        with before_sending():
+            attempt = self._attempt(request)
+            if attempt is not None:
+                attempt.ticket.acquire()
+        if attempt is None:
             return self._inner.handle_request(request)
-        request.read()
-        with passing_through():
-            attempt = _Attempt(self._http, self._metering, api, request)
-            attempt.ticket.acquire()
         try:
             response = self._inner.handle_request(attempt.request)
             if response.is_success:
@@ -160,13 +197,14 @@ class AsyncMeteredTransport(_Transport):
 
     async def handle_async_request(self, request: Any) -> Any:
         """Wait for capacity, and send the request."""
-        api = self._metering.api_of(request)
-        if api is None:
+        if self._metering.may_meter(request):
+            await request.aread()
+        with before_sending():
+            attempt = self._attempt(request)
+            if attempt is not None:
+                await attempt.ticket.aacquire()
+        if attempt is None:
             return await self._inner.handle_async_request(request)
-        await request.aread()
-        with passing_through():
-            attempt = _Attempt(self._http, self._metering, api, request)
-            await attempt.ticket.aacquire()
         try:
             response = await self._inner.handle_async_request(attempt.request)
             if response.is_success:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
-Api = Literal["chat", "responses", "embeddings", "messages"]
+Api = Literal["chat", "responses", "embeddings", "messages", "gemini", "gemini_embeddings", "converse"]
 
 
 @dataclass(frozen=True)
@@ -22,8 +22,12 @@ class Demand:
         opaque: The provider adds input of unknown size, such as an image or a stored conversation.
         long_cache: The request may write to the one-hour prompt cache, which costs more.
         variant: The fields that select other prices, such as `service_tier`.
+        tools: The tools with a fee, whose use the response shows. Searches have the names of their counts in `Usage`.
+        tool_models: The models that tools may call.
+        unreported: What the provider may bill without showing it in the response.
         api: The API, or None for a call that is metered by hand.
         url: The provider's URL, which selects its prices.
+        cloud: The genai-prices ID of the cloud whose kind of path the URL has, whatever its host.
     """
 
     model: str
@@ -34,15 +38,26 @@ class Demand:
     opaque: bool = False
     long_cache: bool = False
     variant: Mapping[str, str] = field(default_factory=dict)
+    tools: tuple[str, ...] = ()
+    tool_models: tuple[str, ...] = ()
+    unreported: tuple[str, ...] = ()
     api: Api | None = None
     url: str | None = None
+    cloud: str | None = None
 
 
 @dataclass(frozen=True)
 class Usage:
-    """The billed amounts of a call. `input_tokens` and `output_tokens` are totals that include the other token counts.
+    """The billed amounts of a call. `input_tokens` and `output_tokens` include the other token counts.
 
-    The counts have the names that genai-prices uses. `model` and `variant` are as in `Demand`, but from the response.
+    The counts have the names that genai-prices uses, and overlap as they do there: cached audio is part of both
+    `cache_read_tokens` and `input_audio_tokens`.
+
+    Attributes:
+        model: As in `Demand`, but from the response.
+        variant: The same.
+        parts: Further steps, which the counts do not include. One without a model has that of the call.
+        unpriced: The quantities and tools in the response that the meter does not know how to price.
     """
 
     input_tokens: int = 0
@@ -51,15 +66,30 @@ class Usage:
     cache_write_tokens: int = 0
     cache_write_1h_tokens: int = 0
     input_audio_tokens: int = 0
+    input_image_tokens: int = 0
+    input_video_tokens: int = 0
+    cache_audio_read_tokens: int = 0
+    cache_image_read_tokens: int = 0
+    cache_video_read_tokens: int = 0
     output_audio_tokens: int = 0
+    output_image_tokens: int = 0
+    output_video_tokens: int = 0
     web_searches: int = 0
     storage_searches: int = 0
     model: str | None = None
     variant: Mapping[str, str] = field(default_factory=dict)
+    parts: tuple[Usage, ...] = ()
+    unpriced: tuple[str, ...] = ()
 
     def counts(self) -> dict[str, int]:
-        """Return the counts by name."""
-        return {name: value for name, value in vars(self).items() if isinstance(value, int)}
+        """Return the counts that are not 0, by name."""
+        return {name: value for name, value in vars(self).items() if isinstance(value, int) and value}
+
+    def total(self) -> Usage:
+        """Return the counts of the call and its parts together."""
+        steps = [step.counts() for step in (self, *self.parts)]
+        totals = {name: sum(step.get(name, 0) for step in steps) for step in steps for name in step}
+        return Usage(**totals)  # type: ignore[arg-type]
 
 
 @dataclass(frozen=True)
@@ -68,7 +98,7 @@ class Outcome:
 
     Attributes:
         usage: What the provider bills.
-        cost: The exact price, if the caller knows it.
+        cost: The exact price, if the provider or the caller reports it.
         cooldown_seconds: The provider rejected the call for its rate limit, and asks for this pause.
         sent: False if the request never reached the provider.
     """
@@ -82,17 +112,3 @@ class Outcome:
 UNKNOWN = Outcome()
 REJECTED = Outcome(Usage())
 NOT_SENT = Outcome(sent=False)
-
-
-def count_at(value: Any, *path: str) -> int:
-    """Return the count at a path of JSON objects, or 0 if it is missing or not a count."""
-    for key in path:
-        value = value.get(key) if isinstance(value, dict) else None
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
-    return value if isinstance(value, int) and not isinstance(value, bool) and value > 0 else 0
-
-
-def price_variant(*objects: Mapping[str, Any]) -> dict[str, str]:
-    """Return the fields of a request or response that select other prices."""
-    return {key: each[key] for each in objects for key in ("service_tier", "speed") if isinstance(each.get(key), str)}

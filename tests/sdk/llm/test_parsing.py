@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from runstate.llm import requests, responses
+from runstate.llm import rate_limits, readers, requests
 from runstate.llm.estimates import HISTORY_CALLS, Estimator
+from runstate.llm.formats import FORMATS
 from runstate.llm.usage import REJECTED, UNKNOWN, Demand, Usage
 from tests.sdk.support.fixtures import cases
 
@@ -21,7 +22,7 @@ def described(outcome):
         return "cooldown"
     if outcome in (UNKNOWN, REJECTED):
         return "reservation" if outcome == UNKNOWN else "nothing"
-    return {"output_tokens": 0, **{name: count for name, count in outcome.usage.counts().items() if count}}
+    return {"output_tokens": 0, **outcome.usage.total().counts()}
 
 
 @pytest.mark.parametrize(("path", "kind"), cases("llm", "paths"))
@@ -51,7 +52,7 @@ def test_the_outcome_and_the_body_do_not_depend_on_chunks_or_line_ends(name):
         body = case["body"].replace("\n", line_end).encode()
         for size in (1, 7, len(body)):
             api = case["api"]
-            reader = responses.EventReader(api, hide_usage=False) if case["stream"] else responses.BodyReader(api)
+            reader = readers.EventReader(api, hide_usage=False) if case["stream"] else readers.BodyReader(api)
             assert read(reader, body, size) == body
             assert described(reader.outcome) == case["outcome"]
 
@@ -60,23 +61,24 @@ def test_only_a_chunk_with_nothing_but_usage_is_hidden():
     filters = b'data: {"choices":[],"prompt_filter_results":[]}\n\n'
     body = filters + RESPONSES["usage chunk"]["body"].encode()
     (hidden,) = (line for line in body.split(b"\n") if b"prompt_tokens" in line)
-    assert read(responses.EventReader("chat", hide_usage=True), body, 5) == body.replace(hidden + b"\n\n", b"")
+    assert read(readers.EventReader("chat", hide_usage=True), body, 5) == body.replace(hidden + b"\n\n", b"")
     body = RESPONSES["usage in the last choice"]["body"].encode()
-    assert read(responses.EventReader("chat", hide_usage=True), body, 5) == body
+    assert read(readers.EventReader("chat", hide_usage=True), body, 5) == body
 
 
 def test_text_is_forwarded_and_the_finish_reason_waits_for_the_usage():
     text, stop, usage, *_ = (event + b"\n\n" for event in RESPONSES["usage chunk"]["body"].encode().split(b"\n\n"))
-    reader = responses.EventReader("chat", hide_usage=True)
+    reader = readers.EventReader("chat", hide_usage=True)
     assert [reader.feed(event) for event in (text, stop, usage)] == [text, b"", stop]
     assert reader.done
 
 
-@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+@pytest.mark.parametrize("api", FORMATS)
 def test_a_malformed_response_passes_and_is_charged_its_reservation(api):
     values = [
         '{"usage":[1],"choices":3,"type":{},"response":"x"}',
         '{"usage":{"prompt_tokens":"9"}}',
+        '{"usageMetadata":{"promptTokenCount":[]},"candidates":[{"index":{}}],"output":[{"type":1}]}',
         "[1]",
         "{",
         "\xff",
@@ -84,8 +86,8 @@ def test_a_malformed_response_passes_and_is_charged_its_reservation(api):
     for value in values:
         event = f"data: {value}\n\n".encode("latin-1")
         for reader, body in (
-            (responses.BodyReader(api), event[6:]),
-            (responses.EventReader(api, hide_usage=False), event),
+            (readers.BodyReader(api), event[6:]),
+            (readers.EventReader(api, hide_usage=False), event),
         ):
             assert read(reader, body, 4) == body
             assert reader.outcome == UNKNOWN
@@ -93,11 +95,22 @@ def test_a_malformed_response_passes_and_is_charged_its_reservation(api):
 
 @pytest.mark.parametrize(("headers", "seconds"), cases("llm", "retryAfter"))
 def test_a_429_names_its_cooldown(headers, seconds):
-    assert responses.rate_limited(headers, b"").cooldown_seconds == seconds
+    assert rate_limits.rate_limited(headers, b"").cooldown_seconds == seconds
+
+
+def test_googles_429_names_its_cooldown_in_the_body():
+    error = {"error": {"code": 429, "details": [{"reason": "quota"}, {"retryDelay": "20.5s"}]}}
+    for body in (error, [error]):
+        assert rate_limits.rate_limited({}, json.dumps(body).encode()).cooldown_seconds == 20.5
+
+
+@pytest.mark.parametrize(("headers", "seconds"), cases("llm", "exhausted"))
+def test_headers_name_the_reset_of_a_limit_that_is_used_up(headers, seconds):
+    assert rate_limits.exhausted_seconds(headers) == seconds
 
 
 def test_an_account_without_credit_starts_no_cooldown():
-    assert responses.rate_limited({"retry-after": "9"}, b'{"error":{"code":"insufficient_quota"}}') == REJECTED
+    assert rate_limits.rate_limited({"retry-after": "9"}, b'{"error":{"code":"insufficient_quota"}}') == REJECTED
 
 
 def test_the_estimate_follows_recent_output_while_money_covers_the_limit():

@@ -20,7 +20,7 @@ def demand(model, **fields):
 
 
 def cost(request, usage, custom=None, provider=None):
-    return money.text(Prices(custom, provider).cost(request, usage))
+    return money.text(Prices(custom, provider).bill(request, usage).amount)
 
 
 @pytest.mark.parametrize(("rates", "usage", "dollars"), cases("llm", "costs"))
@@ -107,6 +107,7 @@ def test_only_a_budget_needs_genai_prices(monkeypatch):
         ({"budget": 1, "provider": "opnai"}, "provider: genai-prices has no 'opnai'; use one of .*openai"),
         ({"estimate": 500}, "estimate: must be a function"),
         ({"refund": "no"}, "refund: must be True or False"),
+        ({"unmetered": "ignore"}, 'unmetered: must be "warn" or "error"'),
         ({"timeout": "soon"}, "timeout: 'soon' is not a duration"),
         ({"runstate": "client"}, "runstate: must be a Runstate client"),
     ],

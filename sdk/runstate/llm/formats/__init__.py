@@ -1,0 +1,15 @@
+"""The providers' API formats. Each module describes requests, and reads usage from responses and streams."""
+
+from runstate.llm.formats import chat, converse, embeddings, gemini, messages, responses
+from runstate.llm.formats.base import Format
+from runstate.llm.usage import Api
+
+FORMATS: dict[Api, Format] = {
+    "chat": chat.FORMAT,
+    "responses": responses.FORMAT,
+    "embeddings": embeddings.OPENAI,
+    "messages": messages.FORMAT,
+    "gemini": gemini.FORMAT,
+    "gemini_embeddings": embeddings.GEMINI,
+    "converse": converse.FORMAT,
+}

@@ -1,0 +1,112 @@
+"""What each API format provides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from runstate.llm.fields import Json, at, text_at
+from runstate.llm.rate_limits import failure
+from runstate.llm.usage import UNKNOWN, Outcome
+
+# What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it.
+Role = Literal["pass", "wait", "usage"]
+
+_MEDIA = ("image", "image_url", "input_image", "input_audio", "file", "input_file", "document", "computer_screenshot")
+_STORED = ("item_reference", "reasoning", "compaction")
+
+
+@dataclass(frozen=True)
+class Shape:
+    """What a request's body says about its cost. `Demand` explains the fields that it has too.
+
+    Attributes:
+        media: The parts of the body whose size says nothing about their tokens.
+        instructed: The provider adds instructions, for tools or structured output.
+    """
+
+    output_limit: int | None
+    choices: int = 1
+    media: Sequence[Any] = ()
+    opaque: bool = False
+    instructed: bool = False
+    variant: Mapping[str, str] = field(default_factory=dict)
+    tools: Sequence[str] = ()
+    tool_models: Sequence[str] = ()
+    unreported: Sequence[str] = ()
+
+
+class Stream:
+    """Rebuilds from events what `Format.read` needs of a response.
+
+    Attributes:
+        outcome: What the call is charged if the stream ends here.
+        done: Nothing that follows can change `outcome`.
+    """
+
+    def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
+        self.outcome = UNKNOWN
+        self.done = False
+        self._read = read
+        self._response: dict[str, Any] = {}
+        self._generating = False
+
+    def add(self, event: Json) -> Role:
+        """Read one event."""
+        return "pass"
+
+    def end(self) -> None:
+        """Read the `[DONE]` that ends a chat stream."""
+        self.done = True
+
+    def _accept(self) -> None:
+        self.outcome = self._read(self._response) or self.outcome
+
+    def _fail(self, error: Any) -> None:
+        """End the stream. After output, the cost of a failed call is unknown."""
+        self.done = True
+        if not self._generating:
+            self.outcome = failure(error)
+            self._accept()
+
+
+@dataclass(frozen=True)
+class Format:
+    """One API format.
+
+    Attributes:
+        describe: Reads a request's body.
+        read: Returns the outcome of a whole response, or None if it reports no usage.
+        stream: Reads a streamed response.
+    """
+
+    describe: Callable[[Json], Shape]
+    read: Callable[[Json], Outcome | None]
+    stream: type[Stream] = Stream
+
+
+def price_variant(*objects: Json) -> dict[str, str]:
+    """Return the fields of a request or response that can select other prices."""
+    names = ("service_tier", "speed", "inference_geo")
+    return {name: text_at(each, name).lower() for each in objects for name in names if text_at(each, name)}
+
+
+def opaque_blocks(*contents: Any) -> tuple[list[Json], bool]:
+    """Return the media in OpenAI's or Anthropic's content blocks, and whether any block refers to stored context."""
+    blocks = list(_opaque_blocks(list(contents)))
+    return [block for block in blocks if block["type"] in _MEDIA], any(block["type"] in _STORED for block in blocks)
+
+
+def _opaque_blocks(value: Any) -> Iterator[Json]:
+    if isinstance(value, list):
+        for item in value:
+            if isinstance(item, (list, dict)):
+                yield from _opaque_blocks(item)
+    elif isinstance(value, dict):
+        if at(value, "source", "type") in ("text", "content"):
+            yield from _opaque_blocks(at(value, "source", "content"))
+        elif value.get("type") in _MEDIA + _STORED:
+            yield value
+        else:
+            yield from _opaque_blocks([value.get("content"), value.get("output")])

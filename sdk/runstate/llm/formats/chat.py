@@ -1,0 +1,71 @@
+"""OpenAI's chat completions and legacy completions."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from runstate.llm.fields import Json, count_at, objects_at, text_at
+from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.openai_usage import read_outcome
+from runstate.llm.usage import Outcome
+
+_SEARCH_FIELDS = ("web_search_options", "search_parameters")
+
+
+def describe(body: Json) -> Shape:
+    """Read a request. A chat completion does not count the searches and other tools that the provider runs."""
+    media, stored = opaque_blocks(body.get("messages"))
+    kinds = [text_at(tool, "type") for tool in objects_at(body, "tools")]
+    hosted = [kind for kind in kinds if kind not in ("", "function", "custom")]
+    if any(body.get(name) is not None for name in _SEARCH_FIELDS) or "-search-" in text_at(body, "model"):
+        hosted.append("web_search")
+    return Shape(
+        output_limit=max(count_at(body, "max_tokens"), count_at(body, "max_completion_tokens")) or None,
+        choices=max(1, count_at(body, "n"), count_at(body, "best_of")) * _prompts(body.get("prompt")),
+        media=media,
+        opaque=stored or bool(hosted) or any(body.get(name) for name in ("audio", "plugins", "context_management")),
+        instructed=any(body.get(name) for name in ("tools", "functions", "response_format")),
+        variant=price_variant(body),
+        unreported=hosted,
+    )
+
+
+def _prompts(prompt: Any) -> int:
+    """Count the prompts of a legacy completion. A list of integers is one prompt of tokens."""
+    return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
+
+
+def read(response: Json) -> Outcome | None:
+    """Read a response. Groq's compound systems list several models, and bill their tools too."""
+    return read_outcome(
+        response, unpriced=["usage_breakdown"] * bool(objects_at(response, "usage_breakdown", "models"))
+    )
+
+
+class _Chunks(Stream):
+    _finished = False
+
+    def add(self, event: Json) -> Role:
+        choices = objects_at(event, "choices")
+        finishes = any(choice.get("finish_reason") for choice in choices)
+        self._finished |= finishes
+        kept = ("model", "service_tier", "usage", "usage_breakdown")
+        self._response.update({key: event[key] for key in kept if event.get(key)})
+        if event.get("error"):
+            self._fail(event["error"])
+            return "pass"
+        self._generating |= bool(choices)
+        if not event.get("usage"):
+            return "wait" if finishes else "pass"
+        if self._finished:  # some servers send running totals
+            self._accept()
+            self.done |= not choices
+        return "pass" if choices else "usage"
+
+    def end(self) -> None:
+        if not self.done:
+            self._accept()
+        self.done = True
+
+
+FORMAT = Format(describe, read, _Chunks)

@@ -1,0 +1,36 @@
+"""The embeddings of OpenAI, and those of Gemini's API and Vertex."""
+
+from __future__ import annotations
+
+from runstate.llm.fields import Json, count_at, object_at, objects_at
+from runstate.llm.formats import gemini
+from runstate.llm.formats.base import Format, Shape, opaque_blocks
+from runstate.llm.formats.openai_usage import read_outcome
+from runstate.llm.usage import Outcome, Usage
+
+
+def _describe_openai(body: Json) -> Shape:
+    return Shape(output_limit=0, media=opaque_blocks(body.get("input"), body.get("messages"))[0])
+
+
+def _read_openai(response: Json) -> Outcome | None:
+    usage = object_at(response, "usage")
+    inputs = max(count_at(usage, name) for name in ("prompt_tokens", "input_tokens", "total_tokens"))
+    return read_outcome({**response, "usage": {**usage, "prompt_tokens": inputs}})  # some servers report only a total
+
+
+def _describe_gemini(body: Json) -> Shape:
+    contents = [request.get("content") for request in (body, *objects_at(body, "requests"))]
+    instances = objects_at(body, "instances")
+    media = [instance[kind] for instance in instances for kind in ("image", "video") if kind in instance]
+    return Shape(output_limit=0, media=[*gemini.media_in(contents), *media])
+
+
+def _read_gemini(response: Json) -> Outcome | None:
+    predictions = objects_at(response, "predictions")
+    tokens = sum(count_at(prediction, "embeddings", "statistics", "token_count") for prediction in predictions)
+    return Outcome(Usage(tokens)) if tokens else gemini.read(response)
+
+
+OPENAI = Format(_describe_openai, _read_openai)
+GEMINI = Format(_describe_gemini, _read_gemini)

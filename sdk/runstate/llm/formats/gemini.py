@@ -1,0 +1,133 @@
+"""Gemini's generateContent, on its own API and on Vertex."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from runstate.llm.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
+from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
+from runstate.llm.usage import Outcome, Usage
+
+_SEARCH_TOOLS = ("googleSearch", "googleSearchRetrieval")
+_NO_FEE = ("functionDeclarations", "codeExecution", "urlContext", "computerUse", "fileSearch", "mcpServers")
+_SCHEMAS = ("responseSchema", "responseJsonSchema", "responseFormat")
+_KNOWN = re.compile(
+    r"(prompt|candidates|thoughts|toolUsePrompt|cachedContent|total)TokenCount"
+    r"|(prompt|candidates|toolUsePrompt|cache)Tokens?Details|trafficType|serviceTier"
+)
+# Google's older clients ask for enums as numbers. A document is billed as images.
+_MEDIA = {"IMAGE": "image", "VIDEO": "video", "AUDIO": "audio", "DOCUMENT": "image"}
+_MEDIA |= {"2": "image", "3": "video", "4": "audio", "5": "image"}
+_FEE_PER_PROMPT = re.compile(r"gemini-[12]\b")  # later models have a fee per query
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """Return the fields of an object by their names in camel case. Requests may also use snake case."""
+    fields = object_at(value).items()
+    return {re.sub("_(.)", lambda found: found[1].upper(), name): each for name, each in fields if each is not None}
+
+
+def _each(value: Any) -> list[dict[str, Any]]:
+    """Return the objects of a repeated field, which a request may also give as one object."""
+    return [_fields(item) for item in objects_at(value if isinstance(value, list) else [value])]
+
+
+def media_in(contents: Any) -> Iterator[Any]:
+    """Yield the files in a list of contents."""
+    for content in _each(contents):
+        for part in _each(content.get("parts")):
+            yield from (part[name] for name in ("inlineData", "fileData") if name in part)
+            yield from media_in(part.get("functionResponse"))
+
+
+def describe(body: Json) -> Shape:
+    """Read a request."""
+    body = _fields(body)
+    config, contents = _fields(body.get("generationConfig")), _each(body.get("contents"))
+    tools = [name for tool in _each(body.get("tools")) for name in tool]
+    thoughts = any("thoughtSignature" in part for content in contents for part in _each(content.get("parts")))
+    return Shape(
+        output_limit=count_at(config, "maxOutputTokens") or None,
+        choices=max(1, count_at(config, "candidateCount")),
+        media=[*media_in(contents), *media_in(body.get("systemInstruction"))],
+        opaque=thoughts or "cachedContent" in body or any(name != "functionDeclarations" for name in tools),
+        instructed=bool(tools) or any(name in config for name in _SCHEMAS),
+        variant=price_variant({"service_tier": body.get("serviceTier")}),
+        tools=["web_searches" for name in tools if name in _SEARCH_TOOLS],
+        unreported=[name for name in tools if name not in _SEARCH_TOOLS + _NO_FEE],
+    )
+
+
+def read(response: Json) -> Outcome | None:
+    """Read a response. Thoughts are output, and the results of the provider's tools are input."""
+    reported = object_at(response, "usageMetadata")
+    inputs = count_at(reported, "promptTokenCount") + count_at(reported, "toolUsePromptTokenCount")
+    outputs = count_at(reported, "candidatesTokenCount") + count_at(reported, "thoughtsTokenCount")
+    if not (inputs or outputs):
+        return None
+    model = text_at(response, "modelVersion").removeprefix("models/")
+    tier = text_at(reported, "serviceTier") or text_at(reported, "trafficType").removeprefix("ON_DEMAND_")
+    queries = len(_queries(response))
+    given = _by_medium(reported, "promptTokensDetails", "promptTokenDetails", "toolUsePromptTokensDetails")
+    cached, made = _by_medium(reported, "cacheTokensDetails"), _by_medium(reported, "candidatesTokensDetails")
+    counts: dict[str, Any] = {f"input_{medium}_tokens": count for medium, count in (given | cached).items()}
+    counts |= {f"cache_{medium}_read_tokens": count for medium, count in cached.items()}
+    counts |= {f"output_{medium}_tokens": count for medium, count in made.items()}
+    return Outcome(
+        Usage(
+            input_tokens=inputs,
+            output_tokens=max(outputs, count_at(reported, "totalTokenCount") - inputs),
+            cache_read_tokens=min(inputs, count_at(reported, "cachedContentTokenCount")),
+            web_searches=min(queries, 1) if _FEE_PER_PROMPT.match(model) else queries,
+            model=model or None,
+            variant=price_variant({"service_tier": tier}),
+            unpriced=tuple(unknown_quantities(reported, _KNOWN)),
+            **counts,
+        )
+    )
+
+
+def _by_medium(usage: Json, *names: str) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    for detail in (detail for name in names for detail in objects_at(usage, name)):
+        if medium := _MEDIA.get(str(detail.get("modality"))):
+            counts[medium] += count_at(detail, "tokenCount")
+    return counts
+
+
+def _queries(response: Json) -> set[tuple[str, str]]:
+    found: set[tuple[str, str]] = set()
+    for candidate in objects_at(response, "candidates"):
+        for name in ("webSearchQueries", "imageSearchQueries"):
+            if isinstance(queries := at(candidate, "groundingMetadata", name), list):
+                found.update((name, query) for query in queries if query and isinstance(query, str))
+    return found
+
+
+class _Chunks(Stream):
+    """Chunks have running totals, and no event marks the end."""
+
+    def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
+        super().__init__(read)
+        self._finished: dict[int, bool] = {}  # by candidate
+
+    def add(self, event: Json) -> Role:
+        if event.get("error"):
+            self._fail(event["error"])
+            return "pass"
+        self._response.update({key: event[key] for key in ("modelVersion", "usageMetadata") if event.get(key)})
+        for candidate in objects_at(event, "candidates"):
+            self._generating = True
+            index = count_at(candidate, "index")
+            self._finished[index] = self._finished.get(index) or bool(candidate.get("finishReason"))
+            if candidate.get("groundingMetadata"):
+                self._response.setdefault("candidates", []).append(candidate)
+        if (self._finished and all(self._finished.values())) or at(event, "promptFeedback", "blockReason"):
+            self._accept()
+        return "pass"
+
+
+FORMAT = Format(describe, read, _Chunks)

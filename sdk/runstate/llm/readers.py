@@ -1,0 +1,153 @@
+"""Split a response's body into events for its format, while the body passes through. This module does no I/O."""
+
+from __future__ import annotations
+
+import base64
+import re
+from contextlib import suppress
+from typing import Any
+
+from runstate.llm.fields import object_at, objects_at, parse, text_at
+from runstate.llm.formats import FORMATS
+from runstate.llm.rate_limits import failure
+from runstate.llm.usage import Api, Outcome
+
+_EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")
+_PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
+_HEADER_VALUE_BYTES = {0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16}  # by type; the others start with their length
+
+
+def reader_for(api: Api, content_type: str, *, streams: bool, hide_usage: bool) -> BodyReader:
+    """Return the reader for a response. `streams` says whether the request asked for a stream."""
+    content_type = content_type.lower()
+    if "amazon.eventstream" in content_type:
+        return FrameReader(api)
+    if "event-stream" in content_type or (streams and "json" not in content_type):
+        return EventReader(api, hide_usage=hide_usage)
+    return BodyReader(api)
+
+
+class BodyReader:
+    """Reads a JSON response, or a JSON array of events, as Gemini streams them."""
+
+    def __init__(self, api: Api) -> None:
+        self._format = FORMATS[api]
+        self._stream = self._format.stream(self._format.read)
+        self._buffer = bytearray()
+
+    @property
+    def outcome(self) -> Outcome:
+        """What the call is charged if the response ends here."""
+        return self._stream.outcome
+
+    @property
+    def done(self) -> bool:
+        """Whether nothing that follows can change `outcome`."""
+        return self._stream.done
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Read a decompressed part of the body, and return the bytes to pass on."""
+        self._buffer += chunk
+        return chunk
+
+    def finish(self) -> bytes:
+        """Read the end of the body, and return the remaining bytes to pass on."""
+        body = parse(self._take(len(self._buffer)))
+        for event in objects_at(body):
+            self._stream.add(event)
+        response = object_at(body)
+        if outcome := self._format.read(response):
+            self._stream.outcome = outcome
+        elif response.get("error") and not any(map(response.get, ("choices", "output", "candidates"))):
+            self._stream.outcome = failure(response["error"])
+        return b""
+
+    def _take(self, size: int) -> bytes:
+        taken = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return taken
+
+
+class _StreamReader(BodyReader):
+    """Passes on whole events, unchanged."""
+
+    _hide_usage = False
+    _waiting = b""
+
+    def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
+        role = self._stream.add(event) if event else "pass"
+        earlier, self._waiting = self._waiting, raw if role == "wait" else b""
+        return earlier if role == "wait" or (role == "usage" and self._hide_usage) else earlier + raw
+
+
+class EventReader(_StreamReader):
+    """Reads server-sent events."""
+
+    def __init__(self, api: Api, *, hide_usage: bool) -> None:
+        """`hide_usage` drops the usage chunk of a chat stream, for a caller that did not ask for it."""
+        super().__init__(api)
+        self._hide_usage = hide_usage
+
+    def feed(self, chunk: bytes) -> bytes:
+        searched = max(0, len(self._buffer) - 3)
+        self._buffer += chunk
+        passed = []
+        while end := _EVENT_END.search(self._buffer, searched):
+            passed.append(self._read_event(self._take(end.end())))
+            searched = 0
+        return b"".join(passed)
+
+    def finish(self) -> bytes:
+        return self._read_event(self._take(len(self._buffer))) + self._pass(b"", {})
+
+    def _read_event(self, raw: bytes) -> bytes:
+        text = b"\n".join(line[5:] for line in raw.splitlines() if line.startswith(b"data:")).strip()
+        if text == b"[DONE]":
+            self._stream.end()
+        return self._pass(raw, object_at(parse(text)))
+
+
+class FrameReader(_StreamReader):
+    """Reads the binary event stream of AWS. The caller's client checks its checksums."""
+
+    _malformed = False
+
+    def feed(self, chunk: bytes) -> bytes:
+        self._buffer += chunk
+        passed = []
+        while not self._malformed and len(self._buffer) >= _PRELUDE_BYTES:
+            size = int.from_bytes(self._buffer[:4], "big")
+            self._malformed = not _PRELUDE_BYTES + _CHECKSUM_BYTES <= size <= _LARGEST_FRAME_BYTES
+            if self._malformed or len(self._buffer) < size:
+                break
+            frame = self._take(size)
+            passed.append(self._pass(frame, _event_of(frame)))
+        return b"".join(passed) + (self.finish() if self._malformed else b"")
+
+    def finish(self) -> bytes:
+        return self._pass(self._take(len(self._buffer)), {})
+
+
+def _event_of(frame: bytes) -> dict[str, Any]:
+    """Return a frame as an event with a `type`. A frame of InvokeModel wraps an event of the model's own format."""
+    end = _PRELUDE_BYTES + int.from_bytes(frame[4:8], "big")
+    headers, payload = _frame_headers(frame[_PRELUDE_BYTES:end]), object_at(parse(frame[end:-_CHECKSUM_BYTES]))
+    if headers.get(":message-type") in ("exception", "error"):
+        return {"type": "error", "error": {"type": headers.get(":exception-type") or headers.get(":error-code")}}
+    if headers.get(":event-type") != "chunk":
+        return {**payload, "type": headers.get(":event-type")}
+    with suppress(ValueError):
+        return object_at(parse(base64.b64decode(text_at(payload, "bytes"))))
+    return {}
+
+
+def _frame_headers(block: bytes) -> dict[str, str]:
+    headers, at = {}, 0
+    while at < len(block) and (type_at := at + 1 + block[at]) < len(block):
+        name, at = block[at + 1 : type_at], type_at + 1
+        size = _HEADER_VALUE_BYTES.get(block[type_at])
+        if size is None:
+            size, at = int.from_bytes(block[at : at + 2], "big"), at + 2
+        headers[name.decode("latin-1")] = block[at : at + size].decode("latin-1")
+        at += size
+    return headers
