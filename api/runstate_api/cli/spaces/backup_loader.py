@@ -10,6 +10,7 @@ from runstate_cluster.backup.format import BackupError, Reader
 from runstate_statemachine.core.cluster_record import CLUSTER
 from runstate_statemachine.core.settings_history import HISTORIES
 from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.budgets.state import BUDGETS
 from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.primitives.groups.state import GROUPS
@@ -30,7 +31,7 @@ from runstate_statemachine.tenancy.spaces import SPACES
 ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE)
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
-    *(QUEUES, QUOTAS, POOLS, BUDGETS, HISTORIES),
+    *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, HISTORIES),
 )
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size
 

@@ -27,8 +27,13 @@ LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "back
 OWN_RUN = "import-of-a-space"
 PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
-LEVEL_3_FIELDS = {"run": {"key", "tags"}, "task": {"ttlMs", "useRun", "partition"}, "once": {"ttlMs"}}  # by type
-LEVEL_3_TYPES = ("schedule", "group")
+LEVEL_3_FIELDS = {  # by type
+    "run": {"key", "tags"},
+    "task": {"ttlMs", "useRun", "partition"},
+    "once": {"ttlMs"},
+    "budget": {"perRun", "byTag"},
+}
+LEVEL_3_TYPES = ("schedule", "group", "budgetKey")
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]

@@ -7,9 +7,9 @@ lines. The first line describes the space and gives the number of lines, so that
 Order matters. An object's dependencies come before it. Finished tasks and messages come first, then queue settings,
 then pending ones in queue order, so the importer can replay finished work through empty, unrestricted queues.
 
-Exported: the space's settings, queues, quotas, pools, and budgets with their spending and earlier settings; active runs
-with their keys, tags, once results, tasks and outcomes, messages, timers, schedules, work limits and named groups (see
-`group_lines`). Of a key that was retried, only the current generation is exported. A failed task has its input and
+Exported: the space's settings, queues, quotas, pools and budgets with their spending, keys and earlier settings; active
+runs with their keys, tags, once results, tasks and outcomes, messages, timers, schedules, work limits and named groups
+(`group_lines`). Of a key that was retried, only the current generation is exported. A failed task has its input and
 traceback, and a cancelled one its input if it kept it. A failed task of a finished, unnamed group is exported in the
 run in which it would be retried. The run of an unfinished, unnamed group becomes an ordinary child run, so the handlers
 of its `useRun` tasks work there, and not in its parent.
@@ -50,6 +50,7 @@ from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup,
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.spaces.backup_loader import load_space
+from runstate_api.cli.spaces.budget_lines import budget_key_lines
 from runstate_api.cli.spaces.export_file import Line, format_of
 from runstate_api.cli.spaces.group_lines import NamedGroups
 from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
@@ -116,7 +117,7 @@ SETTINGS = {
     "budgets.list": (
         "budget",
         "budgets",
-        ("name", "currency", "scale", "limitMinor", "softLimitMinor", "resetEvery", "spentMinor"),
+        ("name", "currency", "scale", "limitMinor", "softLimitMinor", "resetEvery", "perRun", "byTag", "spentMinor"),
     ),
     "mailboxes.list": ("mailbox", "mailboxes", ("id", "name", "mode")),
 }
@@ -164,6 +165,7 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     runs = {scope.id for scope in space_records(view, RUNS) if run_state.ended(view, scope) is None}
     named = NamedGroups(view, runs)
     yield from _tree_lines(view, runs, named)
+    yield from budget_key_lines(view, runs)
     for scope_id in sorted(runs):
         yield from _once_lines(view, scope_id)
     finished, pending = select_messages(view, runs, named.by_gate)

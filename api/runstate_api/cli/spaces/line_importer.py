@@ -30,6 +30,7 @@ FINISHED = ("SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED")
 RUN_ENDINGS = {None: None, "EXPIRED": None, "COMPLETED": "complete", "CANCELLED": "cancel"}  # state -> action
 VERDICTS = {"ACCEPTED": "accept", "REJECTED": "reject"}  # verdict -> action
 ATTEMPTS = 1000  # maxAttempts until a queue's settings are imported; an interruption can use up an attempt
+NO_RUN = "scp_0"  # a charge in a run that does not exist counts for no key
 DELAY_SECONDS_MAX = 31_536_000
 CHANGEABLE = ("unitsLimit", "windowSeconds", "mode", "units", "limitMinor", "softLimitMinor", "resetEvery")
 
@@ -64,6 +65,7 @@ class LineImporter:
         self._taken_at = export.head["takenAt"]
         self._feature_level = feature_level
         self._ids = ids
+        self._budget_ids: dict[str, str] = {}  # by name
         self._started_at, self._started = started_at, time.monotonic()
         self._created_at = created_at
         self._unrecorded = UnrecordedObjects(calls, ids, export.own_run)
@@ -112,7 +114,10 @@ class LineImporter:
         id_ = self._limit("/budgets", _fields(line, "spentMinor", "spent"))
         budget, scale = self._call("GET", f"/budgets/{id_}"), line["scale"]
         left = _spent(line) - _spent(budget)
-        if left > 0:
+        if left > 0 and line.keys() & {"perRun", "byTag"}:  # the `budgetKey` lines assign it to keys
+            charge = {"scopeId": NO_RUN, "holder": "import", "amount": amounts.text(left, scale), "workKey": "import"}
+            self._call("POST", f"/budgets/{id_}/charge", charge)
+        elif left > 0:
             reserve: Line = {"amountMinor": str(amounts.round_up(left))}
             settle = reserve
             if "spent" in line:  # a fraction of a minor unit, or an overdraft
@@ -123,6 +128,22 @@ class LineImporter:
                 held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
             self._call("POST", f"/budgets/{id_}/settle", {"reservationId": held, **settle, "workKey": "import"})
         return id_
+
+    def _budget_key(self, line: Line) -> None:
+        path, key = self._budget_path(line["name"]), {"key": line.get("scopeId") or line["key"]}
+        if "limitMinor" in line:
+            self._call("POST", f"{path}/key-limit", key | _pick(line, "limitMinor"))
+        try:
+            if "spent" in line:
+                self._call("POST", f"{path}/key-spending", key | _pick(line, "spent"))
+        except ApiResponseError as error:
+            if error.code != "CONFLICT" or _spent(self._call("GET", path)):  # otherwise the period has ended since
+                raise
+
+    def _budget_path(self, name: str) -> str:
+        if name not in self._budget_ids:
+            self._budget_ids[name] = self._call("PUT", f"/budgets/by-name/{quote(name, safe='')}", {})["id"]
+        return f"/budgets/{self._budget_ids[name]}"
 
     def finish(self) -> None:
         """Complete the importer's own run, as the last step of the import."""
@@ -314,6 +335,7 @@ class LineImporter:
         "quota": lambda self, line: self._limit("/allowances", line),
         "pool": lambda self, line: self._limit("/permits", line),
         "budget": _budget,
+        "budgetKey": _budget_key,
         "mailbox": lambda self, line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
         "run": _run,
         "workLimit": lambda self, line: self._create("/work-limits", line),

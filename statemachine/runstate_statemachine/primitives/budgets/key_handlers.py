@@ -36,12 +36,12 @@ class SetKeyLimit(Request, frozen=True):
 
     Attributes:
         key: The value of the budget's tag, or the ID of a run.
-        limit_minor: With null, the budget's limit applies again.
+        limit_minor: Without it, the budget's limit applies again.
     """
 
     budget_id: Id
     key: TagValue
-    limit_minor: Minor | None
+    limit_minor: Minor | None = None
 
 
 class RestoreKeySpending(Request, frozen=True):

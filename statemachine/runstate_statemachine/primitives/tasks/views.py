@@ -8,7 +8,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import cursor_of
-from runstate_statemachine.primitives.queues import requirements
+from runstate_statemachine.primitives.queues import budget_keys, requirements
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     LEASED,
@@ -119,6 +119,8 @@ def public_state(status: MessageStatus) -> State:
 
 def failure_text(task: Message) -> str:
     """Return why the last attempt of a failed task failed. Below level 3, an expiry leaves an earlier error."""
+    if task.reason.startswith(budget_keys.REASON):
+        return task.reason
     if not task.returned and task.lease is not None:
         return lease_expiry_error(task.lease)
     return task.error or "the worker reported a failure without an error message"

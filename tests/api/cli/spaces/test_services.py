@@ -1,4 +1,4 @@
-"""Export and import of a service's space: keyed runs, tags, `useRun` and TTLs."""
+"""Export and import of a service's space: keyed runs, tags, `useRun`, TTLs and split budgets."""
 
 import asyncio
 import json
@@ -121,3 +121,46 @@ async def test_import_below_level_3_fails_before_it_creates_anything(
         with pytest.raises(CommandError, match="requires feature level 3, but the cluster uses level 2"):
             await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
         assert len(other.replica.machine.store.rows(SPACES)) == spaces
+
+
+@served
+async def test_split_budgets_keep_the_spending_and_limit_of_each_key(
+    api: Api, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    root, usd = await api.run("service"), {"currency": "USD", "scale": 2, "limitMinor": "100"}
+    customer = (await api.call("POST", "/budgets", usd | {"name": "c", "byTag": "customer"}))["id"]
+    request = (await api.call("POST", "/budgets", usd | {"name": "r", "perRun": True}))["id"]
+    for key, tag, amount in (("open", "acme", "0.9004"), ("done", "globex", "0.75")):
+        run = (await api.call("POST", "/scopes", {"parentId": root, "key": key, "tags": {"customer": tag}}))["id"]
+        for budget in (customer, request):
+            charge = {"scopeId": run, "holder": "ann", "amount": amount, "workKey": key}
+            await api.call("POST", f"/budgets/{budget}/charge", charge)
+    await api.call("POST", f"/scopes/{run}/complete")
+    await api.call("POST", f"/budgets/{customer}/key-limit", {"key": "initech", "limitMinor": "0"})
+    file, before = tmp_path / "space.jsonl", exported(api, api.space)
+    file.write_text("".join(json.dumps(line) + "\n" for line in before))
+    call = RetryingClient.call
+
+    def twice(self: RetryingClient, method: str, path: str, body: Any = None, of: object = None) -> Any:
+        """Repeat each charge and change of a key, as a resumed import does."""
+        if path.startswith("/budgets/bdg_"):
+            call(self, method, path, body, of)
+        return call(self, method, path, body, of)
+
+    monkeypatch.setattr(RetryingClient, "call", twice)
+    async with serving() as other:
+        after = exported(other, await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run))
+    for lines in (before, after):
+        names = {line["id"]: line.get("key") for line in lines if line["type"] == "run"}
+        assert [
+            (line["name"], names.get(line.get("scopeId"), line.get("key")), line.get("spent"), line.get("limitMinor"))
+            for line in lines
+            if line["type"].startswith("budget")
+        ] == [
+            ("c", None, "1.6504", "100"),
+            ("r", None, "1.6504", "100"),
+            ("c", "acme", "0.9004", None),
+            ("c", "globex", "0.75", None),
+            ("c", "initech", None, "0"),
+            ("r", "open", "0.9004", None),
+        ]
