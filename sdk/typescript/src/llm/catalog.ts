@@ -1,5 +1,8 @@
 /** Looks prices up in genai-prices, an optional peer dependency. The SDK never starts its price updates. */
 
+import { readFileSync } from 'node:fs';
+import { createRequire } from 'node:module';
+import { join } from 'node:path';
 import type * as GenaiPrices from '@pydantic/genai-prices';
 import { ConfigError } from '../errors.js';
 import { parseAmount } from '../money.js';
@@ -10,10 +13,16 @@ type Library = typeof GenaiPrices;
 /** Each rate, with the amount that it applies to in millionths of the rate's unit. For tokens, that is their number. */
 export type Items = (readonly [rate: bigint, millionths: number])[];
 export type Itemize = (usage: Usage) => Items;
-/** Returns the prices of a model, if it has any. */
-export type Catalog = (demand: Demand, model: string) => Itemize | undefined;
+
+export interface Catalog {
+  /** Identifies the price list in the spending report. */
+  name: string;
+  /** Returns the prices of a model, if it has any. */
+  find(demand: Demand, model: string): Itemize | undefined;
+}
 
 let loading: Promise<Library | undefined> | undefined;
+let name: string | undefined;
 
 async function load(): Promise<Library | undefined> {
   try {
@@ -24,6 +33,19 @@ async function load(): Promise<Library | undefined> {
   }
 }
 
+/** The package exports neither its version nor its `package.json`. In a bundle, the version is therefore unknown. */
+function listName(): string {
+  try {
+    const self = typeof __filename === 'string' ? __filename : import.meta.url;
+    const entry = createRequire(self).resolve('@pydantic/genai-prices');
+    const { version } = JSON.parse(readFileSync(join(entry, '../../package.json'), 'utf8')) as { version: string };
+    return `genai-prices ${version.slice(0, 40)} (npm)`;
+  } catch (error) {
+    debug('failed to read the version of genai-prices: %s', error);
+    return 'genai-prices (npm)';
+  }
+}
+
 /** Returns `undefined` if the package is not installed. Throws `ConfigError` if it does not know the provider. */
 export async function openCatalog(providerId: string | undefined): Promise<Catalog | undefined> {
   const library = await (loading ??= load());
@@ -31,16 +53,17 @@ export async function openCatalog(providerId: string | undefined): Promise<Catal
   if (providerId !== undefined && library.findProvider({ providerId }) === undefined) {
     throw new ConfigError(`provider: genai-prices has no '${providerId}'; use one of its IDs, such as 'groq'`);
   }
-  return ({ url, api }, model) => {
+  const find: Catalog['find'] = ({ url, api }, model) => {
     const provider =
       providerId ??
       library.findProvider({ providerApiUrl: url })?.id ??
       library.findProvider({ modelId: model.toLowerCase() })?.id ??
       (api === 'messages' ? 'anthropic' : 'openai');
-    const find = (priceContext?: GenaiPrices.PriceContext): GenaiPrices.ModelPrice | undefined =>
+    const pricesOf = (priceContext?: GenaiPrices.PriceContext): GenaiPrices.ModelPrice | undefined =>
       library.calcPrice({}, model, { providerId: provider, priceContext })?.model_price;
-    return find() && (({ counts, variant }) => itemize(library, find(variant)!, counts));
+    return pricesOf() && (({ counts, variant }) => itemize(library, pricesOf(variant)!, counts));
   };
+  return { name: (name ??= listName()), find };
 }
 
 /**

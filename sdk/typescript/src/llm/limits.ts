@@ -1,17 +1,25 @@
 /** The quotas, pools and budgets behind a meter's options. Python's meter uses the same names and settings. */
 
 import { checkCount, checkName, checkOptions, show } from '../arguments.js';
-import { ConfigError } from '../errors.js';
+import { ConfigError, NotFoundError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, formatAmount, minorUnit, parseAmount } from '../money.js';
 import { budgetFields } from '../operations/budget-fields.js';
+import { putByName } from '../operations/lookup.js';
 import type { Space } from '../session/space.js';
+import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
+import { declare } from '../verbs/declarations.js';
 import type { Named } from '../verbs/holds.js';
 import { findEntry } from './model-names.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
 const QUOTAS = { outputTpm: 'output_tpm', inputTpm: 'input_tpm', tpm: 'tpm', rpm: 'rpm' } as const;
 export const LIMIT_OPTIONS = ['rpm', 'tpm', 'inputTpm', 'outputTpm', 'concurrency', 'budget'] as const;
+const SHARED_COOLDOWN = 'llm:cooldown';
+const BUDGETS_PER_CALL = { level2: 2, level3: 4 };
+
+/** A budget in dollars. Without `limit`, it must exist. */
+export type MeterBudget = Omit<OptionalBudget, 'currency' | 'scale'>;
 
 export interface MeterLimits {
   /** Requests per minute. */
@@ -32,6 +40,7 @@ export interface Quota extends Named<'allowances'> {
   option: keyof typeof QUOTAS;
   /** Whether a 429 starts a cooldown on it. */
   pauses: boolean;
+  key?: string;
 }
 
 /** The resources that one call acquires. */
@@ -41,32 +50,116 @@ export interface Resources {
   budgets: Named<'budgets'>[];
 }
 
-/** Validates a meter's limits, and returns a function that gives the resources of a model. */
-export function parseLimits(
-  space: Space,
-  name: string,
-  limits: MeterLimits,
-  models: Readonly<Record<string, MeterLimits>> = {},
-): (model: string) => Resources {
-  if (!isPlainObject(models)) {
-    throw new ConfigError(`models: must be an object that maps each model to its limits, not ${show(models)}`);
+/** The resources of one meter, by model. */
+export class Limits {
+  readonly #name: string;
+  readonly #shared: Resources;
+  readonly #byModel = new Map<string, Resources>();
+  /** Carries the 429 pauses of calls that have no quota. It never runs short. */
+  readonly #cooldown: Quota | undefined;
+
+  /** Throws `ConfigError` if an option of `Meter` is invalid. */
+  constructor(
+    space: Space,
+    name: string,
+    limits: MeterLimits,
+    models: Readonly<Record<string, MeterLimits>> = {},
+    budgets: Readonly<Record<string, Amount | MeterBudget>> = {},
+  ) {
+    if (!isPlainObject(models)) {
+      throw new ConfigError(`models: must be an object that maps each model to its limits, not ${show(models)}`);
+    }
+    const shared = (this.#shared = parse(space, name, limits, ''));
+    this.#name = name;
+    if (shared.quotas.length === 0) this.#cooldown = quota('rpm', resourceName(name, 'cooldown'), 1_000_000, 1);
+    shared.budgets = checkBudgets([...parseBudgets(space, budgets), ...shared.budgets]);
+    const unpaused = shared.quotas.map((each) => ({ ...each, pauses: false }));
+    for (const [model, options] of Object.entries(models)) {
+      const what = `models[${show(checkName(model, 'models'))}]`;
+      const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
+      this.#byModel.set(model, {
+        quotas: own.quotas.length > 0 ? [...own.quotas, ...unpaused] : shared.quotas,
+        pools: [...own.pools, ...shared.pools],
+        budgets: checkBudgets([...own.budgets, ...shared.budgets]),
+      });
+    }
   }
-  const declared = parse(space, name, limits, '');
-  // This quota never runs short. It only carries cooldowns.
-  const cooldown = (): Quota => quota('rpm', resourceName(name, 'cooldown'), 1_000_000, 1);
-  const shared = declared.quotas.length > 0 ? declared : { ...declared, quotas: [cooldown()] };
-  const byModel = new Map<string, Resources>();
-  for (const [model, options] of Object.entries(models)) {
-    const what = `models[${show(checkName(model, 'models'))}]`;
-    const own = parse(space, `${name}:${model}`, checkOptions(options, LIMIT_OPTIONS, what), `${what}.`);
-    const unpaused = declared.quotas.map((each) => ({ ...each, pauses: false }));
-    byModel.set(model, {
-      quotas: own.quotas.length > 0 ? [...own.quotas, ...unpaused] : shared.quotas,
-      pools: [...own.pools, ...shared.pools],
-      budgets: [...own.budgets, ...shared.budgets],
-    });
+
+  /** Returns whether a call of this model is charged money. */
+  hasBudget(model: string): boolean {
+    return this.#declared(model).budgets.length > 0;
   }
-  return (model) => findEntry(byModel, model) ?? shared;
+
+  /** Returns the resources that a call of this model acquires. Throws `ConfigError` if the cluster cannot provide them. */
+  async resolve(space: Space, model: string, label: string, signal: AbortSignal | undefined): Promise<Resources> {
+    const resources = this.#declared(model);
+    await space.requireLevel(2, label, signal);
+    if (resources.budgets.length > BUDGETS_PER_CALL.level2) {
+      await space.requireLevel(3, `${label} with more than ${BUDGETS_PER_CALL.level2} budgets`, signal);
+    }
+    for (const { name, settings } of resources.budgets.filter((each) => each.settings.currency === undefined)) {
+      const { currency } = await declare(space, 'budgets', name, settings, signal);
+      if (currency !== 'USD') {
+        throw new ConfigError(`budgets: '${name}' is in ${currency}, but a meter charges dollars; use a budget in USD`);
+      }
+    }
+    return resources.quotas.length > 0
+      ? resources
+      : { ...resources, quotas: [await this.#findCooldown(space, signal)] };
+  }
+
+  #declared(model: string): Resources {
+    return findEntry(this.#byModel, model) ?? this.#shared;
+  }
+
+  /** A key of the shared quota is deleted when it is idle. Earlier releases pause in a quota of the meter's own. */
+  async #findCooldown(space: Space, signal: AbortSignal | undefined): Promise<Quota> {
+    const own = this.#cooldown!;
+    // For a meter named `llm`, the result of the lookup would depend on which process came first.
+    if (own.name === SHARED_COOLDOWN) return own;
+    const exists = async (): Promise<boolean> => {
+      try {
+        await putByName(space, 'allowances', own.name, undefined);
+        return true;
+      } catch (error) {
+        if (error instanceof NotFoundError) return false;
+        throw error;
+      }
+    };
+    if (await space.cached(['cooldown', own.name], exists, signal)) return own;
+    return { ...own, name: SHARED_COOLDOWN, key: this.#name };
+  }
+}
+
+function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {
+  if (!isPlainObject(budgets)) {
+    throw new ConfigError(`budgets: must be an object that maps each name to a budget, not ${show(budgets)}`);
+  }
+  return Object.entries(budgets).map(([name, value]) => {
+    const what = `budgets[${show(checkName(name, 'budgets'))}]`;
+    const options =
+      typeof value === 'object' ? checkOptions(value, ['limit', 'per', 'by', 'warnAt'], what) : { limit: value };
+    const isEmpty = typeof value === 'object' && value.limit === undefined;
+    const limit = isEmpty ? undefined : wholeCents(options.limit!, `${what}: limit`);
+    return { name, settings: parseBudget(space, { ...options, limit }, what) };
+  });
+}
+
+/** Returns the budgets of one call, if one hold can take them all. */
+function checkBudgets(budgets: Named<'budgets'>[]): Named<'budgets'>[] {
+  const names = budgets.map(({ name }) => name);
+  const repeated = names.find((name, index) => names.indexOf(name) < index);
+  if (repeated !== undefined) {
+    throw new ConfigError(
+      `budgets: '${repeated}' is also the name of the budget that the option budget declares; remove one of them`,
+    );
+  }
+  if (names.length > BUDGETS_PER_CALL.level3) {
+    throw new ConfigError(
+      `budgets: a call can be charged to at most ${BUDGETS_PER_CALL.level3} budgets, but would have ${names.length}: ${names.join(', ')}`,
+    );
+  }
+  return budgets;
 }
 
 /** `where` precedes the name of an option in error messages. */

@@ -4,14 +4,17 @@ import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } f
 import { defaultClient, Runstate } from '../client.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
+import type { Amount } from '../money.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, meteredFetch } from './fetch.js';
-import { LIMIT_OPTIONS, type MeterLimits, parseLimits } from './limits.js';
+import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { type ModelPrices, Prices } from './prices.js';
 
 const OPTIONS = [
+  'budgets',
+  'reserve',
   'models',
   'prices',
   'provider',
@@ -24,13 +27,23 @@ const OPTIONS = [
 ] as const;
 
 export interface MeterOptions extends MeterLimits {
+  /**
+   * Further budgets in dollars, by name, such as `{ 'per-request': { limit: '0.50', per: 'run' } }`. A call reserves from
+   * all of its budgets, at most four, or from none. `{}` uses a budget that must exist.
+   */
+  budgets?: Readonly<Record<string, Amount | MeterBudget>> | undefined;
+  /**
+   * `'strict'`, the default, reserves the worst-case price of a call. `'estimate'` reserves the price of its expected
+   * tokens, so the calls in progress can exceed a budget.
+   */
+  reserve?: 'strict' | 'estimate' | undefined;
   /** Further limits for each model, as requests name it. An entry here or in `prices` covers dated snapshots too. */
   models?: Readonly<Record<string, MeterLimits>> | undefined;
   /** Prices by model. Other models are priced by `@pydantic/genai-prices`, if that is installed. */
   prices?: Readonly<Record<string, ModelPrices>> | undefined;
   /** The genai-prices ID of the provider, such as `'groq'`. By default, the URL or the model selects it. */
   provider?: string | undefined;
-  /** Computes the tokens to take from the quotas, given the request's JSON body. */
+  /** Computes the tokens to take from the quotas, and for `reserve: 'estimate'`, given the request's JSON body. */
   estimate?: ((body: Record<string, unknown>) => TokenEstimate) | undefined;
   /** Whether unused tokens return to the quotas. Pass false if the provider counts `max_tokens`. */
   refund?: boolean | undefined;
@@ -79,18 +92,14 @@ export class Meter {
     for (const [option, value] of Object.entries({ refund, streamUsage })) {
       if (typeof value !== 'boolean') throw new ConfigError(`${option}: must be true or false, not ${show(value)}`);
     }
+    const reserve = checkChoice(options.reserve, ['strict', 'estimate'], 'reserve');
     if (provider !== undefined) checkName(provider, 'provider');
     checkCallback(estimate, 'estimate');
     checkCallback(options.fetch, 'fetch');
     const run = Runstate.runOf(runstate);
-    const resourcesOf = parseLimits(run.space, name, options, options.models);
-    this.#accountant = new Accountant(
-      `meter '${name}'`,
-      run,
-      resourcesOf,
-      new Prices(options.prices, provider),
-      refund,
-    );
+    const limits = new Limits(run.space, name, options, options.models, options.budgets);
+    const prices = new Prices(options.prices, provider);
+    this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, { refund, reserve });
     this.#timeoutMs = timeout === undefined ? undefined : timeoutMs(timeout);
     this.fetch = meteredFetch(this.#accountant, {
       send: options.fetch,
@@ -127,4 +136,11 @@ export class Meter {
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
     return runMetered(fn, await this.#accountant.admit(demand, admission));
   }
+}
+
+/** The first choice is the default. */
+function checkChoice<T extends string>(value: T | undefined, choices: readonly [T, T], option: string): T {
+  if (value === undefined) return choices[0];
+  if (choices.includes(value)) return value;
+  throw new ConfigError(`${option}: must be '${choices[0]}' or '${choices[1]}', not ${show(value)}`);
 }

@@ -24,12 +24,22 @@ export interface ModelPrices {
   cacheWrite1h?: Amount | undefined;
 }
 
+/** An amount, and what it is based on. */
+export interface Priced {
+  amount: bigint;
+  estimated?: boolean | undefined;
+  /** The name and version of the price list, if one was used. */
+  priceList?: string | undefined;
+}
+
 /** The prices for one call. */
 export interface Quote {
+  /** The price list of the requested model, unless that has the user's prices. */
+  priceList: string | undefined;
   /** Returns the most that these tokens can cost. */
   worst(tokens: TokenEstimate): bigint;
   /** Returns what the provider bills, by the model in the response if that has a price. */
-  cost(usage: Usage): bigint;
+  cost(usage: Usage): Priced;
 }
 
 export class Prices {
@@ -48,9 +58,10 @@ export class Prices {
   async quote(demand: Demand): Promise<Quote> {
     const own = findEntry(this.#own, demand.model);
     const catalog = own ? undefined : await openCatalog(this.#provider);
-    const requested = own ?? catalog?.(demand, demand.model);
+    const requested = own ?? catalog?.find(demand, demand.model);
     if (requested === undefined) throw unknownPrice(demand, catalog !== undefined);
     return {
+      priceList: catalog?.name,
       worst({ inputTokens, outputTokens }) {
         const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
         const written = {
@@ -65,10 +76,10 @@ export class Prices {
           .reduce((a, b) => (a > b ? a : b));
       },
       cost: (usage) => {
-        const billed = usage.model
-          ? (findEntry(this.#own, usage.model, demand.model) ?? catalog?.(demand, usage.model))
-          : undefined;
-        return total((billed ?? requested)(usage));
+        const given = usage.model ? findEntry(this.#own, usage.model, demand.model) : own;
+        if (given) return { amount: total(given(usage)) };
+        const listed = usage.model ? catalog?.find(demand, usage.model) : undefined;
+        return { amount: total((listed ?? requested)(usage)), priceList: catalog?.name };
       },
     };
   }

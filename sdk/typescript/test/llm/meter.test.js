@@ -1,11 +1,13 @@
 // What a meter acquires and charges, with a function in place of the provider.
 
 import assert from 'node:assert/strict';
+import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
 import { deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
+const LIST_VERSION = createRequire(import.meta.url)('../../node_modules/@pydantic/genai-prices/package.json').version;
 const URL = 'http://provider.test/v1/chat/completions';
 const REQUEST = { model: 'small', messages: [{ role: 'user', content: 'a private prompt' }], max_tokens: 500 };
 const USAGE = { prompt_tokens: 12, completion_tokens: 30 };
@@ -17,12 +19,12 @@ const TEXT = event({ choices: [{ delta: { content: 'Hello' } }] });
 const END = `${event({ choices: [{ finish_reason: 'stop' }] })}${event({ choices: [], usage: USAGE })}data: [DONE]\n\n`;
 
 /** Starts a meter whose provider responds with `provider.respond`. `settled` lists what it reported to the cluster. */
-async function start(t, options = {}) {
-  const started = await startClient(t);
+async function start(t, { name = 'llm', featureLevel, ...options } = {}) {
+  const started = await startClient(t, { featureLevel });
   const { proxy, client } = await started.proxied();
   const provider = { calls: 0, respond: () => Response.json({ usage: USAGE }) };
   const fetch = async (...args) => (provider.calls++, provider.respond(...args));
-  const meter = new Meter('llm', { tpm: 100_000, budget: 1, prices, runstate: client, fetch, ...options });
+  const meter = new Meter(name, { tpm: 100_000, budget: 1, prices, runstate: client, fetch, ...options });
   const sent = (pattern) => proxy.requests.filter(({ path }) => pattern.test(path)).map(({ body }) => JSON.parse(body));
   return {
     ...started,
@@ -88,14 +90,86 @@ describe('meter.fetch', { concurrency: true }, () => {
   });
 
   it('turns a 429 into a cooldown, also without a quota', async (t) => {
-    const { post, provider, server, balance } = await start(t, { tpm: undefined, timeout: '50ms' });
+    const { post, provider, server, balance, acquired } = await start(t, {
+      name: 'a',
+      tpm: undefined,
+      timeout: '50ms',
+    });
     provider.respond = () => new Response('slow down', { status: 429, headers: { 'retry-after': '600' } });
     assert.equal(await (await post()).text(), 'slow down');
     assert.equal(refusalOf(await post()).name, 'TimeoutError');
     await server.advance(601);
     provider.respond = () => new Response('broken', { status: 500 });
     assert.equal((await post()).status, 500);
-    assert.deepEqual(await balance(), { spent: 0, reserved: 0 });
+    assert.deepEqual(await balance('a'), { spent: 0, reserved: 0 });
+    assert.deepEqual(acquired().quotas, [{ name: 'llm:cooldown', units: 1, key: 'a' }]);
+  });
+
+  it('uses the cooldown quota of an earlier release, and sends nothing that feature level 2 lacks', async (t) => {
+    const { rs, post, acquired, settled } = await start(t, { name: 'a', tpm: undefined, featureLevel: 2 });
+    await rs.setup({ limits: { 'a:cooldown': { max: 1_000_000, per: 'second', mode: 'TOKEN_BUCKET' } } });
+    await (await post({ model: 'gpt-4o', max_tokens: 50 })).text();
+    assert.deepEqual([acquired().quotas, settled().priceList], [[{ name: 'a:cooldown', units: 1 }], undefined]);
+    const wide = new Meter('b', { budgets: { x: 1, y: 1, z: 1 }, prices, runstate: rs });
+    await assert.rejects(wide.call('small', assert.fail, { inputTokens: 1 }), /2 budgets needs feature level 3/);
+  });
+
+  it("charges each request's and customer's total in one hold, or none", async (t) => {
+    const { rs, balance } = await start(t);
+    await rs.setup({ budgets: { team: 5, euros: { limit: 5, currency: 'EUR' } } });
+    const budgets = { request: { limit: '0.50', per: 'run' }, customer: { limit: '0.70', by: 'customer' }, team: {} };
+    const spend = (runstate, options = { budget: 9, budgets }) =>
+      new Meter('llm', { ...options, prices, runstate }).call('large', () => {}, {
+        inputTokens: 30_000,
+        maxOutputTokens: 0,
+      });
+    const request = (key, customer) => rs.child('request', { key, tags: { customer } });
+    await spend(request('1', 'acme'));
+    await assert.rejects(spend(request('1', 'acme')), /BudgetExceededError: .*'request\[/);
+    await spend(request('2', 'acme'));
+    await assert.rejects(spend(request('3', 'acme')), /BudgetExceededError: .*'customer\[acme\]'/);
+    await spend(request('4', 'globex'));
+    for (const name of ['llm', 'team']) assert.deepEqual(await balance(name), { spent: 0.9, reserved: 0 });
+    await assert.rejects(spend(rs, { budgets: { euros: {} } }), /ConfigError: budgets: 'euros' is in EUR/);
+    await assert.rejects(spend(rs, { budgets: { missing: {} } }), { name: 'NotFoundError' });
+  });
+
+  it('reserves the expected price on request, and names that remedy if it would help', async (t) => {
+    const { rs, post } = await start(t, { budget: '0.05' });
+    const refusal = refusalOf(await post({ max_tokens: 64_000 }));
+    assert.match(refusal.message, /budget 'llm' .* expected price of 0.008216 instead, pass reserve: 'estimate'/);
+    assert.deepEqual([refusal.code, Number(refusal.details.available)], ['INSUFFICIENT_BUDGET', 0.05]);
+    assert.doesNotMatch(refusalOf(await post({ model: 'large', max_tokens: 64_000 })).message, /estimate/);
+    const meter = new Meter('llm', { budget: '0.05', prices, reserve: 'estimate', refund: false, runstate: rs });
+    const reserved = async () =>
+      (
+        await rs
+          .scope(await rs.runId())
+          .budget('llm')
+          .status()
+      ).reserved;
+    assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8, maxOutputTokens: 64_000 })), 0.0082);
+  });
+
+  it('reports the price list, and whether a charge is an estimate', async (t) => {
+    const { post, provider, settled } = await start(t);
+    const basis = async (model) => (await (await post({ model })).text(), [settled().estimated, settled().priceList]);
+    const list = `genai-prices ${LIST_VERSION} (npm)`;
+    assert.deepEqual(
+      [await basis('small'), await basis('gpt-4o')],
+      [
+        [undefined, undefined],
+        [undefined, list],
+      ],
+    );
+    provider.respond = () => Response.json({ choices: [] });
+    assert.deepEqual(
+      [await basis('small'), await basis('gpt-4o')],
+      [
+        [true, undefined],
+        [true, list],
+      ],
+    );
   });
 
   it('charges the reservation for a lost response, or one without usage', async (t) => {

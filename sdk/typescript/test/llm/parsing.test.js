@@ -93,7 +93,7 @@ describe('responses', () => {
 describe('prices', () => {
   const quote = (model, fields, ...options) => new Prices(...options).quote({ model, api: 'chat', ...fields });
   const million = { counts: { input_tokens: 1_000_000, output_tokens: 0 } };
-  const cost = async (quoting, usage) => formatAmount((await quoting).cost(usage));
+  const cost = async (quoting, usage) => formatAmount((await quoting).cost(usage).amount);
 
   it('of the user are exact', async () => {
     const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
@@ -159,6 +159,14 @@ it('names an invalid option of Meter', () => {
     [{ models: new Map() }, /^models: must be an object/],
     [{ models: { a: { concurrency: true } } }, /^models\['a'\].concurrency: must be a whole number/],
     [{ prices: { a: { input: 1 } } }, /^prices\['a'\].output: must be an amount/],
+    [{ budgets: ['a'] }, /^budgets: must be an object/],
+    [{ budgets: { a: 0.005 } }, /^budgets\['a'\]: limit: must be at least 0.01 dollars/],
+    [{ budgets: { a: undefined } }, /^budgets\['a'\]: limit: must be at least 0.01 dollars/],
+    [{ budgets: { a: { limit: 1, currency: 'EUR' } } }, /^budgets\['a'\]: unknown option 'currency'/],
+    [{ budgets: { a: { per: 'run' } } }, /^budgets\['a'\]: per requires limit/],
+    [{ budget: 1, budgets: { openai: 1 } }, /^budgets: 'openai' is also the name/],
+    [{ budget: 1, budgets: { a: 1, b: 1, c: 1 }, models: { m: { budget: 1 } } }, /^budgets: .* at most 4 budgets/],
+    [{ reserve: 'loose' }, /^reserve: must be 'strict' or 'estimate'/],
     [{ estimate: 500 }, /^estimate: must be a function/],
     [{ refund: 'no' }, /^refund: must be true or false/],
     [{ timeout: 'soon' }, /^timeout: /],
