@@ -8,26 +8,29 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Hashable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
-from runstate._operations.lookup import Resource, forget
+from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
-from runstate.errors import NotFoundError, ValidationError
+from runstate._transport.retrying import drop_none
+from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, ValidationError
 from runstate.llm.estimates import Estimator
-from runstate.llm.limits import Limit, Limits
+from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
 from runstate.llm.prices import Bill, Prices
-from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Usage
+from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, Usage
 from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
 COOLDOWN_SECONDS = (1, 3600)
 MODEL_CHARACTERS = 256
+LEVEL_2_BUDGETS = 2
 
 
 @dataclass
@@ -39,6 +42,7 @@ class Account:
     limits: Limits
     prices: Prices | None
     refund: bool
+    strict: bool
     timeout_ms: float
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
@@ -77,10 +81,28 @@ class Ticket:
         self._pid = os.getpid()
         self._limits = account.limits.of(demand.model)
         self._estimator = account.estimators[demand.model]
+        self._given_tokens = tokens
         self._tokens = tokens or self._estimator.expected(demand, refund=account.refund)
         self._prices = account.prices if any(limit.option == "budget" for limit in self._limits) else None
-        self._reserve = self._prices.worst(demand, *self._estimator.worst(demand)) if self._prices else 0
+        self._reserve = self._prices.worst(demand, *self._estimator.worst(demand)) if self._prices else Bill(0)
+        if not account.strict:
+            self._reserve = self._likely()
+        self._level = 0
         self._taken: dict[str, int] = {}
+
+    def _likely(self) -> Bill:
+        """Return the price of the expected tokens, or the reservation if that is less."""
+        tokens = self._given_tokens or self._estimator.expected(self.demand, refund=True)
+        likely = self._prices.worst(self.demand, *tokens) if self._prices else self._reserve
+        return min(likely, self._reserve, key=lambda bill: bill.amount)
+
+    def end_response(self, outcome: Outcome) -> None:
+        """Set the outcome of a response that was read to its end, and warn if it has no usage."""
+        self.outcome = outcome
+        if outcome is UNKNOWN:
+            model = self.demand.model
+            message = f"a response of model {model!r} reported no usage; such calls are charged their reservation"
+            self.account.warn_once(("usage", model), message)
 
     def unpriced(self) -> list[str]:
         """Return the tools and options of the request that would make its charge an estimate."""
@@ -132,6 +154,8 @@ class Ticket:
             try:
                 self._hold = await self._acquire_hold(resources)
                 break
+            except BudgetExceededError as error:
+                raise self._with_remedy(error) from None
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
@@ -140,13 +164,51 @@ class Ticket:
                     raise
         self._settle_if_idle()
 
+    def _with_remedy(self, error: BudgetExceededError) -> BudgetExceededError:
+        """Name `reserve="estimate"`, if the budget that refused the call would have covered its expected price."""
+        likely = self._likely().amount
+        with suppress(ConfigError):  # an overdrawn budget has a negative amount
+            if likely < self._reserve.amount and likely <= money.parse(error.details.get("available", ""), "available"):
+                return BudgetExceededError(
+                    f"{error.message.removesuffix('.')}. The meter reserves a call's worst-case price. To reserve its "
+                    f'expected price of {money.text(likely)} instead, pass reserve="estimate".',
+                    code=error.code,
+                    status=error.status,
+                    request_id=error.request_id,
+                    details=error.details,
+                )
+        return error
+
     async def _declare(self) -> list[Resource]:
-        await self._run.space.require_feature_level(2, self.account.label)
+        space, label = self._run.space, self.account.label
+        await space.require_feature_level(2, label)
+        if len(self._of("budgets")) > LEVEL_2_BUDGETS:
+            await space.require_feature_level(3, f"{label} with more than {LEVEL_2_BUDGETS} budgets")
+        self._level = await space.feature_level()
+        self._limits = [await self._cooldown(limit) if limit.option == "cooldown" else limit for limit in self._limits]
         return [await self._declare_limit(limit) for limit in self._limits]
+
+    async def _cooldown(self, limit: Limit) -> Limit:
+        """Prefer a key of the shared quota, which is deleted when idle, unless earlier releases use the meter's own."""
+        space = self._run.space
+
+        async def exists() -> bool:
+            with suppress(NotFoundError):
+                return bool(await put_by_name(space, limit.kind, limit.name, {}))
+            return False
+
+        # For a meter named `llm`, the result of the lookup would depend on which process came first.
+        if limit.name == SHARED_COOLDOWN or await space.session.cache.get((space.id, "cooldown", limit.name), exists):
+            return limit
+        return self.account.limits.shared_cooldown(limit)
 
     async def _declare_limit(self, limit: Limit) -> Resource:
         space = self._run.space
         found = await declare(space, limit.kind, limit.name, limit.settings)
+        if limit.kind == "budgets" and found["currency"] != "USD":
+            raise ConfigError(
+                f"budgets: {limit.name!r} is in {found['currency']}, but a meter charges dollars; use a budget in USD"
+            )
         if limit.kind != "allowances" or _units(limit, *self._tokens) <= found["unitsLimit"]:
             return found
         forget(space, found)  # its limit may have been raised
@@ -160,9 +222,14 @@ class Ticket:
             if limit.kind == "allowances"
         }
         requirements = {
-            "quotas": [{"name": name, "units": units} for name, units in self._taken.items()],
+            "quotas": [
+                drop_none(name=limit.name, key=limit.key, units=self._taken[limit.name])
+                for limit in self._of("allowances")
+            ],
             "pools": [{"name": limit.name, "units": 1} for limit in self._of("permits")],
-            "budgets": [{"name": limit.name, "reserve": money.text(self._reserve)} for limit in self._of("budgets")],
+            "budgets": [
+                {"name": limit.name, "reserve": money.text(self._reserve.amount)} for limit in self._of("budgets")
+            ],
         }
         return await acquire_hold(
             self._run.space,
@@ -190,7 +257,7 @@ class Ticket:
             return
         self._ended = True
         self._idle_timer.cancel()
-        outcome, fields = self.outcome, {}
+        outcome, fields = self.outcome, self._basis(self._reserve, estimated=True)
         if not outcome.sent:
             await self._hold.release()
             return
@@ -203,6 +270,12 @@ class Ticket:
             self.account.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         finally:
             await self._hold.settle(self._with_pause(fields, outcome.cooldown_seconds))
+
+    def _basis(self, bill: Bill, *, estimated: bool) -> dict[str, Any]:
+        """Return the fields that tell the spending report how a charge was computed."""
+        if self._level < 3 or not self._prices:
+            return {}
+        return drop_none(estimated=estimated or None, priceList=bill.price_list)
 
     def _rate_limited_fields(self) -> dict[str, Any]:
         """Keep the units taken: the provider has fewer left than the quotas say, and a refund would keep it so."""
@@ -241,6 +314,7 @@ class Ticket:
         return {
             "quotas": quotas,
             "budgets": [{"name": limit.name, "amount": money.text(bill.amount)} for limit in self._of("budgets")],
+            **self._basis(bill, estimated=bool(bill.unpriced)),
             "inputTokens": usage.input_tokens,
             "outputTokens": usage.output_tokens,
         }

@@ -10,7 +10,6 @@ from typing import Any
 
 from runstate.llm.accounting import Ticket
 from runstate.llm.readers import BodyReader
-from runstate.llm.usage import UNKNOWN
 
 
 class _Body:
@@ -24,12 +23,9 @@ class _Body:
     def _read(self, chunk: bytes | None) -> bytes:
         """Return the bytes to pass on for a chunk, or for the end of the body."""
         passed = self._reader.finish() if chunk is None else self._reader.feed(chunk)
-        ticket = self._ticket
-        ticket.outcome = self._reader.outcome
-        if (chunk is None or self._reader.done) and ticket.outcome is UNKNOWN:
-            model = ticket.demand.model
-            message = f"a response of model {model!r} reported no usage; such calls are charged their reservation"
-            ticket.account.warn_once(("usage", model), message)
+        self._ticket.outcome = self._reader.outcome
+        if chunk is None or self._reader.done:
+            self._ticket.end_response(self._reader.outcome)
         return passed
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
+from runstate.llm.refusals import before_sending
 from runstate.llm.usage import REJECTED, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
 
@@ -74,7 +75,8 @@ class MeteredCall:
 
     def __enter__(self) -> MeteredCall:
         self._enter_once()
-        self._ticket.acquire()
+        with before_sending():
+            self._ticket.acquire()
         self._open = True
         return self
 
@@ -84,7 +86,8 @@ class MeteredCall:
 
     async def __aenter__(self) -> MeteredCall:
         self._enter_once()
-        await self._ticket.aacquire()
+        with before_sending():
+            await self._ticket.aacquire()
         self._open = True
         return self
 

@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import Any
 
 from runstate.errors import ConfigError
-from runstate.llm.transports import AsyncMeteredTransport, MeteredTransport, Metering, derive
+from runstate.llm.metering import Metering
+from runstate.llm.transports import AsyncMeteredTransport, MeteredTransport, derive
 
 _LIBRARIES = ("httpx2", "httpx")
 _CONNECTION_OPTIONS = ("verify", "cert", "http1", "http2", "limits", "proxy")

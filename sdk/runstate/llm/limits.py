@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from runstate._runtime import money
@@ -12,11 +12,14 @@ from runstate.errors import ConfigError
 from runstate.keys import check_name
 from runstate.llm.model_names import find_entry
 from runstate.units import Amount, check_count
-from runstate.verbs.budget_settings import declared_budget_settings
+from runstate.verbs.budget_settings import declared_budget_settings, parse_budget
 
 # A hold waits for the first quota that is short, so the narrowest come first.
 QUOTAS = ("output_tpm", "input_tpm", "tpm", "rpm")
 OPTIONS = (*reversed(QUOTAS), "concurrency", "budget")
+BUDGET_OPTIONS = ("limit", "per", "by", "warn_at")
+BUDGETS_PER_CALL = 4
+SHARED_COOLDOWN = "llm:cooldown"
 
 
 @dataclass(frozen=True)
@@ -29,6 +32,7 @@ class Limit:
         name: Its name in the space.
         settings: The request fields that declare it.
         pauses: A 429 starts a cooldown on it.
+        key: The key of the quota that calls use.
     """
 
     option: str
@@ -36,16 +40,25 @@ class Limit:
     name: str
     settings: Mapping[str, Any]
     pauses: bool = False
+    key: str | None = None
 
 
 class Limits:
     """The resources of one meter, by model."""
 
-    def __init__(self, name: str, options: Mapping[str, Any], models: Mapping[str, Mapping[str, Any]] | None) -> None:
+    def __init__(
+        self,
+        name: str,
+        options: Mapping[str, Any],
+        models: Mapping[str, Mapping[str, Any]] | None,
+        budgets: Mapping[str, Amount | Mapping[str, Any]] | None = None,
+    ) -> None:
         """Validate the arguments of `Meter`. Raises ConfigError."""
+        self._name = name
+        named = _parse_budgets(budgets)
         if models is not None and not isinstance(models, Mapping):
             raise ConfigError(f"models: must be a dict that maps each model to its limits, not {models!r:.80}")
-        self._shared = _parse(name, options, "", pauses=True)
+        self._shared = _checked(named + _parse(name, options, "", pauses=True))
         if not any(limit.pauses for limit in self._shared):  # never runs short; it only carries cooldowns
             self._shared.append(_quota("cooldown", name, 1_000_000, 1, pauses=True))
         self._by_model = {}
@@ -55,11 +68,16 @@ class Limits:
                 raise ConfigError(f"{what}: must be a dict with any of {', '.join(OPTIONS)}, not {own!r:.80}")
             limits = _parse(f"{name}:{model}", own, f"{what}: ", pauses=True)
             has_quota = any(limit.pauses for limit in limits)
-            self._by_model[model] = limits + (_parse(name, options, "", pauses=False) if has_quota else self._shared)
+            shared = named + _parse(name, options, "", pauses=False) if has_quota else self._shared
+            self._by_model[model] = _checked(limits + shared)
 
     def of(self, model: str) -> list[Limit]:
         """Return the resources that a call of this model acquires."""
         return find_entry(self._by_model, model) or self._shared
+
+    def shared_cooldown(self, own: Limit) -> Limit:
+        """Return the meter's key of the quota that all meters share, in place of a cooldown quota of its own."""
+        return replace(own, name=SHARED_COOLDOWN, key=self._name)
 
     def has_budget(self) -> bool:
         """Return whether any call is charged money."""
@@ -79,6 +97,36 @@ def _parse(prefix: str, options: Mapping[str, Any], where: str, *, pauses: bool)
     if options.get("budget") is not None:
         settings = declared_budget_settings(_whole_cents(options["budget"], f"{where}budget"), None, None)
         limits.append(Limit("budget", "budgets", check_name(prefix, "Meter"), settings))
+    return limits
+
+
+def _parse_budgets(budgets: Mapping[str, Amount | Mapping[str, Any]] | None) -> list[Limit]:
+    if budgets is not None and not isinstance(budgets, Mapping):
+        raise ConfigError(f"budgets: must be a dict that maps each name to a budget, not {budgets!r:.80}")
+    limits = []
+    for name, value in (budgets or {}).items():
+        what = f"budgets[{check_name(name, 'budgets')!r}]"
+        options = dict(value) if isinstance(value, Mapping) else {"limit": _whole_cents(value, what)}
+        if unknown := [option for option in options if option not in BUDGET_OPTIONS]:
+            raise ConfigError(f"{what}: unknown setting {unknown[0]!r}; use {', '.join(BUDGET_OPTIONS)}")
+        if "limit" in options:
+            options["limit"] = _whole_cents(options["limit"], f"{what}: limit")
+        limits.append(Limit("budget", "budgets", name, parse_budget(options, what)))
+    return limits
+
+
+def _checked(limits: list[Limit]) -> list[Limit]:
+    """Return the resources of one call, if one hold can take all its budgets."""
+    names = [limit.name for limit in limits if limit.kind == "budgets"]
+    if repeated := [name for name in names if names.count(name) > 1]:
+        raise ConfigError(
+            f"budgets: {repeated[0]!r} is also the name of the budget that budget= declares; remove one of them"
+        )
+    if len(names) > BUDGETS_PER_CALL:
+        raise ConfigError(
+            f"budgets: a call can be charged to at most {BUDGETS_PER_CALL} budgets, but would have {len(names)}: "
+            f"{', '.join(names)}"
+        )
     return limits
 
 

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import runstate as sdk
 from runstate.client import Runstate
 from runstate.errors import ConfigError
 from runstate.keys import check_name
+from runstate.llm import boto
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.calls import MeteredCall
 from runstate.llm.clients import make_client, make_transport
 from runstate.llm.limits import Limits
+from runstate.llm.metering import Metering
 from runstate.llm.prices import Prices
-from runstate.llm.transports import Metering
 from runstate.llm.usage import Demand
 from runstate.units import Amount, Duration, check_count, parse_duration
+
+T = TypeVar("T")
 
 TIMEOUT_SECONDS = 600.0
 
@@ -42,7 +45,11 @@ class Meter:
         output_tpm: Output tokens per minute.
         concurrency: The number of calls in progress.
         budget: The spending limit in dollars, in whole cents, such as `"50"`.
-        models: Maps a model, as requests name it, to further limits with the six names above. An entry here or in
+        budgets: Further budgets in dollars, by their exact names. Each is an amount, a dict of `limit`, `per`, `by`
+            and `warn_at` as in `setup`, or `{}` for a budget that exists. A call is charged to at most four budgets.
+        reserve: `"strict"` reserves a call's worst-case price. `"estimate"` reserves its expected price, so a small
+            budget admits more calls, but those in progress can exceed it.
+        models: Maps a model, as requests name it, to further limits from `rpm` to `budget`. An entry here or in
             `prices` also covers the dated snapshots of its model, such as `gpt-4o-2024-08-06`, that have none.
         prices: Maps a model to its `input` and `output` prices in dollars per million tokens, and optionally
             `cache_read`, `cache_write` and `cache_write_1h`. Other models are priced by genai-prices.
@@ -76,6 +83,8 @@ class Meter:
         output_tpm: int | None = None,
         concurrency: int | None = None,
         budget: Amount | None = None,
+        budgets: Mapping[str, Amount | Mapping[str, Any]] | None = None,
+        reserve: Literal["strict", "estimate"] = "strict",
         models: Mapping[str, Mapping[str, Any]] | None = None,
         prices: Mapping[str, Mapping[str, Amount]] | None = None,
         provider: str | None = None,
@@ -95,16 +104,19 @@ class Meter:
         for option, value in (("refund", refund), ("stream_usage", stream_usage)):
             if not isinstance(value, bool):
                 raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
+        if reserve not in ("strict", "estimate"):
+            raise ConfigError(f'reserve: must be "strict" or "estimate", not {reserve!r:.80}')
         if unmetered not in ("warn", "error"):
             raise ConfigError(f'unmetered: must be "warn" or "error", not {unmetered!r:.80}')
         quotas = {"rpm": rpm, "tpm": tpm, "input_tpm": input_tpm, "output_tpm": output_tpm}
-        limits = Limits(name, {**quotas, "concurrency": concurrency, "budget": budget}, models)
+        limits = Limits(name, {**quotas, "concurrency": concurrency, "budget": budget}, models, budgets)
         self._account = Account(
             label=f"meter {name!r}",
             run=client._run,
             limits=limits,
             prices=Prices(prices, provider) if limits.has_budget() else None,
             refund=refund,
+            strict=reserve == "strict",
             timeout_ms=1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")),
         )
         self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")
@@ -135,6 +147,17 @@ class Meter:
     def async_transport(self, transport: Any = None) -> Any:
         """Async version of `transport`."""
         return make_transport(self._metering, transport, sync=False)
+
+    def attach(self, client: T) -> T:
+        """Meter a boto3 client of Bedrock, and return it.
+
+        This covers `converse` and `converse_stream`, and for Claude also `invoke_model` and its stream.
+
+        Raises:
+            ConfigError: `client` is not a `boto3.client("bedrock-runtime")`.
+        """
+        boto.attach(self._metering, client)
+        return client
 
     def call(self, model: str, *, input_tokens: int, max_output_tokens: int | None = None) -> MeteredCall:
         """Meter one call of any provider, as a `with` or `async with` block.

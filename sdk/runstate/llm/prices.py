@@ -36,12 +36,12 @@ class Bill:
     Attributes:
         amount: The price, as in `runstate._runtime.money`.
         unpriced: What the amount leaves out or only approximates.
-        listed: Whether genai-prices priced any of it.
+        price_list: The name and version of the price list, if one priced any of it.
     """
 
     amount: int
     unpriced: tuple[str, ...] = ()
-    listed: bool = False
+    price_list: str | None = None
 
 
 Price = Callable[[Usage], Bill]
@@ -75,7 +75,7 @@ class Prices:
             if provider not in known:
                 raise ConfigError(f"provider: genai-prices has no {provider!r}; use one of {', '.join(known)}")
 
-    def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> int:
+    def worst(self, demand: Demand, input_tokens: int, output_tokens: int) -> Bill:
         """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
@@ -88,7 +88,7 @@ class Prices:
             ]
         if demand.variant:  # the provider can fall back to the standard tier
             cases += [replace(case, variant={}) for case in cases]
-        return max(price(case).amount for case in cases)
+        return max(map(price, cases), key=lambda bill: bill.amount)
 
     def bill(self, demand: Demand, usage: Usage, reported: int | None = None) -> Bill:
         """Return what the provider bills: its `reported` cost, or else the usage at the prices of the billed model.
@@ -105,7 +105,11 @@ class Prices:
             bills.append(own(part) if own else price(replace(part, variant=usage.variant)))
             unpriced += [*part.unpriced, *([part.model] if part.model and not own else [])]
         unpriced += [name for bill in bills for name in bill.unpriced]
-        return Bill(sum(bill.amount for bill in bills), tuple(sorted({*unpriced})), any(bill.listed for bill in bills))
+        return Bill(
+            sum(bill.amount for bill in bills),
+            tuple(sorted({*unpriced})),
+            next((bill.price_list for bill in bills if bill.price_list), None),
+        )
 
     def unpriced(self, demand: Demand) -> list[str]:
         """Return the tools and options of a request that would make its charge an estimate."""
@@ -191,4 +195,6 @@ def _bundled_cost(provider: Provider, model: ModelInfo, usage: Usage) -> Bill:
     for name, value in usage.variant.items():
         if value not in _STANDARD and not any(variant.when.get(name) == value for variant in variants):
             unpriced.append(f"{name}={value}")
-    return Bill(money.parse(found.total_price, "price"), tuple(unpriced), listed=True)
+    return Bill(
+        money.parse(found.total_price, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)"
+    )

@@ -7,22 +7,17 @@ SDK, so the classes here get their base class from the library in use (`derive`)
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
 from runstate.errors import ConfigError
 from runstate.llm import rate_limits, requests
-from runstate.llm.accounting import Account, Ticket
 from runstate.llm.bodies import AsyncBody, SyncBody
 from runstate.llm.fields import object_at, parse
+from runstate.llm.metering import Metering
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, Api
-from runstate.units import check_count
-
-Estimate = Callable[[Mapping[str, Any]], tuple[int, int]]
 
 SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
@@ -36,48 +31,9 @@ def derive(mixin: type, base: type) -> Any:
     return type(mixin.__name__, (mixin, base), {"__module__": __name__})
 
 
-@dataclass(frozen=True)
-class Metering:
-    """The options of a meter that concern HTTP requests."""
-
-    account: Account
-    estimate: Estimate | None
-    stream_usage: bool
-    refuse_unmetered: bool
-
-    def may_meter(self, request: Any) -> bool:
-        """Return whether `api_of` needs the body of a request. Others, such as uploads, are never buffered."""
-        return request.method == "POST" and requests.api_of(request.url.path) is not None
-
-    def api_of(self, request: Any) -> Api | None:
-        """Return the API of a request, or None if it is not metered. If that may cost money, warn or raise."""
-        if request.method != "POST":
-            return None
-        api = requests.api_of(request.url.path, request.content) if self.may_meter(request) else None
-        if api is None and (path := requests.paid_endpoint(request.url.path)):
-            if self.refuse_unmetered:
-                raise self.refusal(f"POST {path} is not metered", "Send it with another client, in meter.call(...)")
-            message = f"POST {path} is not metered, so its usage is not limited or charged; wrap it in meter.call(...)"
-            self.account.warn_once(path, message)
-        return api
-
-    def refusal(self, cause: str, remedy: str) -> ConfigError:
-        """Return the error for a request that `unmetered="error"` refuses."""
-        return ConfigError(
-            f'{self.account.label}: {cause}, so the call was not sent. {remedy}, or pass unmetered="warn".'
-        )
-
-    def tokens(self, body: Mapping[str, Any]) -> tuple[int, int] | None:
-        """Return the user's estimate for a request, if there is one. Raises ConfigError."""
-        if self.estimate is None:
-            return None
-        try:
-            inputs, outputs = self.estimate(body)
-        except Exception as error:
-            raise ConfigError(
-                f"estimate: failed with {type(error).__name__}: {error}; it must return (input_tokens, output_tokens)"
-            ) from error
-        return check_count(inputs, "estimate: input tokens", 0), check_count(outputs, "estimate: output tokens", 0)
+def _may_be_metered(request: Any) -> bool:
+    """Return whether the meter needs the body of a request. Others, such as uploads, are never buffered."""
+    return request.method == "POST" and requests.api_of(request.url.path) is not None
 
 
 class _Attempt:
@@ -91,8 +47,7 @@ class _Attempt:
                 "send an uncompressed JSON object"
             )
         url = f"{request.url.scheme}://{request.url.host}{request.url.path}"
-        demand = requests.measure(api, url, body, request.content, request.headers)
-        self.ticket = Ticket(metering.account, demand, metering.tokens(body))
+        self.ticket = metering.ticket(api, url, body, request.content, request.headers)
         self.request = request
         self._http, self._api, self._streams = http, api, bool(body.get("stream"))
         signed = requests.is_signed(request.headers, request.url.query.decode("latin-1"))
@@ -100,22 +55,13 @@ class _Attempt:
             self.ticket.timeout_ms = min(self.ticket.timeout_ms, SIGNED_TIMEOUT_MS)
         content = requests.with_stream_usage(api, body) if metering.stream_usage and not signed else None
         self._hide_usage = content is not None
-        if metering.refuse_unmetered:
-            self._check_accountable(metering, body)
+        if metering.refuse_unmetered and content is None and requests.lacks_stream_usage(api, body):
+            raise metering.refusal("the stream would not report its usage", "Set `stream_options.include_usage`")
         if content is not None:
             headers = _without(request.headers, *_FRAMING)
             self.request = http.Request(
                 "POST", request.url, headers=headers, content=content, extensions=request.extensions
             )
-
-    def _check_accountable(self, metering: Metering, body: Mapping[str, Any]) -> None:
-        if body.get("background") and not self._streams:
-            raise metering.refusal("a background response does not report its usage", "Remove `background`")
-        if requests.lacks_stream_usage(self._api, body) and not self._hide_usage:
-            raise metering.refusal("the stream would not report its usage", "Set `stream_options.include_usage`")
-        if unpriced := self.ticket.unpriced():
-            cause = f"{unpriced[0]!r} has no known price for model {self.ticket.demand.model!r}"
-            raise metering.refusal(cause, "Remove it from the request")
 
     def note_error(self, error: BaseException) -> None:
         """`error` comes from the wrapped transport, which may be another meter's."""
@@ -152,7 +98,9 @@ class _Transport:
         self._inner = inner
 
     def _attempt(self, request: Any) -> _Attempt | None:
-        api = self._metering.api_of(request)
+        if request.method != "POST":
+            return None
+        api = self._metering.api_of(request.url.path, request.content if _may_be_metered(request) else None)
         return None if api is None else _Attempt(self._http, self._metering, api, request)
 
 
@@ -161,7 +109,7 @@ class MeteredTransport(_Transport):
 
     def handle_request(self, request: Any) -> Any:
         """Wait for capacity, and send the request."""
-        if self._metering.may_meter(request):
+        if _may_be_metered(request):
             request.read()
         with before_sending():
             attempt = self._attempt(request)
@@ -197,7 +145,7 @@ class AsyncMeteredTransport(_Transport):
 
     async def handle_async_request(self, request: Any) -> Any:
         """Wait for capacity, and send the request."""
-        if self._metering.may_meter(request):
+        if _may_be_metered(request):
             await request.aread()
         with before_sending():
             attempt = self._attempt(request)

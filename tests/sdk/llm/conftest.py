@@ -6,7 +6,7 @@ import pytest
 
 from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
-from runstate.llm import Meter
+from runstate.llm import Meter, accounting
 from runstate.testing import server
 
 
@@ -54,3 +54,16 @@ def provider(running_provider, monkeypatch):
         monkeypatch.delenv(f"{scheme}_proxy".upper(), raising=False)
     running_provider.reset()
     return running_provider
+
+
+@pytest.fixture
+def settlements(monkeypatch):
+    """The fields of each settlement. A token bucket refills, so its status does not show them."""
+    seen, settle = [], accounting.Hold.settle
+
+    async def record(hold, fields):
+        seen.append(fields)
+        await settle(hold, fields)
+
+    monkeypatch.setattr(accounting.Hold, "settle", record)
+    return seen

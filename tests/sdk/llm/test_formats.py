@@ -59,7 +59,7 @@ def test_a_tier_in_a_header_is_reserved_for():
 
 def test_the_reservation_covers_an_image_as_output():
     demand = demand_of("http://h/models/gemini-3-pro-image-preview:generateContent", {})
-    assert money.text(Prices(None, None).worst(demand, 0, 1000)) == "0.12"
+    assert money.text(Prices(None, None).worst(demand, 0, 1000).amount) == "0.12"
 
 
 def test_the_end_of_a_converse_message_waits_for_its_usage():

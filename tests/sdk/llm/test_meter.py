@@ -43,19 +43,6 @@ def open_stream(client, provider):
     return client.send(request, stream=True)
 
 
-@pytest.fixture
-def settlements(monkeypatch):
-    """The fields of each settlement. A token bucket refills, so its status does not show them."""
-    seen, settle = [], accounting.Hold.settle
-
-    async def record(hold, fields):
-        seen.append(fields)
-        await settle(hold, fields)
-
-    monkeypatch.setattr(accounting.Hold, "settle", record)
-    return seen
-
-
 def units(fields):
     return {quota["name"].removeprefix("llm:"): quota["units"] for quota in fields["quotas"]}
 

@@ -75,12 +75,12 @@ def test_the_url_or_the_option_selects_the_provider():
 
 @pytest.mark.parametrize("long_cache", [False, True])
 def test_reservation_covers_the_highest_cache_price(long_cache):
-    worst = Prices(None, None).worst(demand("claude-sonnet-4-5", long_cache=long_cache), 1000, 100)
+    worst = Prices(None, None).worst(demand("claude-sonnet-4-5", long_cache=long_cache), 1000, 100).amount
     assert money.text(worst) == ("0.0075" if long_cache else "0.00525")
 
 
 def test_the_reservation_covers_a_fallback_from_a_cheaper_tier():
-    worst = Prices(None, None).worst(demand("gpt-5", variant={"service_tier": "flex"}), 0, 1_000_000)
+    worst = Prices(None, None).worst(demand("gpt-5", variant={"service_tier": "flex"}), 0, 1_000_000).amount
     assert money.text(worst) == "10"
 
 
@@ -107,6 +107,12 @@ def test_only_a_budget_needs_genai_prices(monkeypatch):
         ({"budget": 1, "provider": "opnai"}, "provider: genai-prices has no 'opnai'; use one of .*openai"),
         ({"estimate": 500}, "estimate: must be a function"),
         ({"refund": "no"}, "refund: must be True or False"),
+        ({"reserve": "loose"}, 'reserve: must be "strict" or "estimate"'),
+        ({"budgets": ["a"]}, "budgets: must be a dict"),
+        ({"budgets": {"a": "0.005"}}, r"budgets\['a'\]: must be at least 0.01 dollars"),
+        ({"budgets": {"a": {"limit": 1, "currency": "EUR"}}}, r"budgets\['a'\]: unknown setting 'currency'"),
+        ({"budgets": {"m": 1}, "budget": 1}, "'m' is also the name of the budget"),
+        ({"budgets": dict.fromkeys("abcd", 1), "models": {"x": {"budget": 1}}}, "at most 4 budgets, but would have 5"),
         ({"unmetered": "ignore"}, 'unmetered: must be "warn" or "error"'),
         ({"timeout": "soon"}, "timeout: 'soon' is not a duration"),
         ({"runstate": "client"}, "runstate: must be a Runstate client"),

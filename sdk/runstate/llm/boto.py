@@ -1,0 +1,157 @@
+"""Meter a boto3 client of Bedrock, which does not use httpx, through botocore's events."""
+
+from __future__ import annotations
+
+import importlib
+import io
+import time
+import weakref
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from runstate.errors import ConfigError
+from runstate.llm.accounting import Ticket
+from runstate.llm.fields import at, object_at, parse
+from runstate.llm.formats import FORMATS
+from runstate.llm.formats.base import Format
+from runstate.llm.metering import Metering
+from runstate.llm.rate_limits import rate_limited
+from runstate.llm.refusals import before_sending
+from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN
+
+_SERVICE = "bedrock-runtime"
+_NOT_SENT = ("EndpointConnectionError", "ConnectTimeoutError", "ProxyConnectionError")
+
+
+def attach(metering: Metering, client: Any) -> None:
+    """Meter each attempt of a client's calls. Raises ConfigError if it is not a boto3 client of Bedrock."""
+    model = getattr(getattr(client, "meta", None), "service_model", None)
+    if getattr(model, "service_name", None) != _SERVICE or hasattr(client, "__aenter__"):
+        raise ConfigError(f"attach: needs a synchronous boto3.client({_SERVICE!r}), not {client!r:.80}")
+    hooks, events = _Hooks(metering), client.meta.events
+    for register, event, hook in (
+        (events.register_first, "request-created", hooks.acquire),  # before the signature, which expires
+        (events.register_last, "request-created", hooks.note_sending),
+        (events.register, "response-received", hooks.read_response),
+        (events.register, "after-call-error", hooks.settle),
+    ):
+        register(f"{event}.{_SERVICE}", hook, unique_id=f"{hooks.key}-{hook.__name__}")
+
+
+class _Attempt:
+    """One metered request. Garbage collection settles one that was interrupted or dropped."""
+
+    def __init__(self, ticket: Ticket, api_format: Format) -> None:
+        self.ticket = ticket
+        self.format = api_format
+        weakref.finalize(self, ticket.abandon)
+
+
+class _Hooks:
+    """Keeps the current attempt in the context that botocore passes to the events of one call."""
+
+    def __init__(self, metering: Metering) -> None:
+        self.key = f"runstate-{id(metering)}"
+        self._metering = metering
+
+    def acquire(self, request: Any, **_: Any) -> None:
+        if request.method != "POST":
+            return
+        url, content = urlsplit(request.url), request.body or b""
+        if hasattr(content, "read"):
+            content = request.data = content.read()
+        with before_sending():
+            api = self._metering.api_of(unquote(url.path), content)
+            if api is None:
+                return
+            headers = {name.lower(): value for name, value in request.headers.items()}
+            plain_url = f"{url.scheme}://{url.hostname}{url.path}"
+            ticket = self._metering.ticket(api, plain_url, object_at(parse(content)), content, headers)
+            ticket.acquire()
+        ticket.outcome = NOT_SENT  # signing can fail
+        request.context[self.key] = _Attempt(ticket, FORMATS[api])
+
+    def note_sending(self, request: Any, **_: Any) -> None:
+        if attempt := request.context.get(self.key):
+            attempt.ticket.outcome = UNKNOWN
+
+    def read_response(
+        self, context: dict[str, Any], response_dict: Any, parsed_response: Any, exception: Exception | None, **_: Any
+    ) -> None:
+        attempt = context.get(self.key)
+        if attempt is None:
+            return
+        ticket = attempt.ticket
+        if exception is not None:
+            errors = importlib.import_module("botocore.exceptions")
+            if isinstance(exception, tuple(getattr(errors, name) for name in _NOT_SENT)):
+                ticket.outcome = NOT_SENT
+        elif response_dict["status_code"] >= 300:
+            headers = {name.lower(): value for name, value in response_dict["headers"].items()}
+            ticket.outcome = rate_limited(headers, b"") if response_dict["status_code"] == 429 else REJECTED
+        else:
+            field = "stream" if "stream" in parsed_response else "body"
+            body = parsed_response.get(field)
+            if body is not None and not hasattr(body, "read"):
+                parsed_response[field] = _EventStream(body, context.pop(self.key))
+                return
+            if body is not None:
+                content = body.read()
+                parsed_response[field] = type(body)(io.BytesIO(content), len(content))
+            response = object_at(parse(response_dict["body"] if body is None else content))
+            ticket.end_response(attempt.format.read(response) or UNKNOWN)
+        self.settle(context)
+
+    def settle(self, context: dict[str, Any], **_: Any) -> None:
+        if attempt := context.pop(self.key, None):
+            attempt.ticket.settle()
+
+
+class _EventStream:
+    """Passes on the events of botocore's `EventStream`, and settles their call however they end."""
+
+    def __init__(self, events: Any, attempt: _Attempt) -> None:
+        self._events = events
+        self._attempt = attempt
+        self._stream = attempt.format.stream(attempt.format.read)
+        attempt.ticket.idle_since = time.monotonic()
+
+    def __iter__(self) -> Iterator[Any]:
+        ticket, waiting = self._attempt.ticket, []
+        ticket.idle_since = None
+        try:
+            for event in self._events:
+                role = self._stream.add(_typed(event))
+                ticket.outcome = self._stream.outcome
+                if self._stream.done:
+                    ticket.end_response(self._stream.outcome)
+                    ticket.settle()
+                waiting.append(event)
+                while waiting and role != "wait":
+                    ticket.idle_since = time.monotonic()
+                    yield waiting.pop(0)
+                    ticket.idle_since = None
+            ticket.end_response(self._stream.outcome)
+        except Exception as error:
+            if not self._stream.done and (code := at(getattr(error, "response", None), "Error", "Code")):
+                self._stream.add({"type": "error", "error": {"type": code}})
+                ticket.outcome = self._stream.outcome
+            ticket.settle()
+            yield from waiting
+            raise
+        ticket.settle()
+        yield from waiting
+
+    def close(self) -> None:
+        """Close the connection, and charge what is known."""
+        try:
+            self._events.close()
+        finally:
+            self._attempt.ticket.settle()
+
+
+def _typed(event: dict[str, Any]) -> dict[str, Any]:
+    """Return an event as `readers.FrameReader` would."""
+    kind = next(iter(event))
+    return object_at(parse(event[kind].get("bytes", b""))) if kind == "chunk" else {**event[kind], "type": kind}

@@ -1,0 +1,176 @@
+"""Further budgets, reservations, refusals and pauses, with a provider that is a function."""
+
+import asyncio
+import json
+from decimal import Decimal
+
+import httpx2
+import pytest
+
+import runstate
+from chaos.harness.waiting import eventually
+from runstate.llm import Meter, refusal_of, transports
+from runstate.testing import server
+from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, chat
+
+USAGE = {"prompt_tokens": 10, "completion_tokens": 20}  # 0.02 dollars at `OUTPUT_PRICE`
+LOCAL = chat("local-model")
+SIGNED = {"authorization": "AWS4-HMAC-SHA256 Credential=test"}
+
+
+def replying(usage=USAGE, status=200, headers=None, sent=None):
+    def respond(request):
+        if sent is not None:
+            sent.append(request)
+        return httpx2.Response(status, headers=headers, json={"usage": usage})
+
+    return httpx2.MockTransport(respond)
+
+
+def post(meter, body=LOCAL, provider=None, path=CHAT, **options):
+    with meter.client(transport=provider or replying()) as client:
+        return client.post("http://127.0.0.1" + path, json=body, **options)
+
+
+def test_a_call_is_charged_to_its_request_and_its_customer_or_to_neither(cluster):
+    budgets = {"request": {"limit": "0.11", "per": "run"}, "customer": {"limit": "0.13", "by": "customer"}}
+    meter = cluster.meter(budgets=budgets, prices=OUTPUT_PRICE)
+
+    def call(request, customer):
+        with runstate.use(cluster.rs.child("request", key=request, tags={"customer": customer})):
+            post(meter)
+
+    call("1", "acme")
+    with pytest.raises(runstate.BudgetExceededError, match=r"'request\["):
+        call("1", "acme")
+    call("2", "acme")
+    with pytest.raises(runstate.BudgetExceededError, match=r"customer\[acme\]"):
+        call("3", "acme")
+    call("4", "hooli")
+    assert {cluster.money(name) for name in ("llm", *budgets)} == {(Decimal("0.06"), 0)}
+
+
+def test_a_budget_without_settings_must_exist_in_dollars(cluster):
+    cluster.rs.setup(budgets={"dollars": {"limit": 1}, "euros": {"limit": 1, "currency": "EUR"}})
+    post(cluster.meter(budgets={"dollars": {}}, prices=OUTPUT_PRICE))
+    assert cluster.money("dollars") == (Decimal("0.02"), 0)
+    for name, error in (("euros", runstate.ConfigError), ("missing", runstate.NotFoundError)):
+        with pytest.raises(error, match=name):
+            post(cluster.meter(budgets={name: {}}, prices=OUTPUT_PRICE))
+
+
+def test_a_level_2_cluster_gets_two_budgets_and_no_later_fields(settlements):
+    with server(feature_level=2):
+        post(Meter("m", budgets={"a": 1, "b": 1}), chat(), replying({**USAGE, "seconds": 1}))
+        assert not {"estimated", "priceList"} & set(settlements[0])
+        with pytest.raises(runstate.ConfigError, match="more than 2 budgets needs feature level 3"):
+            post(Meter("m", budgets={"a": 1, "b": 1, "c": 1}), chat())
+
+
+def test_an_estimated_reservation_admits_a_call_that_a_strict_one_refuses(cluster):
+    options, large = {"prices": OUTPUT_PRICE}, chat("local-model", max_tokens=64_000)
+    with pytest.raises(runstate.BudgetExceededError, match=r'price of 4\.096 instead, pass reserve="estimate"') as info:
+        post(cluster.meter(**options), large)
+    assert (info.value.code, info.value.details["name"]) == ("INSUFFICIENT_BUDGET", "llm")
+    post(cluster.meter(**options, reserve="estimate"), large)
+    with cluster.meter(**options, reserve="estimate").call("local-model", input_tokens=1, max_output_tokens=64_000):
+        assert cluster.money() == (Decimal("0.02"), Decimal("4.096"))
+    with pytest.raises(runstate.BudgetExceededError) as info:  # the estimate does not fit either
+        post(cluster.meter(**options), large)
+    assert "estimate" not in str(info.value)
+    post(cluster.meter(**options, reserve="estimate", estimate=lambda _: (0, 10**6)))  # at most the strict amount
+
+
+def test_a_charge_says_whether_it_is_an_estimate_and_which_list_priced_it(cluster, settlements, caplog):
+    meter, unknown = cluster.meter(prices=OUTPUT_PRICE), {**USAGE, "prompt_audio_seconds": 3}
+    for body, usage in ((LOCAL, USAGE), (LOCAL, unknown), (chat(), unknown), (chat(), None), (chat(), {"cost": 0.5})):
+        post(meter, body, replying(usage))
+    listed = settlements[2]["priceList"]
+    assert listed.startswith("genai-prices 0.")
+    assert [(fields.get("estimated"), fields.get("priceList")) for fields in settlements] == [
+        (None, None),
+        (True, None),
+        (True, listed),
+        (True, listed),
+        (None, None),
+    ]
+    assert settlements[4]["budgets"] == [{"name": "llm", "amount": "0.5"}]
+    assert caplog.text.count("'prompt_audio_seconds' in a call") == 1
+
+
+@pytest.mark.parametrize("earlier", [False, True], ids=["shared quota", "quota of an earlier release"])
+def test_a_meter_without_quotas_pauses_only_its_own_name(cluster, earlier):
+    if earlier:
+        cluster.rs.setup(limits={"a:cooldown": {"max": 1_000_000, "per": "second", "mode": "TOKEN_BUCKET"}})
+    post(Meter("a", runstate=cluster.rs), provider=replying(status=429, headers={"retry-after": "60"}))
+    with pytest.raises(runstate.TimeoutError, match="a:cooldown" if earlier else "llm:cooldown"):
+        post(Meter("a", timeout=0, runstate=cluster.server.client()))
+    assert post(Meter("b", timeout=0, runstate=cluster.rs)).status_code == 200
+    with pytest.raises(runstate.NotFoundError):
+        cluster.scope.quota("b:cooldown").status()
+
+
+def test_a_success_that_uses_up_the_providers_limit_is_charged_and_pauses(cluster):
+    meter = cluster.meter(tpm=9000, prices=OUTPUT_PRICE, timeout=0)
+    post(meter, provider=replying(headers={"x-ratelimit-remaining-tokens": "0", "x-ratelimit-reset-tokens": "30s"}))
+    assert cluster.money() == (Decimal("0.02"), 0)
+    with pytest.raises(runstate.TimeoutError, match="cooldown"):
+        post(meter)
+    cluster.server.advance(31)
+    assert post(meter).status_code == 200
+
+
+def test_only_a_request_that_cannot_be_accounted_for_is_refused(cluster):
+    meter, sent = cluster.meter(unmetered="error", stream_usage=False), []
+    for path, body, cause in [
+        ("/v1/images/generations", {}, "is not metered"),
+        ("/model/amazon.titan/invoke", {"inputText": "hi"}, "is not metered"),
+        ("/v1/responses", {"model": "gpt-5", "background": True}, "background"),
+        ("/v1/responses", {"model": "gpt-5", "tools": [{"type": "code_interpreter"}]}, "'code_interpreter' has no"),
+        (CHAT, chat(stream=True), "would not report"),
+    ]:
+        with pytest.raises(runstate.ConfigError, match=f'{cause}.*not sent.*unmetered="warn"') as info:
+            post(meter, body, replying(sent=sent), path)
+        assert refusal_of(info.value) is info.value
+    post(meter, {}, replying(sent=sent), "/v1/moderations")
+    post(meter, {"model": "gpt-5", "tools": [{"type": "web_search"}]}, replying(sent=sent), "/v1/responses")
+    assert len(sent) == 2
+
+
+def test_a_signed_request_is_not_changed_and_does_not_outwait_its_signature(cluster, monkeypatch):
+    monkeypatch.setattr(transports, "SIGNED_TIMEOUT_MS", 0)
+    meter, sent = cluster.meter(rpm=1), []
+    post(meter, chat(stream=True), replying(sent=sent), headers=SIGNED)
+    assert json.loads(sent[0].content) == chat(stream=True)
+    with pytest.raises(runstate.TimeoutError):
+        post(meter, chat(), headers=SIGNED)
+
+
+def test_a_call_that_an_inner_meter_refuses_or_that_is_cancelled_in_its_wait_costs_nothing(cluster):
+    outer = cluster.meter(prices=OUTPUT_PRICE, rpm=1)
+    poor = Meter("poor", budget="0.01", prices=OUTPUT_PRICE, runstate=cluster.rs)
+    with pytest.raises(runstate.BudgetExceededError, match="poor"):
+        post(outer, provider=poor.transport(replying()))
+    busy = Meter("busy", concurrency=1, runstate=cluster.rs)
+
+    async def cancel_a_waiting_call():
+        async with outer.async_client(transport=busy.async_transport(replying())) as client:
+            call = asyncio.create_task(client.post("http://127.0.0.1" + CHAT, json=LOCAL))
+            pool = cluster.scope.pool("busy:concurrency")
+            await asyncio.to_thread(eventually, lambda: pool.status()["waiting"], within_seconds=10, what="the wait")
+            call.cancel()
+            await asyncio.wait([call])
+
+    with busy.call("m", input_tokens=1):
+        asyncio.run(cancel_a_waiting_call())
+    assert (cluster.settled(), cluster.quota("rpm")["remaining"]) == (0, 1)
+
+
+def test_a_refusal_is_found_in_a_chain_of_errors(cluster):
+    with pytest.raises(runstate.ConfigError) as info:
+        post(cluster.meter(), chat("nameless"))
+    outer, middle = RuntimeError(), ValueError()
+    outer.__cause__, middle.__cause__, middle.__context__ = middle, outer, info.value
+    assert refusal_of(outer) is info.value
+    middle.__context__ = runstate.ConfigError("not from a meter")
+    assert refusal_of(outer) is None
