@@ -75,6 +75,8 @@ async def put_by_name(space: Space, kind: str, name: str, settings: Mapping[str,
     """
     if "perRun" in settings or "byTag" in settings:
         await space.require_feature_level(3, f"""{'per="run"' if "perRun" in settings else "by="} of budget {name!r}""")
+    if settings.get("resetEvery") == "NEVER" and await space.feature_level() >= 3:
+        settings = {**settings, "perRun": False}  # a budget per run never resets either, but is another cap
     return (await space.request("PUT", f"/{kind}/by-name/{quote_segment(name)}", settings)).body
 
 

@@ -31,15 +31,28 @@ async def find(space: Space, kind: str, name: str) -> Resource:
 async def update(space: Space, kind: str, name: str, **fields: Any) -> Resource:
     """Change the request fields that are not None, and return the new settings."""
     changes = drop_none(**fields)
+    require_changes(kind, name, changes)
+    return await patch(space, kind, await find(space, kind, name), changes)
+
+
+def require_changes(kind: str, name: str, changes: Mapping[str, Any]) -> None:
+    """Raise ConfigError if an update has no settings."""
     if not changes:
         raise ConfigError(f"failed to update {NOUNS[kind]} {name!r}: no setting was given; pass at least one")
-    return await patch(space, kind, await find(space, kind, name), changes)
 
 
 async def patch(space: Space, kind: str, resource: Resource, changes: Mapping[str, Any]) -> Resource:
     """Change a resource's settings, and return the new ones."""
     # Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
     await space.require_feature_level(2, f"updating {NOUNS[kind]} {resource['name']!r}")
+    if is_below_soft_limit(resource, changes):
+        limit, warn_at = (
+            from_minor(minor, resource["scale"]) for minor in (changes["limitMinor"], resource["softLimitMinor"])
+        )
+        raise ConflictError(
+            f"failed to lower budget {resource['name']!r} to limit={limit}: that is below its warn_at={warn_at}. "
+            "Pass a lower warn_at too, or 0 to remove it."
+        )
     try:
         changed: Resource = (await space.request("PATCH", f"/{kind}/{resource['id']}", changes)).body
     except ConflictError as error:
@@ -55,6 +68,13 @@ async def patch(space: Space, kind: str, resource: Resource, changes: Mapping[st
     if kind == "mailboxes":  # jobs are sent according to the cached settings
         forget(space, resource)
     return changed
+
+
+def is_below_soft_limit(resource: Resource, changes: Mapping[str, Any]) -> bool:
+    """Return whether the changes lower a budget's limit below a soft limit that they keep."""
+    if "limitMinor" not in changes or "softLimitMinor" in changes:
+        return False
+    return int(changes["limitMinor"]) < int(resource["softLimitMinor"] or 0)
 
 
 async def delete(space: Space, kind: str, name: str) -> None:

@@ -3,6 +3,9 @@
 Amounts are in major units, such as dollars, and are exact to 12 decimal places. A budget's `scale` defines the minor
 unit of its limit and of the `*Minor` fields. At scale 2, "31" means 0.31.
 
+A budget with `per="run"` or `by=` is split: each key has a separate total. The key is a run's ID or the tag's value,
+and the cluster finds it from the run that reserves.
+
 Example:
     await rs.budgets.ensure("llm", currency="USD", scale=2, limit="50.00")
     reservation = await run.budget("llm").reserve(amount="0.40")
@@ -12,29 +15,55 @@ Example:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
-from typing import Any, TypedDict, cast
+from typing import Any, Literal, TypedDict, cast, overload
 
 from runstate._operations import resource_settings
 from runstate._operations.billing import budgets
-from runstate._operations.billing.settings import budget_settings
-from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_named
+from runstate._operations.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
+from runstate._operations.lookup import OMITTED, Key, Resource, get_by_name, parse_key, put_by_name, with_named
 from runstate._runtime import money, timestamps
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._runtime.timestamps import Moment
 from runstate._session.session import Space
-from runstate.errors import NotFoundError
+from runstate._transport.retrying import drop_none
+from runstate.errors import ConfigError, NotFoundError
 from runstate.handles.reservations import BlockingBudgetReservation, BudgetReservation
-from runstate.units import Amount
+from runstate.units import Amount, check_count
+
+KeyOrder = Literal["key", "spent"]
+
+KEYS_PAGE = 1000
+
+_BALANCE_FIELDS = ("available", "availableMinor", "spentMinor", "reservedMinor")  # they compare a total with the limit
 
 
-class BudgetSettings(TypedDict):
+class _Split(TypedDict, total=False):
+    perRun: bool
+    byTag: str
+
+
+class _OfKey(TypedDict, total=False):
+    key: str
+
+
+class _KeysStatus(_OfKey, total=False):
+    keys: int
+    overridden: bool
+
+
+class BudgetSettings(_Split):
     """The settings of a budget.
 
     Attributes:
         currency: A three-letter code, such as `USD`.
         scale: The number of decimal places of the minor unit.
-        limitMinor: The limit in minor units, as a string of digits.
+        limitMinor: The limit in minor units, as a string of digits. In a split budget, it applies to each key.
+        softLimitMinor: `warn_at` in minor units, or `None`.
+        resetEvery: `DAY`, `WEEK`, `MONTH` or `NEVER`.
+        resetsAt: When the spending next resets to 0 (RFC 3339), or `None`.
+        perRun, byTag: How the budget is split. Present only if it is.
     """
 
     id: str
@@ -42,9 +71,31 @@ class BudgetSettings(TypedDict):
     currency: str
     scale: int
     limitMinor: str
+    softLimitMinor: str | None
+    resetEvery: str
+    resetsAt: str | None
 
 
-class ReservationStatus(TypedDict):
+class BudgetKey(TypedDict):
+    """The balance of one key of a split budget.
+
+    Attributes:
+        key: The tag's value, or the run's ID.
+        name: The tag's value, or the run's key or name.
+        limit, spent, reserved, available: Exact amounts in major units.
+        overridden: Whether the key has its own limit.
+    """
+
+    key: str
+    name: str
+    limit: str
+    spent: str
+    reserved: str
+    available: str
+    overridden: bool
+
+
+class ReservationStatus(_OfKey):
     """A reservation, as listed in a budget's status.
 
     Attributes:
@@ -53,6 +104,7 @@ class ReservationStatus(TypedDict):
         reservedMinor, spentMinor: The same amounts in minor units.
         state: `ACTIVE`, `SETTLED`, `VOIDED`, or `RELEASED` if it expired.
         settleBy: When the reservation expires (RFC 3339), or `None`.
+        key: The key that it counts against, in a split budget.
     """
 
     id: str
@@ -66,8 +118,11 @@ class ReservationStatus(TypedDict):
     spent: str
 
 
-class BudgetStatus(BudgetSettings):
-    """The settings and balance of a budget.
+class BudgetStatus(BudgetSettings, _KeysStatus):
+    """The settings and balance of a budget, or of one of its keys.
+
+    A split budget as a whole has no balance: `limit` is that of each key, `spent` and `reserved` are the sums over all
+    keys, and `available`, `availableMinor`, `spentMinor` and `reservedMinor` are absent.
 
     Attributes:
         limit, spent, reserved, available: Exact amounts in major units.
@@ -75,6 +130,8 @@ class BudgetStatus(BudgetSettings):
         availableMinor: The available amount in minor units, rounded down.
         reservedMinor: The remainder of the limit, in minor units.
         reservations: The active reservations and the most recently ended ones.
+        keys: The number of stored keys of a split budget.
+        key, overridden: The key that was asked for, and whether it has its own limit.
     """
 
     spentMinor: str
@@ -91,10 +148,49 @@ async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> Budge
     return cast(BudgetSettings, await put_by_name(space, "budgets", name, settings))
 
 
-async def _update(space: Space, name: str, limit: Amount) -> BudgetSettings:
+async def _update(
+    space: Space, name: str, key: Key, limit: Amount | None, per: BudgetPeriod | None, warn_at: Amount | None
+) -> BudgetSettings | BudgetKey:
+    if key is not OMITTED:
+        if limit is None or per is not None or warn_at is not None:
+            raise ConfigError("key= takes limit= and nothing else, because all keys share per= and warn_at=")
+        return await _set_key_limit(space, name, key, limit)
+    resource_settings.require_changes("budgets", name, drop_none(limit=limit, per=per, warn_at=warn_at))
     budget = await resource_settings.find(space, "budgets", name)
-    minor = budget_settings(budget["currency"], budget["scale"], limit)["limitMinor"]
-    return cast(BudgetSettings, await resource_settings.patch(space, "budgets", budget, {"limitMinor": minor}))
+    changes = budget_changes(budget, limit, per, warn_at)
+    return cast(BudgetSettings, await resource_settings.patch(space, "budgets", budget, changes))
+
+
+async def _set_key_limit(space: Space, name: str, key: Key, limit: Amount | None) -> BudgetKey:
+    text = parse_key(key)
+    budget = await resource_settings.find(space, "budgets", name)
+    _check_split(budget, text)
+    body = {"key": text, "limitMinor": None if limit is None else limit_minor(limit, budget["scale"])}
+    return cast(BudgetKey, (await space.request("POST", f"/budgets/{budget['id']}/key-limit", body)).body)
+
+
+async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None) -> list[BudgetKey]:
+    if order not in ("key", "spent"):
+        raise ConfigError(f"order: must be 'key' or 'spent', not {order!r:.80}")
+    wanted = math.inf if limit is None else check_count(limit, "limit")
+    budget = await resource_settings.find(space, "budgets", name)
+    _check_split(budget)
+    rows: dict[str, BudgetKey] = {}  # a key whose spending changes can appear on two pages
+    cursor = None
+    while True:
+        query = {"order": order, "limit": min(wanted - len(rows), KEYS_PAGE), "cursor": cursor}
+        page = (await space.request("GET", f"/budgets/{budget['id']}/keys", query=query)).body
+        rows |= {row["key"]: row for row in page["keys"]}
+        if (cursor := page["nextCursor"]) is None or len(rows) >= wanted:
+            return list(rows.values())
+
+
+def _check_split(budget: Resource, key: str | None = None) -> None:
+    name = budget["name"]
+    if not budgets.is_split(budget):
+        raise ConfigError(f"budget {name!r} has no keys, because it was created without per='run' or by=")
+    if key is not None and budget.get("perRun") and not key.startswith("scp_"):
+        raise ConfigError(f"key: the keys of budget {name!r} are run IDs, not {key!r:.80}; pass the run's run_id()")
 
 
 class BudgetsAPI:
@@ -103,7 +199,17 @@ class BudgetsAPI:
     def __init__(self, space: Space) -> None:
         self._space = space
 
-    async def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
+    async def ensure(
+        self,
+        name: str,
+        *,
+        currency: str,
+        scale: int,
+        limit: Amount,
+        per: BudgetPer | None = None,
+        by: str | None = None,
+        warn_at: Amount | None = None,
+    ) -> BudgetSettings:
         """Create a budget if it does not exist, and return its settings. An existing budget is never changed.
 
         Args:
@@ -112,28 +218,69 @@ class BudgetsAPI:
             scale: The number of decimal places of the minor unit, from 0 to 9. Use 2 for cents.
             limit: The spending limit in major units, such as `"50.00"`. A string must fit the scale exactly. A number
                 is rounded to the nearest minor unit, with a warning if that raises the limit.
+            per, by, warn_at: As in `runstate.budget`. One that is omitted is not compared with an existing budget's.
 
         Raises:
             ConfigError: An argument is invalid.
             ConflictError: The budget exists with different settings. `details["differs"]` lists them.
         """
-        return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit)))
+        return await run_async(_ensure(self._space, name, budget_settings(currency, scale, limit, per, by, warn_at)))
 
-    async def update(self, name: str, *, limit: Amount) -> BudgetSettings:
-        """Change a budget's limit for all workers at once, and return its settings.
+    @overload
+    async def update(
+        self, name: str, *, limit: Amount | None = None, per: BudgetPeriod | None = None, warn_at: Amount | None = None
+    ) -> BudgetSettings: ...
 
-        Spending is kept, and the currency and scale cannot be changed.
+    @overload
+    async def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
+
+    async def update(
+        self,
+        name: str,
+        *,
+        key: Key = OMITTED,
+        limit: Amount | None = None,
+        per: BudgetPeriod | None = None,
+        warn_at: Amount | None = None,
+    ) -> BudgetSettings | BudgetKey:
+        """Change a budget's settings for all workers at once, and return them. Omitted settings are unchanged.
+
+        Spending is kept. The currency, the scale, `by` and `per="run"` cannot be changed.
         Requires feature level 2 and the `resource_config` permission.
 
         Args:
             name: The budget's name.
+            key: Gives this key of a split budget its own `limit`, which may be 0 or below its spending, and returns the
+                key's balance. A key is the tag's value, or the run's ID.
             limit: The new limit in major units, as in `ensure`.
+            per: The new period: `"day"`, `"week"`, `"month"`, or `"never"` to stop the resets.
+            warn_at: The new amount for `budget.soft-limit-reached`, or 0 to remove it.
 
         Raises:
-            ConflictError: The limit is below the amount that is spent or reserved.
+            ConfigError: An argument is invalid, or `key` was given and the budget is not split.
+            ConflictError: The limit is below `warn_at`, or below what is spent or reserved in a budget without keys.
             NotFoundError: The budget does not exist.
         """
-        return await run_async(_update(self._space, name, limit))
+        return await run_async(_update(self._space, name, key, limit, per, warn_at))
+
+    async def reset_limit(self, name: str, *, key: Key) -> BudgetKey:
+        """Remove a key's own limit, so that the budget's applies again, and return its balance. Spending is kept."""
+        return await run_async(_set_key_limit(self._space, name, key, None))
+
+    async def keys(self, name: str, *, order: KeyOrder = "key", limit: int | None = None) -> list[BudgetKey]:
+        """Return the keys of a split budget that have spent money or have their own limit.
+
+        Args:
+            name: The budget's name.
+            order: `"key"`, or `"spent"` for the largest spending first. A long list takes several requests, so in that
+                order it can miss a key that is charged meanwhile.
+            limit: The most keys to return. Defaults to all.
+
+        Raises:
+            ConfigError: An argument is invalid, or the budget is not split.
+            NotFoundError: The budget does not exist.
+        """
+        return await run_async(_keys(self._space, name, order, limit))
 
     async def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. Requires feature level 2 and the `resource_config` permission.
@@ -151,13 +298,47 @@ class BlockingBudgetsAPI:
     def __init__(self, space: Space) -> None:
         self._space = space
 
-    def ensure(self, name: str, *, currency: str, scale: int, limit: Amount) -> BudgetSettings:
+    def ensure(
+        self,
+        name: str,
+        *,
+        currency: str,
+        scale: int,
+        limit: Amount,
+        per: BudgetPer | None = None,
+        by: str | None = None,
+        warn_at: Amount | None = None,
+    ) -> BudgetSettings:
         """Create a budget if it does not exist, and return its settings. See `BudgetsAPI.ensure`."""
-        return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit)))
+        return run_sync(_ensure(self._space, name, budget_settings(currency, scale, limit, per, by, warn_at)))
 
-    def update(self, name: str, *, limit: Amount) -> BudgetSettings:
-        """Change a budget's limit, and return its settings. See `BudgetsAPI.update`."""
-        return run_sync(_update(self._space, name, limit))
+    @overload
+    def update(
+        self, name: str, *, limit: Amount | None = None, per: BudgetPeriod | None = None, warn_at: Amount | None = None
+    ) -> BudgetSettings: ...
+
+    @overload
+    def update(self, name: str, *, key: Key, limit: Amount) -> BudgetKey: ...
+
+    def update(
+        self,
+        name: str,
+        *,
+        key: Key = OMITTED,
+        limit: Amount | None = None,
+        per: BudgetPeriod | None = None,
+        warn_at: Amount | None = None,
+    ) -> BudgetSettings | BudgetKey:
+        """Change a budget's settings, or the limit of one key. See `BudgetsAPI.update`."""
+        return run_sync(_update(self._space, name, key, limit, per, warn_at))
+
+    def reset_limit(self, name: str, *, key: Key) -> BudgetKey:
+        """Remove a key's own limit, and return its balance. See `BudgetsAPI.reset_limit`."""
+        return run_sync(_set_key_limit(self._space, name, key, None))
+
+    def keys(self, name: str, *, order: KeyOrder = "key", limit: int | None = None) -> list[BudgetKey]:
+        """Return the keys of a split budget. See `BudgetsAPI.keys`."""
+        return run_sync(_keys(self._space, name, order, limit))
 
     def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. See `BudgetsAPI.delete`."""
@@ -187,12 +368,19 @@ class _Budget:
         budget, response = reserved
         private_loop().spawn(budgets.void(self._space, budget, response["reservationId"]))
 
-    async def _status(self) -> BudgetStatus:
-        space = self._space
-        reply = await with_named(space, "budgets", self.name, lambda one: space.request("GET", f"/budgets/{one['id']}"))
-        status = reply.body
+    async def _status(self, key: Key = OMITTED) -> BudgetStatus:
+        space, text = self._space, parse_key(key)
+
+        async def read(budget: Resource) -> Any:
+            if text is not None:
+                _check_split(budget, text)
+            return (await space.request("GET", f"/budgets/{budget['id']}", query={"key": text})).body
+
+        status = await with_named(space, "budgets", self.name, read)
         status["reservations"] = [money.with_exact(row, status["scale"]) for row in status["reservations"]]
-        return cast(BudgetStatus, money.with_exact(status, status["scale"]))
+        absent = _BALANCE_FIELDS if text is None and budgets.is_split(status) else ()
+        fields = money.with_exact(status, status["scale"])
+        return cast(BudgetStatus, {field: value for field, value in fields.items() if field not in absent})
 
     async def _reservation(self, reservation_id: str) -> _ReserveResult:
         status = await self._status()
@@ -227,9 +415,18 @@ class BudgetRef(_Budget):
         """
         return BudgetReservation(self._space, *await run_async(self._reservation(reservation_id)))
 
-    async def status(self) -> BudgetStatus:
-        """Return the budget's current balance and reservations."""
-        return await run_async(self._status())
+    async def status(self, *, key: Key = OMITTED) -> BudgetStatus:
+        """Return the budget's current balance and reservations.
+
+        Args:
+            key: Reads one key of a split budget: the tag's value, or the run's ID. Without it, the result has the sums
+                over all keys, and no `available`.
+
+        Raises:
+            ConfigError: `key` was given and the budget is not split.
+            NotFoundError: The budget does not exist.
+        """
+        return await run_async(self._status(key))
 
 
 class BlockingBudgetRef(_Budget):
@@ -246,6 +443,6 @@ class BlockingBudgetRef(_Budget):
         """
         return BlockingBudgetReservation(self._space, *run_sync(self._reservation(reservation_id)))
 
-    def status(self) -> BudgetStatus:
+    def status(self, *, key: Key = OMITTED) -> BudgetStatus:
         """Return the budget's current balance and reservations. See `BudgetRef.status`."""
-        return run_sync(self._status())
+        return run_sync(self._status(key))

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
 from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
 from runstate._operations.billing.charges import Bill
-from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold
+from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold, short_name
+from runstate._operations.billing.settings import BudgetPer
 from runstate._operations.call_tracking import Progress
 from runstate._runtime import money
 from runstate._session.lease import Lease
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     class _BudgetOptions(TypedDict, total=False):
         cost: Callable[[Any], Amount] | None
         limit: Amount | None
+        per: BudgetPer | None
+        by: str | None
+        warn_at: Amount | None
         currency: str | None
         scale: int | None
         timeout: Duration | None
@@ -131,11 +135,13 @@ class Budget(BlockVerb[BudgetContext]):
         except ConflictError as error:
             if error.code != "CAPACITY_UNAVAILABLE":
                 raise
+            details = {"name": self.name, **error.details}
             raise BudgetExceededError(
-                f"failed to reserve {money.text(amount)} from {label}: other calls have reserved the rest of it; "
-                "pass timeout= to wait for them",
+                f"failed to reserve {money.text(amount)} from budget {short_name(details)!r}: other calls have "
+                "reserved the rest of it; pass timeout= to wait for them",
                 status=error.status,
                 request_id=error.request_id,
+                details=details,
             ) from error
 
     def __call__(self, function: F) -> F:
@@ -212,6 +218,9 @@ class BudgetVerbs(Verbs):
         reserve: Reserve,
         cost: Callable[[Any], Amount] | None = None,
         limit: Amount | None = None,
+        per: BudgetPer | None = None,
+        by: str | None = None,
+        warn_at: Amount | None = None,
         currency: str | None = None,
         scale: int | None = None,
         timeout: Duration | None = None,
@@ -237,6 +246,13 @@ class BudgetVerbs(Verbs):
             cost: Computes the actual cost from the function's result, or from the list of a stream's items. By default,
                 a call costs what it passed to `report_cost`, or else `reserve`. A block cannot use it.
             limit: The spending limit. Creates the budget if it does not exist. If omitted, the budget must exist.
+            per: `"day"`, `"week"` or `"month"` resets the spending at the start of each, in UTC, and `"never"` does
+                not. `"run"` instead keeps a separate total for the nearest run that has a key, or else the top-level
+                run, which requires feature level 3. Requires `limit`.
+            by: The name of a tag, such as `"customer"`. Each of its values has a separate total, and the call's run
+                must have the tag. Requires `limit` and feature level 3.
+            warn_at: The amount of spending, at most `limit`, that emits the event `budget.soft-limit-reached` in the
+                run whose charge reaches it. 0 means none. Requires `limit`.
             currency: A three-letter code. Defaults to `"USD"`. Requires `limit`.
             scale: The number of decimal places of the limit, from 0 to 9. Defaults to 2. Requires `limit`.
             timeout: How long a call waits for money that other calls have only reserved, in seconds or as a string such
@@ -247,7 +263,9 @@ class BudgetVerbs(Verbs):
         Raises:
             ConfigError: An argument is invalid. Also raised by a call if `cost` fails.
             BudgetExceededError: At call time, the budget does not cover `reserve`. With `timeout`, only spending
-                counts for this, not reservations. The function does not run.
+                counts for this, not reservations. The function does not run. `details` has the budget's `name`, and
+                the `key` of the total under `per="run"` or `by`.
+            ValidationError: At call time, the run lacks the tag that `by` names.
             TimeoutError: At call time, the money stayed reserved by other calls for `timeout`.
             ConflictError: At call time, the budget exists and never had these settings. See `setup` to change it.
             NotFoundError: At call time, the budget does not exist and `limit` was omitted.
@@ -260,6 +278,6 @@ class BudgetVerbs(Verbs):
                 call.report_cost(0.31)
         """
         check_name(name, "budget")
-        settings = declared_budget_settings(limit, currency, scale)
+        settings = declared_budget_settings(limit, currency, scale, per, by, warn_at)
         budget = Budget(self._run, name, settings, reserve, cost, timeout, on_expiry)
         return budget if fn is None else budget(fn)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from runstate._operations.lookup import Resource, get_by_name, put_by_name, with_current
-from runstate._operations.resource_settings import NOUNS, patch, reworded
+from runstate._operations.resource_settings import NOUNS, is_below_soft_limit, patch, reworded
 from runstate._runtime import money
 from runstate._runtime.reporting import report
 from runstate._session.session import Space
@@ -25,7 +25,7 @@ from runstate.errors import ConflictError
 T = TypeVar("T")
 
 _SETUP_ARGUMENTS = {"allowances": "limits", "permits": "slots", "budgets": "budgets", "mailboxes": "queues"}
-_IMMUTABLE = ("currency", "scale")
+_IMMUTABLE_FIELDS = ("currency", "scale", "perRun", "byTag")
 _WINDOWS = {1: "second", 60: "minute", 3600: "hour", 86_400: "day"}
 
 _warned: set[tuple[object, ...]] = set()
@@ -100,24 +100,37 @@ async def declare_or_update(space: Space, kind: str, name: str, settings: Mappin
             raise
         conflict = error
     found = await put_by_name(space, kind, name, {})
-    if any(field in settings and settings[field] != found[field] for field in _IMMUTABLE):
-        raise reworded(conflict, (await _compare(space, kind, found, settings)).conflict())
-    return await patch(space, kind, found, {field: settings[field] for field in settings if field not in _IMMUTABLE})
+    if kind == "budgets" and (difference := await _compare(space, kind, found, settings)).immutable:
+        raise reworded(conflict, difference.conflict())
+    changes = {field: value for field, value in settings.items() if field not in _IMMUTABLE_FIELDS}
+    return await patch(space, kind, found, changes)
 
 
 @dataclass(frozen=True)
 class _Difference:
-    """The current and the declared settings of a resource, both as arguments of its verb."""
+    """The current and the declared settings of a resource, both as arguments of its verb.
+
+    `also` has the arguments that an update to the declared settings needs besides them.
+    """
 
     kind: str
     name: str
     current: Mapping[str, Any]
     declared: Mapping[str, Any]
+    also: Mapping[str, Any]
 
     @property
     def arguments(self) -> list[str]:
         """The names of the declared arguments that differ."""
-        return [argument for argument, value in self.declared.items() if value != self.current[argument]]
+        return [argument for argument, value in self.declared.items() if value != self.current.get(argument)]
+
+    @property
+    def immutable(self) -> str | None:
+        """Names the differing settings that no update can change, if there are any."""
+        if "currency" in self.arguments or "scale" in self.arguments:
+            return "currency and scale"
+        per_run = "per" in self.arguments and "run" in (self.current["per"], self.declared["per"])
+        return "per='run' and by=" if per_run or "by" in self.arguments else None
 
     def warning(self) -> str:
         return (
@@ -132,24 +145,27 @@ class _Difference:
         )
 
     def _format(self, values: Mapping[str, Any]) -> str:
-        return " and ".join(f"{argument}={values[argument]!r}" for argument in self.arguments)
+        return " and ".join(f"{argument}={values.get(argument)!r}" for argument in self.arguments)
 
     def _remedy(self) -> str:
         name = shlex.quote(self.name)
-        if any(argument in _IMMUTABLE for argument in self.arguments):
+        if self.immutable:
             return (
-                "A budget's currency and scale cannot be changed. Declare the existing values, use another name, or "
+                f"A budget's {self.immutable} cannot be changed. Declare the existing values, use another name, or "
                 f"delete the budget and its record of spending with `runstate limits delete {name} --kind budget`."
             )
-        call = f"`runstate.setup({_SETUP_ARGUMENTS[self.kind]}={ {self.name: dict(self.declared)}!r}, update=True)`"
+        wanted = {**self.declared, **self.also}
+        call = f"`runstate.setup({_SETUP_ARGUMENTS[self.kind]}={ {self.name: wanted}!r}, update=True)`"
         if self.kind == "mailboxes" or "mode" in self.arguments:
             return f"To change it, call {call}."
-        flags = " ".join(f"--{argument} {self.declared[argument]}" for argument in self.arguments)
+        flags = " ".join(f"--{each.replace('_', '-')} {wanted[each]}" for each in (*self.arguments, *self.also))
         return f"To change it, call {call} or run `runstate limits set {name} {flags}`."
 
 
 async def _compare(space: Space, kind: str, found: Resource, settings: Mapping[str, Any]) -> _Difference:
-    return _Difference(kind, found["name"], await _as_arguments(space, found), await _as_arguments(space, settings))
+    current, declared = await _as_arguments(space, found), await _as_arguments(space, settings)
+    also = {"warn_at": 0} if is_below_soft_limit(found, settings) else {}
+    return _Difference(kind, found["name"], current, declared, also)
 
 
 async def _as_arguments(space: Space, fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -160,8 +176,7 @@ async def _as_arguments(space: Space, fields: Mapping[str, Any]) -> dict[str, An
     if "units" in fields:
         return {"max": fields["units"]}
     if "limitMinor" in fields:
-        limit = int(fields["limitMinor"]) * money.minor_unit(fields["scale"])
-        return {"limit": _amount(limit), "currency": fields["currency"], "scale": fields["scale"]}
+        return _budget_arguments(fields)
     arguments = {"attempts": fields["maxAttempts"]} if "maxAttempts" in fields else {}
     if "requirements" in fields:
         needs = fields["requirements"] or {}
@@ -169,6 +184,18 @@ async def _as_arguments(space: Space, fields: Mapping[str, Any]) -> dict[str, An
         arguments["limit"] = _only([_units(needed) for needed in needs.get("quotas", ())])
         arguments["budget"] = _only([await _reserve(space, needed) for needed in needs.get("budgets", ())])
     return arguments
+
+
+def _budget_arguments(fields: Mapping[str, Any]) -> dict[str, Any]:
+    unit = money.minor_unit(fields["scale"])
+    return drop_none(
+        limit=_amount(int(fields["limitMinor"]) * unit),
+        per="run" if fields.get("perRun") else fields.get("resetEvery", "").lower() or None,
+        by=fields.get("byTag"),
+        warn_at=_amount(int(fields["softLimitMinor"] or 0) * unit) if "softLimitMinor" in fields else None,
+        currency=fields["currency"],
+        scale=fields["scale"],
+    )
 
 
 def _amount(amount: int) -> int | str:

@@ -314,7 +314,7 @@ def _failure_text(task: Task) -> str:
     reason: str = task.get("outcomeReason") or "failed"
     if reason == "attempts_exhausted" and task.get("lastError"):
         return f"no attempts are left; last error: {task['lastError']}"
-    return reason.removeprefix(HANDLER_ERROR_PREFIX)
+    return reason.removeprefix(HANDLER_ERROR_PREFIX).removeprefix("budget_refused: ")
 
 
 async def job_result(space: Space, codecs: JobCodecs, task: Task, signal: Signal | None = None) -> Any:
@@ -345,8 +345,9 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
             error.input = payloads.unpack(space.session.config.payload_store, error.input)
             error.input = codecs.input.decode(error.input)
     if failed and "input" in task:
+        when = f"on attempt {error.attempts}" if error.attempts else "before its first attempt"
         error.__cause__ = RecordedFailure(
-            f"job {job_id} ({error.label}) failed on attempt {error.attempts}. After you fix the cause, call "
+            f"job {job_id} ({error.label}) failed {when}. After you fix the cause, call "
             f"`error.job.retry()` or run `runstate retry {job_id}`.\n{error.traceback or ''}".rstrip()
         )
     return error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -15,7 +15,7 @@ from runstate.errors import ConfigError
 from runstate.handles.quotas import Mode
 from runstate.keys import check_name
 from runstate.units import Amount, Per
-from runstate.verbs.budget_settings import declared_budget_settings
+from runstate.verbs.budget_settings import parse_budget
 from runstate.verbs.capacity.limit import quota_settings
 from runstate.verbs.capacity.slots import pool_settings
 from runstate.verbs.declarations import declare_now, declare_or_update
@@ -28,6 +28,7 @@ T = TypeVar("T")
 REQUIREMENTS = ("slots", "limit", "budget")
 
 Settings = Mapping[str, Mapping[str, Any]]  # by resource name
+Budgets = Mapping[str, Amount | Mapping[str, Any]]
 
 
 def limits(max: int | None = None, per: Per | None = None, mode: Mode | None = None) -> dict[str, Any]:
@@ -38,18 +39,6 @@ def limits(max: int | None = None, per: Per | None = None, mode: Mode | None = N
 def slots(max: int | None = None) -> dict[str, Any]:
     """Return the request fields for one entry of `slots=`."""
     return pool_settings(max)
-
-
-def budgets(limit: Amount | None = None, currency: str | None = None, scale: int | None = None) -> dict[str, Any]:
-    """Return the request fields for one entry of `budgets=`."""
-    return declared_budget_settings(limit, currency, scale)
-
-
-KINDS: Mapping[str, tuple[str, Callable[..., dict[str, Any]]]] = {
-    "limits": ("allowances", limits),
-    "slots": ("permits", slots),
-    "budgets": ("budgets", budgets),
-}
 
 
 @dataclass(frozen=True)
@@ -76,30 +65,35 @@ def queues(attempts: int | None = None, **required: Any) -> _QueueSettings:
     )
 
 
-def _parse(group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
-    """Return the validated settings of each resource. Raises a ConfigError that names it."""
+def _entries(group: str, resources: Mapping[str, Any] | None) -> Iterator[tuple[str, Any, str]]:
+    """Yield each resource's name, its settings, and how messages refer to it."""
     if resources is not None and not isinstance(resources, Mapping):
         raise ConfigError(f"{group}: must be a dict that maps each name to its settings, not {resources!r:.80}")
-    parsed = {}
     for name, settings in (resources or {}).items():
-        check_name(name, group)
+        yield check_name(name, group), settings, f"{group}[{name!r}]"
+
+
+def _parse(group: str, resources: Settings | None, read: Callable[..., T]) -> dict[str, T]:
+    """Return the validated settings of each resource. Raises a ConfigError that names it."""
+    parsed = {}
+    for name, settings, what in _entries(group, resources):
         if not isinstance(settings, Mapping):
-            raise ConfigError(f"{group}[{name!r}]: must be a dict of settings, not {settings!r:.80}")
+            raise ConfigError(f"{what}: must be a dict of settings, not {settings!r:.80}")
         try:
             parsed[name] = read(**settings)
         except TypeError as error:
             known = ", ".join(inspect.signature(read).parameters)
-            raise ConfigError(f"{group}[{name!r}]: {error}; use {known}, or a handle's `ensure` for others") from error
+            raise ConfigError(f"{what}: {error}; use {known}, or a handle's `ensure` for others") from error
         except ConfigError as error:
-            raise ConfigError(f"{group}[{name!r}]: {error}") from error
+            raise ConfigError(f"{what}: {error}") from error
     return parsed
 
 
-async def _set_up(space: Space, groups: Mapping[str, Settings | None], update: bool) -> None:
+async def _set_up(space: Space, groups: Mapping[str, Mapping[str, Any] | None], update: bool) -> None:
     resources = [
-        (kind, name, settings)
-        for group, (kind, read) in KINDS.items()
-        for name, settings in _parse(group, groups[group], read).items()
+        *(("allowances", *each) for each in _parse("limits", groups["limits"], limits).items()),
+        *(("permits", *each) for each in _parse("slots", groups["slots"], slots).items()),
+        *(("budgets", name, parse_budget(each, what)) for name, each, what in _entries("budgets", groups["budgets"])),
     ]
     wanted_queues = _parse("queues", groups["queues"], queues)
     declare = declare_or_update if update else declare_now
@@ -126,7 +120,7 @@ class SetupVerbs(Verbs):
         *,
         limits: Settings | None = None,
         slots: Settings | None = None,
-        budgets: Settings | None = None,
+        budgets: Budgets | None = None,
         queues: Settings | None = None,
         update: bool = False,
     ) -> None:
@@ -138,23 +132,25 @@ class SetupVerbs(Verbs):
         Args:
             limits: Maps each quota's name to its `max`, `per` and `mode`, as in `limit`.
             slots: Maps each pool's name to its `max`, as in `slots`.
-            budgets: Maps each budget's name to its `limit`, `currency` and `scale`, as in `budget`.
+            budgets: Maps each budget's name to its `limit`, `per`, `by`, `warn_at`, `currency` and `scale`, as in
+                `budget`. A plain amount means `{"limit": amount}`.
             queues: Maps each queue's name to its `attempts`, `slots`, `limit` and `budget`, as in `queue`. The last
                 three are set together: if any is given, even as `None`, the queue requires only those given.
             update: Whether to change existing resources to these settings, for all workers at once. Code that declares
                 the earlier settings keeps running, with one warning. A change requires feature level 2.
 
         Raises:
-            ConfigError: A setting is invalid, and no request was sent. Or a change needs feature level 2.
+            ConfigError: A setting is invalid, and no request was sent. Or the cluster's feature level is too low.
             ConflictError: Without `update`, a resource exists and never had these settings. With `update`, a budget's
-                currency or scale differs, or its limit would not cover what is spent and reserved.
+                currency, scale, `by` or `per="run"` differs, or its limit would be below its `warn_at` or what is
+                spent and reserved.
             NotFoundError: A resource that has empty settings, or that a queue requires, does not exist.
 
         Example:
             runstate.setup(
                 limits={"search": {"max": 60, "per": "minute"}},
                 slots={"browser": {"max": 5}},
-                budgets={"llm": {"limit": 50, "currency": "USD"}},
+                budgets={"llm": 50, "per-customer": {"limit": 5, "per": "month", "by": "customer"}},
                 update=True,
             )
         """
@@ -166,7 +162,7 @@ class SetupVerbs(Verbs):
         *,
         limits: Settings | None = None,
         slots: Settings | None = None,
-        budgets: Settings | None = None,
+        budgets: Budgets | None = None,
         queues: Settings | None = None,
         update: bool = False,
     ) -> None:

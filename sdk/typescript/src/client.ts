@@ -131,6 +131,8 @@ export class Runstate implements AsyncDisposable {
    * `timeout`, it first waits for money that is only reserved. A cost above the reservation is charged in full. A call
    * that is aborted while running is charged its reservation, and one that throws what it passed to `reportCost`.
    *
+   * With `per: 'run'` or `by`, the current run selects the total, and the error's `details` have its `key`.
+   *
    * @example
    * const ask = runstate.budget('llm', askModel, { reserve: 0.4, cost: (response) => response.usd, limit: 50 });
    */

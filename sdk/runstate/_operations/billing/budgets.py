@@ -38,6 +38,11 @@ logger = logging.getLogger("runstate")
 Budget = Mapping[str, Any]  # the server's JSON, from `get_by_name`
 
 
+def is_split(budget: Budget) -> bool:
+    """Return whether the budget keeps a total for each run, or for each value of a tag."""
+    return bool(budget.get("perRun") or budget.get("byTag"))
+
+
 async def amount_field(space: Space, budget: Budget, amount: int) -> dict[str, str]:
     """Return the request field for an amount. At feature level 1, round it up and warn once for each budget."""
     unit = money.minor_unit(budget["scale"])

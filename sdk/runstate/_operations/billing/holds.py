@@ -134,7 +134,7 @@ async def acquire_hold(
 
     Raises:
         ConfigError: The cluster is at feature level 1.
-        TimeoutError: A resource was short for `timeout_ms`. `details` has its `kind` and `name`, if they are known.
+        TimeoutError: A resource was short for `timeout_ms`. `details` has its `kind`, `name` and `key`, if known.
         BudgetExceededError: Too much of a budget is spent, so waiting cannot help.
         NotFoundError: A resource does not exist.
     """
@@ -169,6 +169,11 @@ def record_hold(
     return Hold(acquisition, {**step, "scopeId": scope_id})
 
 
+def short_name(shortage: Mapping[str, Any]) -> str:
+    """Name the resource that is short as the cluster does, such as `llm` or `per-customer[acme]`."""
+    return f"{shortage['name']}[{shortage['key']}]" if shortage.get("key") else str(shortage["name"])
+
+
 def _locate(response: Mapping[str, Any]) -> tuple[str, Identity]:
     return f"/holds/{response['holdId']}", (response["holdId"], 0)
 
@@ -177,11 +182,11 @@ def _explain(requirements: Mapping[str, Any], shortage: Mapping[str, Any]) -> st
     """Return the cause of a timeout. If the cluster did not name the resource, list the candidates."""
     if "cooldownUntil" in shortage:
         until = shortage["cooldownUntil"]
-        return f"limit {shortage['name']!r} " + (
+        return f"limit {short_name(shortage)!r} " + (
             f"is in a cooldown until {until}" if until else "has too few units left"
         )
     if shortage.get("kind") in _SHORTAGES:
-        return _SHORTAGES[shortage["kind"]][1].format(shortage["name"])
+        return _SHORTAGES[shortage["kind"]][1].format(short_name(shortage))
     causes = [
         cause.format(each["name"]) for field, cause in _SHORTAGES.values() for each in requirements.get(field, ())
     ]

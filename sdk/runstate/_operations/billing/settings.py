@@ -1,13 +1,14 @@
-"""Validate the settings of a budget, and convert them to request fields. Every function raises ConfigError."""
+"""Validate the settings of a budget, and convert them to request fields. Invalid values raise ConfigError."""
 
 from __future__ import annotations
 
 import re
 import warnings
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from runstate._runtime import money
-from runstate.errors import ConfigError
+from runstate.errors import ConfigError, ConflictError
 from runstate.units import Amount, check_count, to_minor
 
 BudgetPeriod = Literal["day", "week", "month", "never"]
@@ -32,7 +33,7 @@ def budget_settings(
         raise ConfigError(f"currency: must be three letters, such as 'USD', not {currency!r:.80}")
     fields = {"currency": currency.upper(), "scale": scale, "limitMinor": limit_minor(limit, scale)}
     if per is not None:
-        fields |= per_field(per)
+        fields |= _per_field(per)
     if by is not None:
         if not isinstance(by, str) or _TAG_NAME.fullmatch(by) is None:
             raise ConfigError(f"by: must be the name of a run's tag, such as 'customer', not {by!r:.80}")
@@ -40,8 +41,25 @@ def budget_settings(
             raise ConfigError("by: cannot be combined with per='run'; declare one budget for each")
         fields["byTag"] = by
     if warn_at is not None:
-        fields["softLimitMinor"] = soft_limit_minor(warn_at, scale, str(fields["limitMinor"]))
+        fields["softLimitMinor"] = _soft_limit_minor(warn_at, scale, str(fields["limitMinor"]))
     return fields
+
+
+def budget_changes(
+    budget: Mapping[str, Any], limit: Amount | None, per: BudgetPeriod | None, warn_at: Amount | None
+) -> dict[str, Any]:
+    """Return the request fields that update a budget. Raises ConflictError if `per` is given for a budget per run."""
+    changes = {} if per is None else _per_field(per)
+    failure = f"failed to update budget {budget['name']!r}"
+    if "perRun" in changes:
+        raise ConfigError(f"{failure}: per='run' can only be set when a budget is created; declare another budget")
+    if changes and budget.get("perRun"):
+        raise ConflictError(f"{failure}: its per='run' cannot be changed; declare another budget with per={per!r}")
+    if limit is not None:
+        changes["limitMinor"] = limit_minor(limit, budget["scale"])
+    if warn_at is not None:
+        changes["softLimitMinor"] = _soft_limit_minor(warn_at, budget["scale"], {**budget, **changes}["limitMinor"])
+    return changes
 
 
 def limit_minor(limit: Amount, scale: int) -> str:
@@ -54,14 +72,14 @@ def limit_minor(limit: Amount, scale: int) -> str:
     return minor
 
 
-def per_field(per: BudgetPer) -> dict[str, Any]:
+def _per_field(per: BudgetPer) -> dict[str, Any]:
     """Convert `per=` to its request field."""
     if per not in ("day", "week", "month", "run", "never"):
         raise ConfigError(f"per: must be 'day', 'week', 'month', 'run' or 'never', not {per!r:.80}")
     return {"perRun": True} if per == "run" else {"resetEvery": per.upper()}
 
 
-def soft_limit_minor(warn_at: Amount, scale: int, limit: str) -> str:
+def _soft_limit_minor(warn_at: Amount, scale: int, limit: str) -> str:
     """Convert `warn_at=` to minor units. `limit` is the budget's limit in minor units."""
     unit = money.minor_unit(scale)
     minor, rest = divmod(money.parse(warn_at, "warn_at"), unit)

@@ -4,7 +4,8 @@ Such a rejection is called a refusal here. The delivery is rolled back and uses 
 the consumer, which would otherwise receive the same delivery again at once. A misconfiguration ends the consumer.
 
 Errors that belong to the job itself, such as an input from which `once` cannot compute a key, are not refusals. They
-use attempts, so that the job cannot block its queue.
+use attempts, so that the job cannot block its queue. That includes a shortage in the job's own key of a split budget:
+a pause would let one run or customer hold back all others.
 
 A job that fails because the space is full is treated like a temporary refusal, although its handler has started.
 """
@@ -27,10 +28,16 @@ def is_refusal(error: BaseException) -> bool:
         not isinstance(error, errors.RunstateError)
         or isinstance(error, errors.DeadlockError)
         or not never_started(error)
+        or _is_short_of_own_budget(error)
     ):
         return False
     misconfigured = isinstance(error, (errors.AuthError, errors.NotFoundError)) or "differs" in error.details
     return misconfigured or is_temporary(error)
+
+
+def _is_short_of_own_budget(error: errors.RunstateError) -> bool:
+    of_budget = isinstance(error, errors.BudgetExceededError) or error.details.get("kind") == "budget"
+    return of_budget and "key" in error.details
 
 
 def space_full_error(error: BaseException) -> errors.RunstateError | None:

@@ -93,7 +93,8 @@ class QueueVerbs(Verbs):
             slots: The pool slots that each job holds: the name of an existing pool, or `{"name": ..., "units": ...}`.
             limit: The quota units that each job takes: the name of an existing quota, or `{"name": ..., "units": ...}`.
             budget: The existing budget that each job is charged to, as `{"name": ..., "reserve": ..., "cost": ...}`.
-                The keys work as in `budget`, and `cost` is optional.
+                The keys work as in `budget`, and `cost` is optional. Under `per="run"` or `by`, the job's run selects
+                the total. The job fails without an attempt if that run lacks the tag or has spent its own total.
             attempts: The number of failed attempts after which a job fails, from 1 to 100. Defaults to 5.
             lease: How long a job stays with a worker that has died. Defaults to 30 seconds, and is clamped to between 5
                 and 600 seconds.
@@ -155,7 +156,8 @@ class QueueVerbs(Verbs):
         If a handler raises, the job is retried. The worker reports the error to the `runstate` logger, or to stderr if
         logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
         keeps it from starting. The worker then backs off and retries, or raises if the decorator is misconfigured.
-        A job that fails because the space is full uses no attempt either.
+        A job that fails because the space is full uses no attempt either. A `budget` decorator with `per="run"` or `by`
+        is the exception: its rejection uses an attempt, so that other runs and customers continue.
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.

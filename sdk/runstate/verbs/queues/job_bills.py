@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.budgets import SETTLE_SECONDS, Budget, Charge, is_split, reserve
 from runstate._operations.billing.charges import Bill
 from runstate._operations.call_tracking import Progress
 from runstate._operations.lookup import get_by_name, with_named
@@ -19,6 +19,11 @@ async def open_bills(
     space: Space, job: Mapping[str, Any], needs: JobRequirements, address: Address, progress: Progress
 ) -> list[Bill]:
     """Return a bill for each budget that the job requires, and for the one that this worker declares in `needs`."""
+
+    def run_of(budget: Budget) -> str:
+        """Without `use`, the handler works in the worker's run, but the job's own run selects a split budget's key."""
+        return str(job["scopeId"]) if is_split(budget) and "run" not in job else address.run.id
+
     own, held = None if address.requirements_replaced else needs.budget, job["reservations"]
     required = await _budget_requirements(space, job) if held else []
     charges = []
@@ -26,10 +31,10 @@ async def open_bills(
         if each["name"] != own:
             budget = await get_by_name(space, "budgets", each["name"])
             amount = money.parse(money.with_exact(each, budget["scale"])["reserve"], "reserve")
-            charges.append((Charge(space, budget, address.run.id, held), amount))
+            charges.append((Charge(space, budget, run_of(budget), held), amount))
     if own is not None:
         admitted = len(charges) < len(required)
-        charges.append(await _charge_own(space, own, needs, address.run.id, held if admitted else []))
+        charges.append(await _charge_own(space, own, needs, run_of, held if admitted else []))
     # Every bill must be paid, so none is opened before the last step that can fail.
     return [Bill(each, amount, needs.cost if each.name == needs.budget else None, progress) for each, amount in charges]
 
@@ -44,16 +49,16 @@ async def _budget_requirements(space: Space, task: Mapping[str, Any]) -> list[Ma
 
 
 async def _charge_own(
-    space: Space, name: str, needs: JobRequirements, run_id: str, held: list[str]
+    space: Space, name: str, needs: JobRequirements, run_of: Callable[[Budget], str], held: list[str]
 ) -> tuple[Charge, int]:
     """Return the charge and amount for this worker's budget. `held` is empty if the job has no reservation in it."""
     budget, amount = await get_by_name(space, "budgets", name), money.parse(needs.reserve, "reserve")
-    charge = Charge(space, budget, run_id, held)
+    charge = Charge(space, budget, run_of(budget), held)
     rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
 
     async def reserve_own(current: Mapping[str, Any]) -> Charge:
-        own = await reserve(space, current, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
-        return Charge(space, current, run_id, [own["reservationId"]])
+        own = await reserve(space, current, run_of(current), amount, await space.timestamp_after(SETTLE_SECONDS))
+        return Charge(space, current, run_of(current), [own["reservationId"]])
 
     if not held or (rounded_down and await space.feature_level() < 2):
         # Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.

@@ -3,24 +3,54 @@
  *
  * Amounts are in major units, such as dollars, and are exact to 12 decimal places. A budget's `scale` defines the minor
  * unit of its limit and of the `*Minor` fields.
+ *
+ * A budget with `per: 'run'` or `by` is split: each key has a separate total. The key is a run's ID or the tag's value,
+ * and the cluster finds it from the run that reserves.
  */
 
-import { type Abortable, checkOptions, type Moment, timestamp } from '../arguments.js';
+import { type Abortable, checkCount, checkName, checkOptions, type Moment, show, timestamp } from '../arguments.js';
 import { ConfigError, NotFoundError } from '../errors.js';
 import { type Amount, minorToDecimal, parseAmount } from '../money.js';
-import { BUDGET_OPTIONS, type BudgetDeclaration, budgetFields, limitField } from '../operations/budget-fields.js';
-import { amountField, type Budget, type Exact, reserve, withExact } from '../operations/budgets.js';
+import {
+  BUDGET_OPTIONS,
+  type BudgetChanges,
+  type BudgetDeclaration,
+  budgetFields,
+  type BudgetPeriod,
+  changedFields,
+  limitField,
+} from '../operations/budget-fields.js';
+import { amountField, type Budget, type Exact, isSplit, reserve, withExact } from '../operations/budgets.js';
+import { checkKey, keyOption, type LimitKey } from '../operations/limit-keys.js';
 import { putByName, withBudget } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
-import type { Wire } from '../transport/routes.js';
+import type { ResponseOf, Wire } from '../transport/routes.js';
 
-export type { BudgetDeclaration };
+const KEYS_PAGE = 1000;
+const BALANCE_FIELDS = ['available', 'availableMinor', 'spentMinor', 'reservedMinor'] as const;
+
+export type { BudgetChanges, BudgetDeclaration, BudgetPeriod };
 export type BudgetSettings = Budget;
+/**
+ * The settings and balance of a budget, or of one of its keys.
+ *
+ * A split budget as a whole has no balance: `limit` is that of each key, `spent` and `reserved` are the sums over all
+ * keys, and `available`, `availableMinor`, `spentMinor` and `reservedMinor` are absent.
+ */
 export type BudgetStatus = Wire<'BudgetView'> & Required<Pick<Wire<'BudgetView'>, 'reservations'>>;
+/** The balance of one key of a split budget. `name` is the tag's value, or the run's key or name. */
+export type BudgetKey = ResponseOf<'POST /budgets/{budgetId}/key-limit'>;
 export type ReservationState = Wire<'Reserved'>['state'];
 export type Settled = Exact<Wire<'Settled'>>;
 export type Voided = Exact<Wire<'Voided'>>;
+
+export interface BudgetKeysOptions {
+  /** `'spent'` lists the largest spending first, and can miss a key that is charged meanwhile. Defaults to `'key'`. */
+  order?: 'key' | 'spent' | undefined;
+  /** The most keys to return. Defaults to all. */
+  limit?: number | undefined;
+}
 
 export interface ReserveOptions extends Abortable {
   amount: Amount;
@@ -53,17 +83,62 @@ export class BudgetsAPI {
     return putByName(this.#space, 'budgets', name, fields);
   }
 
-  /** Changes the limit for all workers at once. Throws `ConflictError` if more than that is spent or reserved. */
-  async update(name: string, options: Pick<BudgetDeclaration, 'limit'>): Promise<BudgetSettings> {
-    const { limit } = checkOptions(options, ['limit'], 'budgets.update');
-    const { id, scale } = await putByName(this.#space, 'budgets', name, {});
-    const limitMinor = limitField(this.#space, limit, scale);
-    return update(this.#space, 'budgets', name, { limitMinor }, id);
+  /**
+   * Changes the settings for all workers at once. Spending is kept.
+   *
+   * @throws ConflictError The limit is below `warnAt`, or below what is spent or reserved in a budget without keys.
+   */
+  update(name: string, options: BudgetChanges & { key?: never }): Promise<BudgetSettings>;
+  /** Gives one key of a split budget its own limit, which may be 0 or below its spending. */
+  update(name: string, options: { key: LimitKey; limit: Amount }): Promise<BudgetKey>;
+  async update(name: string, options: BudgetChanges & { key?: LimitKey }): Promise<BudgetSettings | BudgetKey> {
+    const { limit, per, warnAt } = checkOptions(options, ['limit', 'per', 'warnAt', 'key'], 'budgets.update');
+    const key = keyOption(options);
+    if (key === undefined) {
+      const found = await this.#find(name);
+      return update(this.#space, 'budgets', name, changedFields(this.#space, found, options), found);
+    }
+    if (limit === undefined || per !== undefined || warnAt !== undefined) {
+      throw new ConfigError('budgets.update: key takes limit and nothing else, because all keys share per and warnAt');
+    }
+    return this.#setKeyLimit(name, key, limit);
+  }
+
+  /** Removes a key's own limit, so that the budget's applies again. Spending is kept. */
+  async resetLimit(name: string, options: { key: LimitKey }): Promise<BudgetKey> {
+    return this.#setKeyLimit(name, checkKey(checkOptions(options, ['key'], 'budgets.resetLimit').key), undefined);
+  }
+
+  /** Returns the keys of a split budget that have spent money or have their own limit. */
+  async keys(name: string, options: BudgetKeysOptions = {}): Promise<BudgetKey[]> {
+    const { order = 'key', limit } = checkOptions(options, ['order', 'limit'], 'budgets.keys');
+    if (order !== 'key' && order !== 'spent')
+      throw new ConfigError(`order: must be 'key' or 'spent', not ${show(order)}`);
+    const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
+    const params = { budgetId: checkSplit(await this.#find(name)).id };
+    const rows = new Map<string, BudgetKey>(); // a key whose spending changes can appear on two pages
+    for (let cursor: string | undefined; ;) {
+      const query = { order, limit: Math.min(wanted - rows.size, KEYS_PAGE), cursor };
+      const page = await this.#space.call('GET /budgets/{budgetId}/keys', { params, query });
+      for (const row of page.keys) rows.set(row.key, row);
+      if (page.nextCursor === null || rows.size >= wanted) return [...rows.values()];
+      cursor = page.nextCursor;
+    }
   }
 
   /** Deletes a budget and its record of spending. Throws `ConflictError` while it is reserved from or required. */
   delete(name: string): Promise<void> {
     return remove(this.#space, 'budgets', name);
+  }
+
+  async #setKeyLimit(name: string, key: string, limit: Amount | undefined): Promise<BudgetKey> {
+    const { id: budgetId, scale } = checkSplit(await this.#find(name), key);
+    const body = { key, limitMinor: limit === undefined ? null : limitField(this.#space, limit, scale) };
+    return this.#space.call('POST /budgets/{budgetId}/key-limit', { params: { budgetId }, body });
+  }
+
+  #find(name: string): Promise<Budget> {
+    return putByName(this.#space, 'budgets', checkName(name, 'budget'), {});
   }
 }
 
@@ -101,13 +176,17 @@ export class BudgetRef {
     return new BudgetReservation(this.#space.pin(), status, { ...found, reservationId });
   }
 
-  /** Returns the budget's current balance and reservations. */
-  async status(): Promise<BudgetStatus> {
-    const { reservations = [], ...status } = await withBudget(this.#space, this.name, undefined, ({ id: budgetId }) =>
-      this.#space.call('GET /budgets/{budgetId}', { params: { budgetId } }),
-    );
-    const { scale } = status;
-    return { ...withExact(status, scale), reservations: reservations.map((each) => withExact(each, scale)) };
+  /** Returns the current balance and reservations of the budget, or of one `key`: a tag's value or a run's ID. */
+  async status(options: { key?: LimitKey } = {}): Promise<BudgetStatus> {
+    const key = keyOption(checkOptions(options, ['key'], 'status'));
+    const { reservations = [], ...view } = await withBudget(this.#space, this.name, undefined, (budget) => {
+      if (key !== undefined) checkSplit(budget, key);
+      return this.#space.call('GET /budgets/{budgetId}', { params: { budgetId: budget.id }, query: { key } });
+    });
+    const { scale } = view;
+    const status = { ...withExact(view, scale), reservations: reservations.map((each) => withExact(each, scale)) };
+    if (key === undefined && isSplit(view)) for (const field of BALANCE_FIELDS) Reflect.deleteProperty(status, field);
+    return status;
   }
 }
 
@@ -164,6 +243,16 @@ export class BudgetReservation {
     [this.state, this.reserved, this.reservedMinor] = [voided.state, minorToDecimal(0n, scale), '0'];
     return withExact(voided, scale);
   }
+}
+
+function checkSplit(budget: Budget, key?: string): Budget {
+  const { name, perRun } = budget;
+  if (!isSplit(budget))
+    throw new ConfigError(`budget '${name}' has no keys, because it was created without per: 'run' or by`);
+  if (perRun && key?.startsWith('scp_') === false) {
+    throw new ConfigError(`key: the keys of budget '${name}' are run IDs, not ${show(key)}; pass the run's runId()`);
+  }
+  return budget;
 }
 
 function checkUsageKey(usageKey: unknown): string {

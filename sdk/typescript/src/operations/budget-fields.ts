@@ -1,7 +1,7 @@
-/** Validates the settings of a budget, and converts them to request fields. Every function throws `ConfigError`. */
+/** Validates the settings of a budget, and converts them to request fields. Invalid values throw `ConfigError`. */
 
 import { checkCount, show } from '../arguments.js';
-import { ConfigError } from '../errors.js';
+import { ConfigError, ConflictError } from '../errors.js';
 import { type Amount, decimalToMinor, formatAmount, minorUnit, parseAmount } from '../money.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -26,9 +26,18 @@ export interface BudgetDeclaration {
   scale?: number | undefined;
 }
 
+/** The settings to change. Omitted ones are unchanged. */
+export interface BudgetChanges {
+  limit?: Amount | undefined;
+  /** `'never'` stops the resets. */
+  per?: BudgetPeriod | undefined;
+  /** 0 removes it. */
+  warnAt?: Amount | undefined;
+}
+
 export const BUDGET_OPTIONS = ['limit', 'per', 'by', 'warnAt', 'currency', 'scale'] as const;
 
-export type BudgetFields = Wire<'BudgetsDeclareRequest'> & { perRun?: boolean | null; byTag?: string | null };
+export type BudgetFields = Wire<'BudgetsDeclareRequest'>;
 
 const PERIODS = { day: 'DAY', week: 'WEEK', month: 'MONTH', never: 'NEVER' } as const;
 
@@ -53,6 +62,27 @@ export function budgetFields(space: Space, declaration: BudgetDeclaration): Budg
   return fields;
 }
 
+/** Returns the request fields that update a budget. Throws `ConflictError` if `per` is given for a budget per run. */
+export function changedFields(
+  space: Space,
+  budget: Wire<'BudgetSettings'>,
+  { limit, per, warnAt }: BudgetChanges,
+): BudgetFields {
+  const fields: BudgetFields = per === undefined ? {} : perField(per);
+  const failure = `failed to update budget '${budget.name}'`;
+  if (fields.perRun) {
+    throw new ConfigError(`${failure}: per: 'run' can only be set when a budget is created; declare another budget`);
+  }
+  if (per !== undefined && budget.perRun) {
+    throw new ConflictError(`${failure}: its per: 'run' cannot be changed; declare another budget with per: '${per}'`);
+  }
+  if (limit !== undefined) fields.limitMinor = limitField(space, limit, budget.scale);
+  if (warnAt !== undefined) {
+    fields.softLimitMinor = softLimitField(warnAt, budget.scale, fields.limitMinor ?? budget.limitMinor);
+  }
+  return fields;
+}
+
 /** Converts `limit` to minor units. */
 export function limitField(space: Space, limit: Amount, scale: number): string {
   const limitMinor = decimalToMinor(limit, scale, 'limit');
@@ -68,14 +98,14 @@ export function limitField(space: Space, limit: Amount, scale: number): string {
 }
 
 /** Converts `per` to its request field. */
-export function perField(per: BudgetPeriod | 'run'): Pick<BudgetFields, 'perRun' | 'resetEvery'> {
+function perField(per: BudgetPeriod | 'run'): Pick<BudgetFields, 'perRun' | 'resetEvery'> {
   if (per === 'run') return { perRun: true };
   if (typeof per === 'string' && Object.hasOwn(PERIODS, per)) return { resetEvery: PERIODS[per] };
   throw new ConfigError(`per: must be 'day', 'week', 'month', 'run' or 'never', not ${show(per)}`);
 }
 
 /** Converts `warnAt` to minor units. */
-export function softLimitField(warnAt: Amount, scale: number, limitMinor: string): string {
+function softLimitField(warnAt: Amount, scale: number, limitMinor: string): string {
   const [amount, unit] = [parseAmount(warnAt, 'warnAt'), minorUnit(scale)];
   if (amount % unit !== 0n) throw new ConfigError(`warnAt: ${warnAt} has more than ${scale} decimal places; round it`);
   const limit = BigInt(limitMinor) * unit;

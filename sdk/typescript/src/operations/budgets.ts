@@ -29,6 +29,11 @@ const MINOR_MAX = 2n ** 63n - 1n;
 
 export type Budget = Wire<'BudgetSettings'>;
 
+/** Returns whether the budget keeps a total for each run, or for each value of a tag. */
+export function isSplit({ perRun, byTag }: Budget): boolean {
+  return Boolean(perRun || byTag);
+}
+
 /** A response in which each `xMinor` field has an exact counterpart `x`, in major units. */
 export type Exact<T> = T & {
   [K in keyof T as K extends `${infer Name}Minor` ? (T[K] extends string ? Name : never) : never]: string;

@@ -136,11 +136,13 @@ export function holdResource({ label, scopeId, requirements, model, chargeOnExpi
 }
 
 /** Returns the cause of a timeout. If the cluster did not name the resource, this lists the candidates. */
-function explain(requirements: Requirements, { kind, name, cooldownUntil }: Shortage): string {
-  if (typeof cooldownUntil === 'string') return `limit '${String(name)}' is in a cooldown until ${cooldownUntil}`;
-  if (cooldownUntil === null) return `limit '${String(name)}' has too few units left`;
+function explain(requirements: Requirements, shortage: Shortage): string {
+  const { kind, key, cooldownUntil } = shortage;
+  const name = typeof key === 'string' ? `${String(shortage.name)}[${key}]` : String(shortage.name);
+  if (typeof cooldownUntil === 'string') return `limit '${name}' is in a cooldown until ${cooldownUntil}`;
+  if (cooldownUntil === null) return `limit '${name}' has too few units left`;
   const short = SHORTAGES.find((each) => each.kind === kind);
-  if (short !== undefined) return short.cause(String(name));
-  const causes = SHORTAGES.flatMap(({ list, cause }) => (requirements[list] ?? []).map(({ name }) => cause(name)));
+  if (short !== undefined) return short.cause(name);
+  const causes = SHORTAGES.flatMap(({ list, cause }) => (requirements[list] ?? []).map((each) => cause(each.name)));
   return [...causes, 'the cluster is busy or unreachable'].join(', or ');
 }

@@ -33,6 +33,9 @@ export async function putByName<K extends Kind>(
   if (settings && ('perRun' in settings || 'byTag' in settings)) {
     await space.requireLevel(3, `${'perRun' in settings ? "per: 'run'" : 'by'} of budget '${name}'`);
   }
+  if (settings && 'resetEvery' in settings && settings.resetEvery === 'NEVER' && (await space.featureLevel()) >= 3) {
+    settings = { ...settings, perRun: false }; // a budget per run never resets either, but is another cap
+  }
   const parts = { params: { name }, body: settings ?? {} } as unknown as RequestParts<ByName<K>>;
   return (await space.send<ResourceOf<K>>(operation<ByName<K>>(`PUT /${kind}/by-name/{name}`, parts))).body;
 }

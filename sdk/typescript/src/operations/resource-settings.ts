@@ -6,10 +6,10 @@
 
 import { checkName } from '../arguments.js';
 import { ConfigError, ConflictError } from '../errors.js';
-import { type Amount, formatAmount, parseAmount } from '../money.js';
+import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';
-import { type Kind, mailboxIdOf, putByName, type SettingsOf, uncache } from './lookup.js';
+import { type Kind, mailboxIdOf, putByName, type ResourceOf, type SettingsOf, uncache } from './lookup.js';
 
 export const NOUNS = { allowances: 'limit', permits: 'pool', budgets: 'budget', mailboxes: 'queue' } as const;
 
@@ -26,21 +26,28 @@ async function findId(space: Space, kind: Kind, name: string): Promise<string> {
   return kind === 'mailboxes' ? mailboxIdOf(space, { name }) : (await putByName(space, kind, name, {})).id;
 }
 
-/** Changes the request fields that are defined, and returns the new settings. `id` saves the lookup. */
+/** Changes the request fields that are defined, and returns the new settings. `found` saves the lookup. */
 export async function update<K extends Kind>(
   space: Space,
   kind: K,
   name: string,
   changes: SettingsOf<K>,
-  id?: string,
+  found?: ResourceOf<K>,
 ): Promise<Updated[K]> {
   const what = `${NOUNS[kind]} '${name}'`;
   if (Object.values(changes).every((value) => value === undefined)) {
     throw new ConfigError(`failed to update ${what}: no setting was given; pass at least one`);
   }
-  id ??= await findId(space, kind, name);
+  const id = found?.id ?? (await findId(space, kind, name));
   // Feature level 1 does not remember the replaced values, so programs that declare them would fail when they restart.
   await space.requireLevel(2, `updating ${what}`);
+  if (found !== undefined && isBelowSoftLimit(found, changes)) {
+    const { softLimitMinor, scale } = found as ResourceOf<'budgets'>;
+    throw new ConflictError(
+      `failed to lower the limit of ${what} below its warnAt of ${minorToDecimal(softLimitMinor!, scale)}. ` +
+        'Pass a lower warnAt too, or 0 to remove it.',
+    );
+  }
   try {
     const { body } = await space.send<Updated[K]>({ method: 'PATCH', path: `/${kind}/${id}`, body: changes });
     if (kind === 'mailboxes') uncache(space, id); // jobs are sent according to the cached settings
@@ -52,6 +59,13 @@ export async function update<K extends Kind>(
     const remedy = 'Choose a limit of at least that amount.';
     throw new ConflictError(`failed to lower the limit of ${what}: ${used} is spent or reserved. ${remedy}`, error);
   }
+}
+
+/** Returns whether the changes lower a budget's limit below a soft limit that they keep. */
+export function isBelowSoftLimit(found: object, changes: object): boolean {
+  const { limitMinor, softLimitMinor } = changes as SettingsOf<'budgets'>;
+  if (!limitMinor || softLimitMinor !== undefined) return false;
+  return BigInt(limitMinor) < BigInt((found as ResourceOf<'budgets'>).softLimitMinor ?? 0);
 }
 
 /** Deletes a quota, pool or budget. Throws `NotFoundError`, or `ConflictError` while it is in use. */

@@ -316,7 +316,7 @@ export interface components {
         };
         BudgetsSetKeyLimitRequest: {
             key: string;
-            limitMinor: string | null;
+            limitMinor?: string | null;
         };
         BudgetsSettleRequest: {
             reservationId: string;

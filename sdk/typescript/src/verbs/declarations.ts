@@ -138,7 +138,7 @@ export async function declareOrUpdate<K extends Kind>(
     const difference = await compareSettings(space, kind, found, settings);
     if (difference?.immutable) throw new ConflictError(difference.conflict, error);
     const changes = Object.entries(settings).filter(([field]) => !IMMUTABLE.includes(field));
-    await update(space, kind, name, Object.fromEntries(changes) as SettingsOf<K>, found.id);
+    await update(space, kind, name, Object.fromEntries(changes) as SettingsOf<K>, found);
   }
 }
 

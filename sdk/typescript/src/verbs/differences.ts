@@ -3,12 +3,12 @@
 import { inspect, isDeepStrictEqual } from 'node:util';
 import { formatAmount, minorToDecimal, minorUnit, parseAmount } from '../money.js';
 import { getByName, type Kind, type ResourceOf, type SettingsOf } from '../operations/lookup.js';
-import { NOUNS } from '../operations/resource-settings.js';
+import { isBelowSoftLimit, NOUNS } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 
-/** The settings that no update can change. Their options and request fields have the same names. */
-export const IMMUTABLE: readonly string[] = ['currency', 'scale'];
+/** The request fields that no update can change. */
+export const IMMUTABLE: readonly string[] = ['currency', 'scale', 'perRun', 'byTag'];
 
 const SETUP_GROUPS = { allowances: 'limits', permits: 'slots', budgets: 'budgets', mailboxes: 'queues' };
 const WINDOWS: Record<number, string> = { 1: 'second', 60: 'minute', 3600: 'hour', 86_400: 'day' };
@@ -36,24 +36,35 @@ export async function compareSettings<K extends Kind>(
   if (names.length === 0) return undefined;
   const list = (options: Options): string => names.map((name) => `${name}: ${literal(options[name])}`).join(', ');
   const what = `${NOUNS[kind]} '${found.name}'`;
-  const immutable = names.some((name) => IMMUTABLE.includes(name));
+  const immutable = immutableOptions(names, current, declared);
+  const also = isBelowSoftLimit(found, settings) ? { warnAt: 0 } : {}; // the update would fail without it
+  const wanted: Options = { ...declared, ...also };
 
   const word = /^[\w.:/@-]+$/.test(found.name) ? found.name : `'${found.name.replaceAll("'", "'\\''")}'`;
-  const call = `setup(${literal({ [SETUP_GROUPS[kind]]: { [found.name]: declared }, update: true })})`;
-  const flags = names.map((name) => `--${name} ${String(declared[name])}`).join(' ');
+  const call = `setup(${literal({ [SETUP_GROUPS[kind]]: { [found.name]: wanted }, update: true })})`;
+  const flags = [...names, ...Object.keys(also)]
+    .map((name) => `--${name === 'warnAt' ? 'warn-at' : name} ${String(wanted[name])}`)
+    .join(' ');
   const command =
     kind === 'mailboxes' || names.includes('mode') ? '' : ` or run \`runstate limits set ${word} ${flags}\``;
   const remedy = immutable
-    ? "A budget's currency and scale cannot be changed. Declare the existing values, use another name, or delete the " +
+    ? `A budget's ${immutable} cannot be changed. Declare the existing values, use another name, or delete the ` +
       `budget and its record of spending with \`runstate limits delete ${word} --kind budget\`.`
     : `To change it, call \`${call}\`${command}.`;
   return {
-    immutable,
+    immutable: immutable !== undefined,
     warning:
       `${what} was updated to { ${list(current)} }, but this program declares { ${list(declared)} }. ` +
       'The updated settings apply. Change the program to match them.',
     conflict: `${what} already exists with { ${list(current)} }, not { ${list(declared)} }. ${remedy}`,
   };
+}
+
+/** Names the differing options that no update can change, if there are any. */
+function immutableOptions(names: string[], current: Options, declared: Options): string | undefined {
+  if (names.includes('currency') || names.includes('scale')) return 'currency and scale';
+  const perRun = names.includes('per') && [current.per, declared.per].includes('run');
+  return perRun || names.includes('by') ? "per: 'run' and by" : undefined;
 }
 
 function literal(value: unknown): string {
@@ -68,8 +79,17 @@ async function asOptions(space: Space, kind: Kind, fields: object): Promise<Opti
   }
   if (kind === 'permits') return { max: (fields as Wire<'PoolDeclared'>).units };
   if (kind === 'budgets') {
-    const { limitMinor, currency, scale } = fields as Wire<'BudgetSettings'>;
-    return { limit: amount(BigInt(limitMinor) * minorUnit(scale)), currency, scale };
+    const { limitMinor, perRun, resetEvery, byTag, softLimitMinor, currency, scale } = fields as SettingsOf<'budgets'>;
+    const major = (minor?: string | null): number | string => amount(BigInt(minor ?? 0) * minorUnit(scale!));
+    const per = perRun ? 'run' : resetEvery?.toLowerCase();
+    return {
+      limit: major(limitMinor),
+      ...(per && { per }),
+      ...(byTag && { by: byTag }),
+      ...(softLimitMinor !== undefined && { warnAt: major(softLimitMinor) }),
+      currency,
+      scale,
+    };
   }
   const { maxAttempts, requirements } = fields as SettingsOf<'mailboxes'>;
   const attempts = maxAttempts === undefined ? {} : { attempts: maxAttempts };

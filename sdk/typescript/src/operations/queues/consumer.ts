@@ -217,8 +217,15 @@ export class Consumer {
 export function isRefusal(call: Call, error: unknown): boolean {
   if (isSpaceFull(error)) return true;
   if (call.started || (error instanceof errors.TimeoutError && 'suspectedCycle' in error.details)) return false;
+  if (isShortOfOwnBudget(error)) return false;
   const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
   return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);
+}
+
+/** A pause for the job's own key of a split budget would let one run or customer hold back all others. */
+function isShortOfOwnBudget(error: unknown): boolean {
+  if (!(error instanceof errors.RunstateError && 'key' in error.details)) return false;
+  return error instanceof errors.BudgetExceededError || error.details.kind === 'budget';
 }
 
 function isShortage(error: unknown): boolean {

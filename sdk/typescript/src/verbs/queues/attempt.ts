@@ -8,7 +8,7 @@
 import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
-import { Charge, reserveForCall, withExact } from '../../operations/budgets.js';
+import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
 import { isRefusal } from '../../operations/queues/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
@@ -165,9 +165,11 @@ async function openBills(
   received: LeasedMessage,
   call: Call,
 ): Promise<Bill[]> {
-  const { space } = received;
-  const { reservations = [] } = received.message;
+  const { space, message } = received;
+  const { reservations = [] } = message;
   const [declared, { id: scopeId }] = [queue.requirements.budget, await run.info()];
+  // Without `use`, the handler works in the worker's run, but the job's own run selects a split budget's key.
+  const runOf = (budget: Budget): string => (isSplit(budget) && message.run === undefined ? message.scopeId : scopeId);
   const own = address.requirementsReplaced ? undefined : declared;
   const required = await requiredBudgets(received);
   const others = await Promise.all(
@@ -176,13 +178,13 @@ async function openBills(
       .map(async (each) => {
         const budget = await getByName(space, 'budgets', each.name);
         const reserved = parseAmount(withExact(each, budget.scale).reserve, 'reserve');
-        return { charge: new Charge(space, budget, scopeId, reservations), reserved };
+        return { charge: new Charge(space, budget, runOf(budget), reservations), reserved };
       }),
   );
   const bills: Bill[] = [];
   if (own !== undefined) {
     const admitted = others.length < required.length;
-    bills.push(new Bill(call, await ownCharge(received, scopeId, own, admitted), own.reserve, own.cost));
+    bills.push(new Bill(call, await ownCharge(received, runOf, own, admitted), own.reserve, own.cost));
   }
   // Every bill must be paid, so none is opened before the last step that can fail.
   for (const { charge, reserved } of others) {
@@ -207,19 +209,19 @@ async function requiredBudgets({ space, message }: LeasedMessage): Promise<Wire<
 /** Returns the charge to the worker's own budget. `admitted` is whether the job came with a reservation in it. */
 async function ownCharge(
   { space, message, lease }: LeasedMessage,
-  scopeId: string,
+  runOf: (budget: Budget) => string,
   own: BudgetRequirement,
   admitted: boolean,
 ): Promise<Charge> {
   if (admitted) {
     const budget = await getByName(space, 'budgets', own.name);
-    const charge = new Charge(space, budget, scopeId, message.reservations ?? []);
+    const charge = new Charge(space, budget, runOf(budget), message.reservations ?? []);
     const roundedDown = BigInt(own.reserveMinor(budget.scale)) * minorUnit(budget.scale) < own.reserve;
     if (!roundedDown || (await space.featureLevel()) >= 2) return charge;
     await charge.settle(0n);
   }
   // Admission reserved too little, or nothing, so an exhausted budget would not stop the queue.
   return withBudget(space, own.name, undefined, (budget) =>
-    reserveForCall(space, budget, scopeId, own.reserve, lease.signal),
+    reserveForCall(space, budget, runOf(budget), own.reserve, lease.signal),
   );
 }

@@ -30,7 +30,7 @@ export interface JobStatus {
 /** Returns why a failed job has failed. */
 export function failureText({ outcomeReason = 'failed', lastError }: Task): string {
   if (outcomeReason === 'attempts_exhausted' && lastError) return `no attempts are left; last error: ${lastError}`;
-  return outcomeReason.replace(/^handler_error: /, '');
+  return outcomeReason.replace(/^(handler_error|budget_refused): /, '');
 }
 
 export function jobStatus(task: Task): JobStatus {
