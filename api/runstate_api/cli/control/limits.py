@@ -3,23 +3,35 @@
 import argparse
 import json
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.client.space_writer import SpaceWriter
-from runstate_api.cli.control import limit_settings
+from runstate_api.cli.control import budget_keys, limit_settings
 from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
-from runstate_api.cli.control.limit_settings import BUDGET, KINDS, LIMIT, SLOTS, SYNONYMS, Kind, describe
+from runstate_api.cli.control.limit_settings import (
+    BUDGET,
+    KINDS,
+    LIMIT,
+    SLOTS,
+    SYNONYMS,
+    Kind,
+    describe,
+    format_flags,
+    given_flags,
+    mismatch,
+)
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
-from runstate_api.cli.observe.top import budget_amounts, name_with_keys, quota_debt
+from runstate_api.cli.observe.budgets import budget_amounts, budget_name, find_budget, format_used, is_split
+from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options
+from runstate_api.cli.observe.top import name_with_keys, quota_debt
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-FLAGS = ("max", "per", "limit")
+BALANCE = ("available", "availableMinor", "spentMinor", "reservedMinor")  # fields that compare use with the limit
 
 Found = tuple[Kind, Row]
 
@@ -29,7 +41,8 @@ def register(commands: "Commands") -> None:
         "limits",
         help="list, change and delete rate limits, slots and budgets",
         description="List the rate limits (quotas), slots (pools) and budgets of a space, with their current use. "
-        "The keys of a limit are counted after its name; their waiters are included, but their use is not.",
+        "The keys of a quota or pool are counted after its name; their waiters are included, but their use is not. "
+        "A budget that is split by run or tag shows the limit of each key, and the use of all keys together.",
     )
     _configure(limits, _list)
     actions = limits.add_subparsers(metavar="ACTION")
@@ -48,17 +61,44 @@ def register(commands: "Commands") -> None:
         help="change a limit",
         description="Change a rate limit, slots or a budget. Running workers use the new value at once. "
         "Code that declares an earlier value keeps running under the new one. With --kind, a limit that does "
-        "not exist is created, and a new budget is in USD.",
+        "not exist is created, and a new budget is in USD. Only a new budget can be split, with --per run or --by.",
         argument_default=argparse.SUPPRESS,
     )
+    key_help = "a value of its tag, or a run's ID, key or name"
     set_.add_argument("name", metavar="NAME", help="name or ID of the limit, from `runstate limits`")
     for flag, type_, metavar, help_ in (
         ("--max", limit_settings.count, "NUMBER", "units per window of a rate limit, or the number of slots"),
-        ("--per", limit_settings.window, "DURATION", "window of a rate limit, such as minute, 10s or 1h30m"),
-        ("--limit", limit_settings.amount, "AMOUNT", "limit of a budget in its currency, such as 50 or 12.50"),
+        (
+            "--per",
+            limit_settings.window_or_period,
+            "PERIOD",
+            "window of a rate limit, such as minute, 10s or 1h30m. For a budget: day, week or month to reset its "
+            "spending (in UTC), never to stop that, or run for a total per run",
+        ),
+        (
+            "--limit",
+            limit_settings.amount_or_default,
+            "AMOUNT",
+            "limit of a budget in its currency, such as 50 or 12.50. With --key, also 0, or `default` to remove the "
+            "key's own limit",
+        ),
+        ("--warn-at", limit_settings.amount, "AMOUNT", "spending at which a budget emits an event; 0 removes it"),
+        ("--by", limit_settings.nonempty, "TAG", "give a new budget a total for each value of this tag"),
+        ("--key", limit_settings.nonempty, "KEY", f"change --limit for one key of a split budget: {key_help}"),
     ):
         set_.add_argument(flag, type=type_, metavar=metavar, default=None, help=help_)
     _configure(set_, _set)
+
+    keys = actions.add_parser(
+        "keys",
+        help="list the keys of a split budget",
+        description="List the keys of a budget that is split by run or tag, largest spending first. These are the keys "
+        "that have spent in the current period or have their own limit. With KEY, show that one, even if it is unused.",
+        argument_default=argparse.SUPPRESS,
+    )
+    keys.add_argument("name", metavar="NAME", help="name or ID of the budget, from `runstate limits`")
+    keys.add_argument("key", metavar="KEY", nargs="?", type=limit_settings.nonempty, default=None, help=key_help)
+    add_list_options(keys, _keys, "keys")
 
     delete = actions.add_parser(
         "delete",
@@ -91,14 +131,23 @@ def _list(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     found = _fetch(space, arguments)
     if arguments.json:
-        print(json.dumps([{"kind": kind.name, **row} for kind, row in found], indent=2))
+        print(json.dumps([_as_json(kind, row) for kind, row in found], indent=2))
     elif found:
-        cells = [(name_with_keys(row), kind.name, describe(kind, row), *_use(kind, row)) for kind, row in found]
+        cells = [(_name(kind, row), kind.name, describe(kind, row), *_use(kind, row)) for kind, row in found]
         headings = ("NAME", "KIND", "LIMIT", "USED", "LEFT", "WAITING")
         print(table(headings, cells, width=terminal_width(), cut=("NAME",)))
     else:
         print(f"no limits found in space {space.name!r}; a limit is created when code declares it", file=sys.stderr)
     return 0
+
+
+def _as_json(kind: Kind, row: Row) -> Row:
+    """Return the API's row with its kind. Only the keys of a split budget have a balance."""
+    return {"kind": kind.name, **row, **dict.fromkeys(BALANCE if is_split(row) else ())}
+
+
+def _name(kind: Kind, row: Row) -> str:
+    return budget_name(row) if kind is BUDGET else name_with_keys(row)
 
 
 def _use(kind: Kind, row: Row) -> tuple[object, object, object]:
@@ -111,23 +160,34 @@ def _use(kind: Kind, row: Row) -> tuple[object, object, object]:
         )
     if kind is SLOTS:
         return row["unitsInUse"], row["unitsAvailable"], row["waiting"]
-    spent, reserved, left = budget_amounts(row)
-    return spent if row["reservedMinor"] == "0" else f"{spent} + {reserved} reserved", left, row.get("waiting")
+    return format_used(row), None if is_split(row) else budget_amounts(row)[2], row.get("waiting")
+
+
+def _keys(arguments: argparse.Namespace) -> int:
+    space = SpaceReader.from_arguments(arguments)
+    return budget_keys.list_keys(arguments, space, find_budget(space, arguments.name))
 
 
 def _set(arguments: argparse.Namespace) -> int:
-    given = {flag for flag in FLAGS if getattr(arguments, flag) is not None}
+    given = given_flags(arguments)
     if not any(given and given <= set(kind.flags) for kind in KINDS.values()):
-        raise CommandError("pass --max or --per for a rate limit, --max for slots, or --limit for a budget", EXIT_USAGE)
+        raise CommandError(
+            "pass --max or --per for a rate limit, --max for slots, or --limit, --per or --warn-at for a budget",
+            EXIT_USAGE,
+        )
+    if "key" in given and given != {"key", "limit"}:
+        raise CommandError("pass --key with only --limit; a budget's other settings apply to all its keys", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
     found = _fetch(space, arguments)
     named = _named(found, arguments.name)
-    if not named and arguments.kind:
-        return _create(arguments, space, KINDS[arguments.kind], given)
-    fitting = [(kind, row) for kind, row in named if given <= set(kind.flags)]
-    kind, before = _only(fitting or named, found, arguments.name, ". To create it, pass --kind")
+    if not named and arguments.kind and "key" not in given:
+        return _create(arguments, space, KINDS[arguments.kind])
+    fitting = [(kind, row) for kind, row in named if not mismatch(kind, arguments)]
+    kind, before = _only(fitting or named, found, arguments.name, ". To create it, pass --kind" * ("key" not in given))
     if not fitting:
-        raise CommandError(f"{kind.name} {before['name']!r} takes only {_flags(kind.flags)}", EXIT_USAGE)
+        raise CommandError(f"{kind.name} {before['name']!r} {mismatch(kind, arguments)}", EXIT_USAGE)
+    if "key" in given:
+        return budget_keys.set_key_limit(arguments, space, before)
     # Level 1 does not remember the old value, so code that declares it would fail at its next start.
     space.require_feature_level(2, "changing a limit")
     fields = limit_settings.request_fields(kind, arguments, before)
@@ -137,12 +197,15 @@ def _set(arguments: argparse.Namespace) -> int:
     return report(arguments, {"kind": kind.name, **after}, summary)
 
 
-def _create(arguments: argparse.Namespace, space: SpaceWriter, kind: Kind, given: set[str]) -> int:
-    if given != set(kind.flags):
-        raise CommandError(
-            f"{kind.name} {arguments.name!r} not found; to create it, pass exactly {_flags(kind.flags)}", EXIT_USAGE
-        )
+def _create(arguments: argparse.Namespace, space: SpaceWriter, kind: Kind) -> int:
+    missing = f"{kind.name} {arguments.name!r} not found"
+    if problem := mismatch(kind, arguments):
+        raise CommandError(f"{missing}, and a new one {problem}", EXIT_USAGE)
+    if not given_flags(arguments) >= set(kind.required):
+        raise CommandError(f"{missing}; to create it, pass {format_flags(kind.required)}", EXIT_USAGE)
     fields = limit_settings.request_fields(kind, arguments, None)
+    if is_split(fields):
+        space.require_feature_level(3, "splitting a budget by run or tag")
     created = space.change("POST", f"/{kind.plural}", {"name": arguments.name, **fields})
     summary = f"created {kind.name} {created['name']!r}: {describe(kind, created)}"
     return report(arguments, {"kind": kind.name, **created}, summary)
@@ -175,7 +238,3 @@ def _only(named: list[Found], found: list[Found], name: str, remedy: str = "") -
             f"{name!r} not found; " + (f"limits include: {known}" if found else "there are none") + remedy
         )
     return named[0]
-
-
-def _flags(names: Iterable[str]) -> str:
-    return " and ".join(f"--{name}" for name in names)

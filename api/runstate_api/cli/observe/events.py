@@ -39,6 +39,8 @@ def format_type(event: Row) -> str:
 def subject(event: Row) -> str:
     """Return the name of the event's subject, or its ID if it has no name."""
     payload = event["payload"]
+    if event["aggregate"]["type"] == "budget" and "key" in payload:
+        return f"{payload['name']}[{payload['key']}]"
     return str(next((payload[name] for name in _NAMES if payload.get(name)), event["aggregate"]["id"]))
 
 
@@ -50,6 +52,8 @@ def details(event: Row) -> str:
     payload = event["payload"]
     if _APPLICATION_TYPE.fullmatch(event["type"]):
         return json.dumps(payload["data"], ensure_ascii=False) if payload.get("data") else ""
+    if event["type"] == "budget.key-limit-changed" and payload["limit"] is None:
+        return "limit=default"
     repeated = {f"{name}Minor" for name in payload}  # the same amounts in minor units
     if payload.get("reason") == f"handler_error: {payload.get('error')}":
         repeated.add("reason")

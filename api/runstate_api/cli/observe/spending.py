@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.budgets import find_budget
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
 from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
@@ -35,7 +36,9 @@ def register(commands: "Commands") -> None:
         help="list spending by run, model or tag",
         description="List the money, calls and tokens that each budget was charged, largest amount first. A run's row "
         "includes its task groups and unnamed child runs. A child run with a name, a key or tags has its own row. "
-        "Spending by tag covers the whole space, includes purged runs, and requires feature level 3.",
+        "Spending by tag covers the whole space, includes purged runs, and requires feature level 3. "
+        "ESTIMATED is the part of an amount that may differ from the provider's bill. One call can be charged to "
+        "several budgets, so do not add up their totals.",
     )
     spending.add_argument(
         "--by",
@@ -64,27 +67,45 @@ def _run(arguments: argparse.Namespace) -> int:
         if arguments.of_run is not None:
             raise CommandError("spending by tag is kept only for the whole space; omit --run", EXIT_USAGE)
     period = arguments.period or ("current" if arguments.of_run is None else "all")
-    filters = {"budgetId": _find_budget(space, arguments.budget), "scopeId": find_run(space, arguments.of_run)}
+    budget_id = None if arguments.budget is None else find_budget(space, arguments.budget)["id"]
+    filters = {"budgetId": budget_id, "scopeId": find_run(space, arguments.of_run)}
     found = _merge(space.rows("/spending", "spending", None, by=by, tag=tag, period=period, **filters))
     found.sort(key=lambda row: (row["budget"], Decimal(row["amount"]).copy_negate(), -row["calls"]))
     rows = found[: arguments.limit]
     by_run, has_keys, subject = by == "run", any("key" in row for row in rows), (tag or by).upper()
     headings = ["BUDGET", subject, *["KEY"] * has_keys, "SPENT", "CALLS", "INPUT TOKENS", "OUTPUT TOKENS"]
-    headings += ["ID"] * by_run
+    has_estimates, lists_differ = any("estimated" in row for row in rows), len(_price_lists(found)) > 1
+    headings += ["ID"] * by_run + ["ESTIMATED"] * has_estimates + ["PRICE LISTS"] * lists_differ
     cells = (
         [row["budget"], _subject(row), *[row.get("key")] * has_keys, f"{row['amount']} {row['currency']}"]
         + [row[name] or None for name in COUNTS]
         + [row.get("scopeId")] * by_run
+        + [f"{row['estimated']} {row['currency']}" if "estimated" in row else None] * has_estimates
+        + [", ".join(_price_lists([row])) or None] * lists_differ
         for row in rows
     )
     empty = "no spending found" + (" in the current period; use --period all for earlier ones" * (period == "current"))
-    status = show(arguments, rows, headings, cells, cut=("BUDGET", subject, "KEY"), empty=empty)
+    status = show(arguments, rows, headings, cells, cut=("BUDGET", subject, "KEY", "PRICE LISTS"), empty=empty)
     if not arguments.json:
         sys.stdout.flush()
-        for (budget, currency), of_budget in groupby(found, itemgetter("budget", "currency")):
-            total = _add(row["amount"] for row in of_budget)
-            print(sanitize(f"total of budget {budget!r}: {total} {currency}"), file=sys.stderr)
+        for _, of_budget in groupby(found, itemgetter("budget")):
+            print(sanitize(_total(list(of_budget))), file=sys.stderr)
     return status
+
+
+def _total(rows: list[Row]) -> str:
+    """Format the total of one budget's rows, with its estimated part and its price lists."""
+    budget, currency = rows[0]["budget"], rows[0]["currency"]
+    text = f"total of budget {budget!r}: {_add(row['amount'] for row in rows)} {currency}"
+    if Decimal(estimated := _add(row.get("estimated", "0") for row in rows)):
+        text += f", of which {estimated} {currency} is estimated"
+    if price_lists := _price_lists(rows):
+        text += f"; priced with {', '.join(price_lists)}"
+    return text
+
+
+def _price_lists(rows: Iterable[Row]) -> list[str]:
+    return sorted({name for row in rows for name in row.get("priceLists", ())})
 
 
 def _grouping(text: str) -> tuple[str, str | None]:
@@ -95,20 +116,6 @@ def _grouping(text: str) -> tuple[str, str | None]:
     raise argparse.ArgumentTypeError(f"{text!r} is not run, model or tag:NAME, such as tag:customer")
 
 
-def _find_budget(space: SpaceReader, text: str | None) -> str | None:
-    """Resolve a budget's name or ID to its ID. Raises CommandError."""
-    if text is None:
-        return None
-    budgets = space.get("/budgets")["budgets"]
-    for budget in budgets:
-        if text in (budget["id"], budget["name"]):
-            return str(budget["id"])
-    known = ", ".join(repr(budget["name"]) for budget in budgets[:SHOWN_NAMES_MAX])
-    raise CommandError(
-        f"budget {text!r} not found; " + (f"budgets include: {known}" if budgets else "this space has no budgets")
-    )
-
-
 def _merge(rows: Iterable[Row]) -> list[Row]:
     """Add up the rows of a model that appears on several pages."""
     merged: dict[tuple[object, ...], Row] = {}
@@ -117,6 +124,10 @@ def _merge(rows: Iterable[Row]) -> list[Row]:
         if first is not row:
             first["amount"] = _add((first["amount"], row["amount"]))
             first.update({name: first[name] + row[name] for name in COUNTS})
+            if Decimal(estimated := _add((first.pop("estimated", "0"), row.get("estimated", "0")))):
+                first["estimated"] = estimated
+            if "priceLists" in row:
+                first["priceLists"] = _price_lists((first, row))
     return list(merged.values())
 
 

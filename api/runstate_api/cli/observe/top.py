@@ -11,7 +11,6 @@ import threading
 import time
 from contextlib import suppress
 from datetime import datetime
-from decimal import Decimal
 from textwrap import wrap
 from typing import TYPE_CHECKING
 
@@ -23,6 +22,7 @@ from runstate_api.cli.core.durations import age, duration, format_duration, rela
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
+from runstate_api.cli.observe.budgets import budget_amounts, budget_name, describe_budget, is_split
 from runstate_api.cli.observe.listing import Row
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
 
@@ -112,7 +112,10 @@ def _capacity(overview: Overview) -> list[Line]:
     for budget in overview.budgets:
         spent, reserved, left = budget_amounts(budget)
         used = f"{spent} spent, {reserved} reserved"
-        rows.append(("budget", budget["name"], used, f"{left} {budget['currency']} left", _waiting(budget)))
+        left = "-" if is_split(budget) else f"{left} {budget['currency']} left"
+        has_terms = is_split(budget) or budget.get("resetsAt") or budget.get("softLimitMinor")
+        notes = "; ".join(filter(None, (_waiting(budget), has_terms and f"limit {describe_budget(budget)}")))
+        rows.append(("budget", budget_name(budget), used, left, notes))
     if not rows:
         return []
     heading, *shown = table(("CAPACITY", "NAME", "USED", "LEFT", ""), rows).split("\n")
@@ -146,16 +149,6 @@ def quota_debt(quota: Row) -> str:
     """Describe a quota's usage above its limit, or return "" if there is none."""
     debt = quota["consumed"] - quota["unitsLimit"]
     return f"debt of {debt}" if debt > 0 else ""
-
-
-def budget_amounts(budget: Row) -> list[str]:
-    """Return a budget's spent, reserved and available amounts in major units."""
-    return [budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")]
-
-
-def money(minor: str, budget: Row) -> str:
-    """Format minor units in major units."""
-    return f"{Decimal(minor).scaleb(-budget['scale']):f}"
 
 
 def _waiting(line: Row) -> str:

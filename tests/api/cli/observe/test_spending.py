@@ -8,10 +8,10 @@ from runstate_api.cli.client import space_reader
 from tests.api.support.cli_space import Space
 
 
-def charge(space, run, amount, model=None, budget="openai", **tokens):
+def charge(space, run, amount, model=None, budget="openai", **usage):
     body = {"scopeId": run, "holder": "ann", "holderSession": "s", **({"model": model} if model else {})}
     held = space.do("POST", "/holds", body | {"requirements": {"budgets": [{"name": budget, "reserve": "0"}]}})
-    settle = {"token": held["token"], "budgets": [{"name": budget, "amount": amount}], **tokens}
+    settle = {"token": held["token"], "budgets": [{"name": budget, "amount": amount}], **usage}
     space.do("POST", f"/holds/{held['holdId']}/settle", settle)
 
 
@@ -44,6 +44,25 @@ def test_adds_up_a_runs_models_across_pages(space, runs, monkeypatch):
     monkeypatch.setattr(space_reader, "PAGE_ROWS", 1)
     (row,) = json.loads(space.run("spending", "--by", "model", "--run", "nightly", "--json").out)
     assert (row["name"], row["amount"], row["calls"], row["inputTokens"]) == ("small", "10.5004", 2, 1000)
+
+
+def test_shows_estimates_and_price_lists_also_across_pages(space, runs, monkeypatch):
+    monkeypatch.setattr(space_reader, "PAGE_ROWS", 1)
+    charge(space, runs["nightly"], "0.25", "small", estimated=True, priceList="prices 2 (npm)")
+    charge(space, runs["crawl"], "0.0003", "small", estimated=True, priceList="prices 1 (PyPI)")
+    charge(space, runs["crawl"], "1", "large", priceList="prices 1 (PyPI)")
+    arguments = ("spending", "--by", "model", "--run", "nightly")
+    result = space.run(*arguments)
+    assert [" ".join(line.split()) for line in result.out.splitlines()] == [
+        "BUDGET MODEL SPENT CALLS INPUT TOKENS OUTPUT TOKENS ESTIMATED PRICE LISTS",
+        "openai small 10.7507 USD 4 1000 42 0.2503 USD prices 1 (PyPI), prices 2 (npm)",
+        "openai large 1.00 USD 1 - - - prices 1 (PyPI)",
+    ]
+    assert result.err.endswith("of which 0.2503 USD is estimated; priced with prices 1 (PyPI), prices 2 (npm)\n")
+    assert [(row.get("estimated"), row["priceLists"]) for row in json.loads(space.run(*arguments, "--json").out)] == [
+        ("0.2503", ["prices 1 (PyPI)", "prices 2 (npm)"]),
+        (None, ["prices 1 (PyPI)"]),
+    ]
 
 
 def test_filters_by_budget(space, runs):

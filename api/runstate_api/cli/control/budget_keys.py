@@ -1,0 +1,81 @@
+"""The keys of a split budget, for `runstate limits`: list them, show one, and override one's limit."""
+
+import argparse
+from decimal import Decimal
+
+from runstate_api.cli.client.space_reader import SpaceReader, segment
+from runstate_api.cli.client.space_writer import SpaceWriter
+from runstate_api.cli.control.changes import report
+from runstate_api.cli.control.limit_settings import DEFAULT, minor_units
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
+from runstate_api.cli.observe.budgets import format_used, is_split
+from runstate_api.cli.observe.listing import Row, show
+from runstate_api.cli.observe.run_lookup import choose_run, describe_run
+
+
+def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) -> int:
+    """Print the budget's largest keys, or the one that the arguments name."""
+    _require_split(budget)
+    more = ""
+    if arguments.key is None:
+        rows = list(space.rows(f"/budgets/{budget['id']}/keys", "keys", arguments.limit + 1, order="spent"))
+        if len(rows) > arguments.limit:
+            rows, more = rows[:-1], f"showing the largest {arguments.limit}; raise --limit to see more"
+    else:
+        rows = [_fetch_key(space, budget, arguments.key)]
+    per_run = bool(budget.get("perRun"))
+    headings = ["KEY", *["RUN"] * per_run, "LIMIT", "USED", "LEFT"]
+    cells = (
+        [row["key"], *[row["name"]] * per_run, _describe(budget, row), format_used(row), row["available"]]
+        for row in rows
+    )
+    empty = f"no key of budget {budget['name']!r} has spending or its own limit"
+    return show(arguments, rows, headings, cells, cut=("RUN" if per_run else "KEY",), empty=empty, more=more)
+
+
+def set_key_limit(arguments: argparse.Namespace, space: SpaceWriter, budget: Row) -> int:
+    """Give one key its own limit, or remove that."""
+    _require_split(budget)
+    minor = None if arguments.limit == DEFAULT else str(minor_units("--limit", arguments.limit, budget))
+    before = _fetch_key(space, budget, arguments.key)
+    after = space.change("POST", f"/budgets/{budget['id']}/key-limit", {"key": before["key"], "limitMinor": minor})
+    old, new = _describe(budget, before), _describe(budget, after)
+    summary = f"key {after['key']!r} of budget {budget['name']!r} is "
+    summary += f"already {new}" if old == new else f"now {new}; it was {old}"
+    if not Decimal(after["available"]):
+        summary += ". It has nothing left to spend"
+    return report(arguments, after, summary)
+
+
+def _require_split(budget: Row) -> None:
+    if not is_split(budget):
+        raise CommandError(
+            f"budget {budget['name']!r} has no keys, because it was created without --per run or --by; "
+            "`runstate limits` shows its one total",
+            EXIT_USAGE,
+        )
+
+
+def _fetch_key(space: SpaceReader, budget: Row, text: str) -> Row:
+    """Return the row of one key, as the list has it. The key may be unused."""
+    key, name = _run_key(space, budget, text) if budget.get("perRun") else (text, text)
+    view = space.get(f"/budgets/{budget['id']}", key=key)
+    amounts = {field: view[field] for field in ("limit", "spent", "reserved", "available")}
+    return {"key": key, "name": name, **amounts, "overridden": view.get("overridden", False)}
+
+
+def _run_key(space: SpaceReader, budget: Row, text: str) -> tuple[str, str]:
+    """Return the ID and the name of the run that `text` means. Raises CommandError if it has no total of its own."""
+    run = owner = space.get(f"/scopes/{segment(choose_run(space, text))}")
+    while "key" not in owner and owner["parentId"] is not None:
+        owner = space.get(f"/scopes/{owner['parentId']}")
+    if owner is not run:
+        raise CommandError(
+            f"{describe_run(run)} has no key, so budget {budget['name']!r} counts its charges for "
+            f"{describe_run(owner)}; pass that run"
+        )
+    return run["id"], run.get("key") or run["name"] or run["id"]
+
+
+def _describe(budget: Row, row: Row) -> str:
+    return f"{row['limit']} {budget['currency']}" + (" (overridden)" if row["overridden"] else "")

@@ -1,0 +1,64 @@
+"""Find a budget, and format its settings and amounts, for the commands that show budgets.
+
+A split budget has a total for each key. Its limit is that of each key, but its spent and reserved amounts are sums over
+all keys, so they are never compared.
+"""
+
+from decimal import Decimal
+
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
+
+
+def find_budget(space: SpaceReader, text: str) -> Row:
+    """Return the budget with this name or ID. Raises CommandError."""
+    budgets: list[Row] = space.get("/budgets")["budgets"]
+    for budget in budgets:
+        if text in (budget["id"], budget["name"]):
+            return budget
+    known = ", ".join(repr(budget["name"]) for budget in budgets[:SHOWN_NAMES_MAX])
+    raise CommandError(
+        f"budget {text!r} not found; " + (f"budgets include: {known}" if budgets else "this space has no budgets")
+    )
+
+
+def is_split(budget: Row) -> bool:
+    """Return whether the budget has a total for each run or for each value of a tag."""
+    return bool(budget.get("perRun") or budget.get("byTag"))
+
+
+def budget_name(budget: Row) -> str:
+    """Return a budget's name, with the number of its keys if it has any."""
+    keys = budget.get("keys", 0)
+    return str(budget["name"]) + (f" ({keys} key{'s' * (keys > 1)})" if keys else "")
+
+
+def describe_budget(budget: Row) -> str:
+    """Format a budget's settings, such as `100.00 USD per month by customer, warns at 80.00`."""
+    text = f"{money(budget['limitMinor'], budget)} {budget['currency']}"
+    if budget.get("perRun"):
+        text += " per run"
+    if budget["resetEvery"] != "NEVER":
+        text += f" per {budget['resetEvery'].lower()}"
+    if budget.get("byTag"):
+        text += f" by {budget['byTag']}"
+    if budget["softLimitMinor"]:
+        text += f", warns at {money(budget['softLimitMinor'], budget)}"
+    return text
+
+
+def budget_amounts(budget: Row) -> list[str]:
+    """Return a budget's spent, reserved and available amounts in major units."""
+    return [budget.get(field) or money(budget[f"{field}Minor"], budget) for field in ("spent", "reserved", "available")]
+
+
+def format_used(row: Row) -> str:
+    """Format what a budget or one of its keys has spent, and what it has reserved, if anything."""
+    spent, reserved, _ = budget_amounts(row)
+    return f"{spent} + {reserved} reserved" if Decimal(reserved) else spent
+
+
+def money(minor: str, budget: Row) -> str:
+    """Format minor units in major units."""
+    return f"{Decimal(minor).scaleb(-budget['scale']):f}"
