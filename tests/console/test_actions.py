@@ -114,8 +114,11 @@ def test_a_budget_is_raised_once_and_never_below_what_is_committed(console: Scre
         console.dialog_button("Change limit").click()
         expect(console.dialog.get_by_role("alert")).to_contain_text(problem)
     field.fill("250.5")
+    console.dialog.get_by_label("Warning level").fill("200")
+    console.dialog.get_by_label("Reset spending").select_option("MONTH")
     console.dialog_button("Change limit").dblclick()
-    console.expect_toast("Limit of fares changed to 250.50 EUR.")
+    console.expect_toast("Limit of fares changed to 250.50 EUR per month.")
+    expect(console.main.locator(f"[data-key={budget}]")).to_contain_text("Warning level200.00 EUR")
     assert swarm.do("GET", f"/budgets/{budget}")["limitMinor"] == "25050"
     assert len(sent) == 1
     assert sent[0].headers["idempotency-key"]

@@ -10,7 +10,7 @@ from runstate_api.cli.control.limit_settings import DEFAULT, minor_units
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.observe.budgets import format_used, is_split
 from runstate_api.cli.observe.listing import Row, show
-from runstate_api.cli.observe.run_lookup import choose_run, describe_run
+from runstate_api.cli.observe.run_lookup import choose_run
 
 
 def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) -> int:
@@ -58,22 +58,15 @@ def _require_split(budget: Row) -> None:
 
 def _fetch_key(space: SpaceReader, budget: Row, text: str) -> Row:
     """Return the row of one key, as the list has it. The key may be unused."""
-    key, name = _run_key(space, budget, text) if budget.get("perRun") else (text, text)
+    key, name = _run_key(space, text) if budget.get("perRun") else (text, text)
     view = space.get(f"/budgets/{budget['id']}", key=key)
     amounts = {field: view[field] for field in ("limit", "spent", "reserved", "available")}
     return {"key": key, "name": name, **amounts, "overridden": view.get("overridden", False)}
 
 
-def _run_key(space: SpaceReader, budget: Row, text: str) -> tuple[str, str]:
-    """Return the ID and the name of the run that `text` means. Raises CommandError if it has no total of its own."""
-    run = owner = space.get(f"/scopes/{segment(choose_run(space, text))}")
-    while "key" not in owner and owner["parentId"] is not None:
-        owner = space.get(f"/scopes/{owner['parentId']}")
-    if owner is not run:
-        raise CommandError(
-            f"{describe_run(run)} has no key, so budget {budget['name']!r} counts its charges for "
-            f"{describe_run(owner)}; pass that run"
-        )
+def _run_key(space: SpaceReader, text: str) -> tuple[str, str]:
+    """Return the ID of the run that `text` means, and its name as the list of keys has it."""
+    run = space.get(f"/scopes/{segment(choose_run(space, text))}")
     return run["id"], run.get("key") or run["name"] or run["id"]
 
 

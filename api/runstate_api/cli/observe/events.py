@@ -39,7 +39,7 @@ def format_type(event: Row) -> str:
 def subject(event: Row) -> str:
     """Return the name of the event's subject, or its ID if it has no name."""
     payload = event["payload"]
-    if event["aggregate"]["type"] == "budget" and "key" in payload:
+    if "key" in payload and (event["aggregate"]["type"] == "budget" or "budgetId" in payload):
         return f"{payload['name']}[{payload['key']}]"
     return str(next((payload[name] for name in _NAMES if payload.get(name)), event["aggregate"]["id"]))
 

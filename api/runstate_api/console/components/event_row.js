@@ -2,7 +2,9 @@
 import { span, time } from '../lib/clock.js';
 import { amountOf, money, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { budgetOf, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
+import { budgetOf, keyName, nameAndKey, nearestRunName, runOf, shortId, taskName } from '../lib/names.js';
+import { budgetUrl } from './budget_keys.js';
+import { perPeriod } from './gauges.js';
 import { scheduleObstacle } from './schedules.js';
 import { icon, id, link, to } from './widgets.js';
 
@@ -11,7 +13,7 @@ const DATA_LENGTH = 200; // characters of an application event's data
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$|^hold\.expired$/;
 const CHANGED = /\.(finalized|paused|resumed|changed|resized|deleted|requeued|discarded|resubmitted|forgotten)$/;
-const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$/;
+const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$|^budget\.key-limit-changed$/;
 export const tookOver = ({ type, payload }) =>
   BEGUN.test(type) && payload.previousHolder != null && /LAPSED|REVOKED|undefined/.test(payload.previousEnd);
 
@@ -37,10 +39,11 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
       return to('runs', id);
     case 'mailbox':
       return to('queues', id);
+    case 'budget':
+      return budgetUrl(id, payload.key);
     case 'permit':
     case 'grant':
     case 'allowance':
-    case 'budget':
     case 'hold':
     case 'work-limit':
       return to('capacity');
@@ -53,9 +56,11 @@ function urlOf({ aggregate: { type, id }, scopeId, payload }) {
   return payload.mailboxId ? to('queues', payload.mailboxId) : null;
 }
 
-/** The name of what the event is about. A key in a budget's or group's event is that of a request or member. */
+/** The name of what the event is about. A work key in a budget's or group's event is that of a request or member. */
 export function subject({ aggregate, payload }) {
   if (aggregate.type === 'scope') return nameAndKey(runOf(aggregate.id) ?? payload) || shortId(aggregate.id);
+  if (payload.key != null && (aggregate.type === 'budget' || payload.budgetId != null))
+    return `${payload.name}[${keyName(payload.key)}]`;
   return (/^(budget|group)$/.test(aggregate.type) ? payload.name : taskName(payload)) || shortId(aggregate.id);
 }
 
@@ -91,7 +96,11 @@ function summary(event) {
     p.provisional && 'charged at expiry',
     p.replaced != null && `replaces ${amountIn(event, 'replaced')} charged at expiry`,
     type === 'hold.expired' && p.charged && 'its reservation was charged',
-    p.limitMinor != null && `limit ${amountIn(event, 'limit')}`,
+    type === 'budget.soft-limit-reached' && `spent ${amountIn(event, 'spent')}`,
+    (p.limitMinor ?? (type.startsWith('budget.') ? p.limit : null)) != null &&
+      `limit ${amountIn(event, 'limit')}${p.resetEvery ? perPeriod(p) : ''}`,
+    type === 'budget.key-limit-changed' && p.limit == null && 'default limit',
+    p.softLimitMinor != null && `warning level ${amountIn(event, 'softLimit')}`,
     type.startsWith('barrier') && p.target != null && `${p.arrived ?? 0} of ${p.target} arrived`,
     p.outcome && String(p.outcome).toLowerCase(),
     shorten(p.error ?? p.reason ?? '', ERROR_LENGTH),

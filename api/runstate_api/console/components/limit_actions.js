@@ -2,18 +2,21 @@
 import { at, change, get, hasLevel2, hasPermission } from '../lib/api.js';
 import { amountOf, budgetSum, minor, money, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
+import { loadBudgets } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
-import { perWindow } from './gauges.js';
+import { budgetLimit, isSplit, perWindow } from './gauges.js';
 import { button } from './widgets.js';
 
 const WINDOW_SECONDS_MAX = 86400;
+const PERIODS = [['NEVER', 'Never'], ['DAY', 'Every day'], ['WEEK', 'Every week'], ['MONTH', 'Every month']];
 const KINDS = {
   pool: { path: 'permits', action: 'changePool', lost: () => 'Its size is deleted.' },
   quota: { path: 'allowances', action: 'changeQuota', lost: () => 'Its settings, usage and cooldown are deleted.' },
   budget: {
     path: 'budgets',
     action: 'changeBudget',
-    lost: (one) => `Its limit and its record of ${amountOf(one, 'spent', one.scale, one.currency)} spent are deleted.`,
+    lost: (one) => `Its limit${isSplit(one) ? ', its keys' : ''} and its record of ${
+      amountOf(one, 'spent', one.scale, one.currency)} spent are deleted.`,
   },
 };
 
@@ -23,6 +26,13 @@ export function limitButtons(kind, id) {
   if (!hasLevel2() && kind !== 'budget') return null;
   return h`<div class="acts">${button(KINDS[kind].action, 'Change limit…', '', [id], without)}${
     hasLevel2() && button('deleteLimit', 'Delete…', 'danger', [kind, id], without)}</div>`;
+}
+
+/** The button that gives a key of a split budget its own limit, and the one that removes that. */
+export function keyButtons(budgetId, { key, name, overridden }) {
+  const [args, without] = [[budgetId, key, name], !hasPermission('resource_config') && 'resource_config'];
+  return h`<div class="acts">${button('changeKeyLimit', 'Set limit…', '', args, without)}${
+    overridden && button('resetKeyLimit', 'Use default…', '', args, without)}</div>`;
 }
 
 const effectOnPrograms = () =>
@@ -79,36 +89,85 @@ async function changeQuota(quotaId) {
   });
 }
 
+/** A field for an amount of a budget. `value` and the first argument of `check` are minor units. */
+const amountField = ({ scale }, label, value, check = () => null) => ({
+  label,
+  value: money(value, scale).replaceAll('\u202f', ''),
+  check: (text, texts) => {
+    if (minor(text, scale) !== null) return check(BigInt(minor(text, scale)), texts);
+    return scale ? `Enter an amount with at most ${pluralize(scale, 'decimal place')}.` : 'Enter a whole number.';
+  },
+});
+
 async function changeBudget(budgetId) {
   const budget = await get(at`budgets/${budgetId}`);
   const { name, scale, currency } = budget;
   const amount = (value) => money(value, scale, currency);
   const unit = 10n ** BigInt(12 - scale);
   const committed = (budgetSum(budget, 'spent', 'reserved') + unit - 1n) / unit;
-  const amountField = (label, value, check) => ({
-    label,
-    value: money(value, scale).replaceAll('\u202f', ''),
-    check: (text, texts) => {
-      if (minor(text, scale) !== null) return check(BigInt(minor(text, scale)), texts);
-      return scale ? `Enter an amount with at most ${pluralize(scale, 'decimal place')}.` : 'Enter a whole number.';
-    },
-  });
+  const tooLow = (value) => !isSplit(budget) && value < committed && value < BigInt(budget.limitMinor);
   const what = [
-    `The current limit is ${amount(budget.limitMinor)}.`,
-    `The new limit must cover the ${amount(committed)} already spent or reserved.`,
+    `The current limit is ${budgetLimit(budget)}.`,
+    isSplit(budget)
+      ? 'The new limit applies to each key that has no limit of its own, even if the key has already spent more.'
+      : `A lower limit must cover the ${amount(committed)} already spent or reserved.`,
     'Tasks blocked by this budget start as soon as enough is available.',
+    'Spending that reaches the warning level emits an event, and blocks nothing.',
   ];
   const fields = [
-    amountField(`New limit in ${currency}`, budget.limitMinor, (value) =>
-      value < committed ? `Enter at least the ${amount(committed)} already spent or reserved.` : null),
-    budget.softLimitMinor &&
-      amountField(`Soft limit in ${currency} (0 for none)`, budget.softLimitMinor, (value, [limit]) =>
-        value > BigInt(minor(limit, scale)) ? 'The soft limit must not exceed the limit.' : null),
+    amountField(budget, `New limit in ${currency}`, budget.limitMinor, (value) =>
+      tooLow(value) ? `Enter at least the ${amount(committed)} already spent or reserved.` : null),
+    amountField(budget, `Warning level in ${currency} (0 for none)`, budget.softLimitMinor ?? 0, (value, [limit]) =>
+      value > BigInt(minor(limit, scale)) ? 'The warning level must not exceed the limit.' : null),
+    !budget.perRun && { label: 'Reset spending (UTC)', value: budget.resetEvery, options: PERIODS },
   ];
-  confirmChange('budget', name, what, fields.filter(Boolean), async ([limit, soft], key) => {
-    const body = { limitMinor: minor(limit, scale), ...(soft && { softLimitMinor: minor(soft, scale) }) };
-    return amount((await change('PATCH', at`budgets/${budgetId}`, body, key)).limitMinor);
+  confirmChange('budget', name, what, fields.filter(Boolean), async ([limit, soft, resetEvery], key) => {
+    const body = { limitMinor: minor(limit, scale), softLimitMinor: minor(soft, scale), resetEvery };
+    return budgetLimit(await change('PATCH', at`budgets/${budgetId}`, body, key));
   });
+}
+
+/** Confirm a new limit for one key. view: the budget as that key sees it. limitOf(texts): minor units, or null. */
+function confirmKeyLimit(view, name, dialog, limitOf) {
+  const amount = (row, field) => amountOf(row, field, view.scale, view.currency);
+  confirmAction({
+    ...dialog,
+    what: [
+      `${name} has spent ${amount(view, 'spent')} and reserved ${amount(view, 'reserved')} of ${
+        view.overridden ? 'its own' : 'the default'} limit of ${amount(view, 'limit')}.`,
+      dialog.what,
+      'If the key has already spent its new limit, its further calls are refused.',
+    ],
+    keep: 'Cancel',
+    safe: true,
+    run: async (texts, key) => {
+      const body = { key: view.key, limitMinor: limitOf(texts) };
+      const row = await change('POST', at`budgets/${view.id}/key-limit`, body, key);
+      return `Limit of ${name} in ${view.name} changed to ${amount(row, 'limit')}.`;
+    },
+  });
+}
+
+async function changeKeyLimit(budgetId, key, name) {
+  const view = await get(at`budgets/${budgetId}`, { key });
+  const dialog = {
+    title: `Set the limit of ${name} in budget ${view.name}`,
+    what: `The key keeps this limit when the budget’s limit changes.${
+      view.softLimitMinor ? ' Its warning level keeps its proportion to the limit.' : ''}`,
+    fields: [amountField(view, `New limit in ${view.currency}`, minor(view.limit, view.scale))],
+    verb: 'Set limit',
+  };
+  confirmKeyLimit(view, name, dialog, ([limit]) => minor(limit, view.scale));
+}
+
+async function resetKeyLimit(budgetId, key, name) {
+  const [view, budgets] = await Promise.all([get(at`budgets/${budgetId}`, { key }), loadBudgets()]);
+  const dialog = {
+    title: `Use the default limit for ${name} in budget ${view.name}?`,
+    what: `It gets the default limit of ${budgetLimit(budgets.find((budget) => budget.id === budgetId))}.`,
+    verb: 'Use default',
+  };
+  confirmKeyLimit(view, name, dialog, () => null);
 }
 
 async function deleteLimit(kind, id) {
@@ -131,4 +190,4 @@ async function deleteLimit(kind, id) {
   });
 }
 
-export const limitActions = { changePool, changeQuota, changeBudget, deleteLimit };
+export const limitActions = { changePool, changeQuota, changeBudget, changeKeyLimit, resetKeyLimit, deleteLimit };

@@ -1,6 +1,6 @@
 // Spending tables: money, calls and tokens by model, run or tag, for a budget or for a run.
 import { hasLevel2, hasLevel3 } from '../lib/api.js';
-import { amountOf, num, pluralize } from '../lib/format.js';
+import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { nameAndKey } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
@@ -23,14 +23,21 @@ const LABELS = {
 const placesOf = (amount) => amount.split('.')[1] ?? '';
 const exact = (amount) => BigInt(amount.split('.')[0] + placesOf(amount).padEnd(PLACES, '0'));
 
-/** The sum of rows of one budget, with the other fields of the first. */
-function sum(rows) {
-  const places = Math.max(...rows.map((row) => placesOf(row.amount).length));
-  const total = rows.reduce((all, row) => all + exact(row.amount), 0n) / 10n ** BigInt(PLACES - places);
+function add(amounts) {
+  const places = Math.max(...amounts.map((amount) => placesOf(amount).length));
+  const total = amounts.reduce((all, amount) => all + exact(amount), 0n) / 10n ** BigInt(PLACES - places);
   const digits = String(total < 0 ? -total : total).padStart(places + 1, '0');
-  const amount = (total < 0 ? '-' : '') + (places ? `${digits.slice(0, -places)}.${digits.slice(-places)}` : digits);
-  const counts = COUNTS.map((name) => [name, rows.reduce((all, row) => all + row[name], 0)]);
-  return { ...rows[0], amount, ...Object.fromEntries(counts) };
+  return (total < 0 ? '-' : '') + (places ? `${digits.slice(0, -places)}.${digits.slice(-places)}` : digits);
+}
+const priceListsOf = (rows) => [...new Set(rows.flatMap((row) => row.priceLists ?? []))].sort();
+
+/** The sum of rows of one budget, with the other fields of the first. One call can be charged to several budgets, so
+ *  rows of different budgets are never added. */
+function sum(rows) {
+  const [amount, estimated] = ['amount', 'estimated'].map((field) => add(rows.map((row) => row[field] ?? '0')));
+  const counts = Object.fromEntries(COUNTS.map((name) => [name, rows.reduce((all, row) => all + row[name], 0)]));
+  const priceLists = priceListsOf(rows);
+  return { ...rows[0], ...counts, amount, estimated: exact(estimated) ? estimated : null, priceLists };
 }
 
 const keyOf = (row) => `${row.budgetId}-${row.kind}-${row.scopeId ?? row.name}`;
@@ -69,14 +76,34 @@ function subject(row, tag) {
   return row.kind === 'MODEL' ? row.name : mut(LABELS[row.kind] ?? row.name);
 }
 const spent = (row) => amountOf(row, 'amount', 0, row.currency);
+const estimated = (row) => amountOf(row, 'estimated', 0, row.currency);
 
-/** Options: `budgets` adds a column with each row's budget, and `tag` names the tag whose values the rows are. */
+/** Explain the estimates of these rows, and name their price lists. */
+export function pricingNote(rows) {
+  const [lists, estimates] = [priceListsOf(rows), rows.some((row) => row.estimated)];
+  return (estimates || lists.length > 0) && h`<p class="note">${
+    estimates && 'Estimated amounts are part of the spent ones, and may differ from the provider’s bill. '}${
+    lists.length > 0 && `Priced with ${joinNames(lists, Infinity)}.`}</p>`;
+}
+export const OVERLAP = h`<p class="note">One call can be charged to several budgets, so their amounts can overlap.</p>`;
+
+/** Options: `budgets` adds a column with each row's budget, and `tag` names the tag whose values the rows are.
+ *  Estimates have a column only if there are any. Rows name their price lists only if these differ. */
 export function spendingTable(title, rows, { budgets, tag } = {}) {
-  const optional = (value) => (budgets ? [value] : []);
-  const cells = (row) =>
-    [subject(row, tag), ...optional(row.budget), spent(row), ...COUNTS.map((n) => (row[n] ? num(row[n]) : '–'))];
-  const columns = [`~${title}`, ...optional('Budget'), '#Spent', '#Calls', '#Input tokens', '#Output tokens'];
-  return table(columns, rows.map((row) => [keyOf(row), cells(row)]), 'spending');
+  const listsDiffer = priceListsOf(rows).length > 1;
+  const lists = (row) => listsDiffer && row.priceLists?.map((name) => h`<small class="mut">${name}</small>`);
+  const count = (name) => (row) => (row[name] ? num(row[name]) : '–');
+  const columns = [
+    [`~${title}`, (row) => h`${subject(row, tag)}${lists(row)}`],
+    budgets && ['Budget', (row) => row.budget],
+    ['#Spent', spent],
+    rows.some((row) => row.estimated) && ['#Estimated', (row) => (row.estimated ? estimated(row) : '–')],
+    ['#Calls', count('calls')],
+    ['#Input tokens', count('inputTokens')],
+    ['#Output tokens', count('outputTokens')],
+  ].filter(Boolean);
+  const cells = (row) => [keyOf(row), columns.map(([, cell]) => cell(row))];
+  return table(columns.map(([heading]) => heading), rows.map(cells), 'spending');
 }
 
 /** The first rows, and the sum of the others. */
@@ -94,16 +121,20 @@ const partialNote = ({ partial }) =>
 function tables(spending, budget, query = {}, wanted = () => true) {
   const shown = Object.entries({ Model: spending.models.get(budget), Run: spending.runs.get(budget) });
   const byTag = hasLevel3() && !query.run && h` · ${link(to('spending', { budget, by: 'tag' }), 'Spending by tag')}`;
-  return h`${shown.map(([title, rows]) => rows && wanted(rows) && spendingTable(title, abridged(rows)))}<p
-    class="note">${link(to('spending', { budget, ...query }), 'Spending by run')}${byTag}</p>`;
+  return h`${shown.map(([title, rows]) => rows && wanted(rows) && spendingTable(title, abridged(rows)))}${
+    pricingNote(spending.models.get(budget) ?? [])}<p class="note">${
+    link(to('spending', { budget, ...query }), 'Spending by run')}${byTag}</p>`;
 }
 
 /** A budget's spending in its current period, for the capacity page. */
 export const budgetSpending = (spending, budgetId) =>
   spending && h`<div>${tables(spending, budgetId)}${partialNote(spending)}</div>`;
 
-/** What a run and its descendants were charged in each budget, such as "0.39 USD". */
-export const runTotals = (spending) => [...(spending?.models.values() ?? [])].map((rows) => spent(sum(rows)));
+/** What a run and its descendants were charged, such as "0.39 USD". With several budgets, each total names its own. */
+export function runTotals(spending) {
+  const totals = [...(spending?.models.values() ?? [])].map(sum);
+  return totals.map((total) => spent(total) + (totals.length > 1 ? ` of ${total.budget}` : ''));
+}
 
 /** A run's spending in each budget. The table of runs is omitted if it would list only this run. */
 export function runSpending(spending, runId) {
@@ -111,8 +142,9 @@ export function runSpending(spending, runId) {
   return h`${[...spending.models].map(([budgetId, rows]) => {
     const total = sum(rows);
     return h`<div class="grp" data-key="${budgetId}"><p>${spending.partial && 'At least '}<b>${spent(total)}</b> of
-      budget ${link(to('capacity', { find: total.budget }), total.budget)}, in ${pluralize(total.calls, 'call')}.</p>${
+      budget ${link(to('capacity', { find: total.budget }), total.budget)}, in ${pluralize(total.calls, 'call')}.${
+      total.estimated && ` Of that, ${estimated(total)} is estimated.`}</p>${
       tables(spending, budgetId, { run: runId, period: 'all' }, (some) => some.some((row) => row.scopeId !== runId))
     }</div>`;
-  })}${partialNote(spending)}`;
+  })}${spending.models.size > 1 && OVERLAP}${partialNote(spending)}`;
 }

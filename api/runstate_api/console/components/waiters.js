@@ -2,7 +2,8 @@
 import { ago, left } from '../lib/clock.js';
 import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { runName } from '../lib/names.js';
+import { keyName, runName } from '../lib/names.js';
+import { budgetUrl } from './budget_keys.js';
 import { icon, link, to } from './widgets.js';
 
 const holders = (waiter) =>
@@ -26,12 +27,14 @@ const DESCRIPTIONS = {
     return h`is waiting for ${pluralize(w.units, 'unit')} of quota ${capacity(w.allowance)}${
       cooldown || short}${position(w)}`;
   },
-  budget: (w) => h`is waiting for ${amountOf(w, 'amount', 0, w.currency)} of budget ${capacity(w.budget)}: ${
+  budget: (w) => h`is waiting for ${amountOf(w, 'amount', 0, w.currency)} of budget ${budgetLink(w)}: ${
     amountOf(w, 'available')} available, ${amountOf(w, 'reserved')} reserved${position(w)}`,
   claim: (w) => h`is waiting for claim ${link(to('claims', w.scopeId, w.key), w.key)}${holders(w)}${position(w)}`,
   barrier: (w) => h`at barrier ${w.name ?? w.barrierId}: ${w.arrived} of ${w.target} arrived, ${w.missing} remaining`,
 };
 const capacity = (name) => link(to('capacity'), name);
+const budgetLink = ({ budget, budgetId, key }) =>
+  link(budgetUrl(budgetId, key), key ? budget.replace(`[${key}]`, () => `[${keyName(key)}]`) : budget);
 
 /** All waiters in a response from `/ops/waits` or `/ops/runs`, oldest first. */
 export function waitersOf(response) {

@@ -44,8 +44,9 @@ export function minor(text, scale) {
   return found && part.length <= scale ? String(BigInt(found[1].replace(/\D/g, '') + part.padEnd(scale, '0'))) : null;
 }
 
-/** A percentage, computed with BigInt because amounts can exceed the precision of a float. */
-const share = (part, whole) => (BigInt(whole) ? Number((BigInt(part) * 10000n) / BigInt(whole)) / 100 : 0);
+/** A percentage, computed with BigInt because amounts can exceed the precision of a float.
+ *  Any use fills a limit of 0. */
+const share = (part, whole) => (whole ? Number((part * 10000n) / whole) / 100 : part ? 100 : 0);
 
 /** "a", "a and b", "a, b and 3 more". */
 export function joinNames(names, most = 3) {

@@ -26,6 +26,8 @@ export const shortId = (id) => (id.length > 14 ? `${id.slice(0, 4)}…${id.slice
 /** A run's name and key, as far as it has them. */
 export const nameAndKey = (run) => [run?.name, run?.key].filter(Boolean).join(' ');
 export const runName = (id) => nameAndKey(runs.get(id)) || (runs.get(id)?.group ? 'task group' : shortId(id ?? ''));
+/** A key of a resource. That of a budget per run is a run's ID, and is shown as that run if it is cached. */
+export const keyName = (key) => nameAndKey(runs.get(key)) || key;
 export const queueName = (id) => queues.get(id) ?? (id ? shortId(id) : '');
 export const budgetOf = (id) => budgets.get(id) ?? null;
 

@@ -3,10 +3,12 @@ import { at, find, get, hasLevel2 } from '../lib/api.js';
 import { ago, left } from '../lib/clock.js';
 import { amountOf, budgetSum, capitalize, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
-import { loadRuns, runName } from '../lib/names.js';
+import { keyName, loadRuns, runName } from '../lib/names.js';
 import { contains } from '../lib/scan.js';
+import { keyList, loadKeys } from '../components/budget_keys.js';
 import {
-  budgetGauge, debtOf, inCooldown, keyCount, nearlySpent, perWindow, poolGauge, quotaGauge,
+  budgetGauge, budgetLimit, debtOf, inCooldown, isSplit, keyCount, largestClause, largestGauge, nearlySpent, perPeriod,
+  perWindow, poolGauge, quotaGauge,
 } from '../components/gauges.js';
 import { limitButtons } from '../components/limit_actions.js';
 import { filters, pageOf, textFilter } from '../components/lists.js';
@@ -34,13 +36,14 @@ async function load(_, query) {
   const budgets = select(all.budgets, query, 'budgetPage', (one) => budgetSum(one, 'spent', 'reserved') > 0);
   const limits = select(workLimits, query, 'limitPage', (one) => one.outstanding);
   const budgetId = budgets.rows.length === 1 ? budgets.rows[0].id : null;
-  const [spending, detailed] = await Promise.all([
+  const [spending, detailed, keys] = await Promise.all([
     budgets.rows.length ? loadSpending({ budgetId }) : null,
     Promise.all(budgets.rows.filter(isReserved).map((budget) => find(at`budgets/${budget.id}`))),
-    loadRuns(limits.rows.map((limit) => limit.scopeId)),
+    Promise.all(budgets.rows.filter(isSplit).map(async (budget) => [budget.id, await loadKeys(budget, query)])),
+    loadRuns([...limits.rows, ...(waits?.waitingBudgets ?? []).slice(0, WAITERS_SHOWN)].map((one) => one.scopeId)),
   ]);
   const reservations = new Map(detailed.filter(Boolean).map((budget) => [budget.id, budget.reservations ?? []]));
-  return { pools, quotas, budgets, limits, waits, reservations, spending, storage };
+  return { pools, quotas, budgets, limits, waits, reservations, keys: new Map(keys), spending, storage };
 }
 
 const part = (key, name, words, gauge, body, open) =>
@@ -49,7 +52,7 @@ const part = (key, name, words, gauge, body, open) =>
 const waiting = (n) => n > 0 && h`, <b class="warnt">${pluralize(n, 'waiter')}</b>`;
 const waiterItem = (waiter) =>
   h`<li data-key="${waiter.waiterId}"><b class="id">${waiter.holder}${
-    waiter.key && mut(` for ${waiter.key}`)}</b><span>${waiter.units ?? amountOf(waiter, 'amount')}</span>${
+    waiter.key && mut(` for ${keyName(waiter.key)}`)}</b><span>${waiter.units ?? amountOf(waiter, 'amount')}</span>${
     mut(ago(waiter.since))}</li>`;
 /** The waiters of a resource and of its keys. A hold is listed only at the resource that blocks it. */
 function waiterList(one, waiters) {
@@ -108,7 +111,8 @@ function quota(one, waits) {
   );
 }
 
-function budget(one, reservations, spending, waits) {
+function budget(one, { reservations: all, keys: split, spending, waits }, query) {
+  const [reservations, keys] = [all.get(one.id) ?? [], split.get(one.id)];
   const waiters = (waits?.waitingBudgets ?? []).filter((waiter) => waiter.budgetId === one.id);
   const amount = (field, row = one) => amountOf(row, field, one.scale, one.currency);
   const stale = reservations.filter((reservation) => reservation.stale);
@@ -116,20 +120,29 @@ function budget(one, reservations, spending, waits) {
     ? h`<p>${pluralize(stale.length, 'stale reservation')} (open for over an hour). ${stale[0].holder} holds ${
       amount('reserved', stale[0])}.</p>`
     : emptyState('No stale reservations.');
+  const balance = keys
+    ? [['Spent by all keys', amount('spent')], ['Reserved by all keys', amount('reserved')]]
+    : [
+      [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount('spent')],
+      [h`<i class="sw res"></i>Reserved`, amount('reserved')],
+      [h`<i class="sw"></i>Available`, amount('available')],
+    ];
   const body = h`<div class="two">${detailList([
-    [h`<i class="sw ${nearlySpent(one) ? 'warn' : 'acc'}"></i>Spent`, amount('spent')],
-    [h`<i class="sw res"></i>Reserved`, amount('reserved')],
-    [h`<i class="sw"></i>Available`, amount('available')],
+    ...balance,
+    one.softLimitMinor && [keys ? 'Warning level of a key' : 'Warning level', amount('softLimit')],
     one.resetsAt && ['Resets', h`in ${left(one.resetsAt)}`],
   ])}<div>${note}${one.waiting > 0 && h`<h3>Waiters</h3>${waiterList(one, waiters)}`}</div></div>${
-    budgetSpending(spending, one.id)}${limitButtons('budget', one.id)}`;
+    keys && keyList(one, keys, query)}${budgetSpending(spending, one.id)}${limitButtons('budget', one.id)}`;
+  const words = keys
+    ? h`${budgetLimit(one)}${keyCount(one)}${largestClause(keys.largest.rows[0])}`
+    : `${amount('available')} available of ${amountOf(one, 'limit')}${perPeriod(one)}`;
   return part(
     one.id,
     one.name,
-    h`${amount('available')} available of ${amountOf(one, 'limit')}${waiting(one.waiting)}`,
-    budgetGauge(one),
+    h`${words}${waiting(one.waiting)}`,
+    keys ? largestGauge(keys.largest.rows[0]) : budgetGauge(one),
     body,
-    nearlySpent(one) || one.waiting > 0,
+    nearlySpent(one) || one.waiting > 0 || Boolean(keys?.found),
   );
 }
 
@@ -148,7 +161,8 @@ function workLimit(one) {
   );
 }
 
-function show({ pools, quotas, budgets, limits, waits, reservations, spending, storage }, _, query) {
+function show(data, _, query) {
+  const { pools, quotas, budgets, limits, waits, storage } = data;
   const kind = (title, aside, { rows, pager }, render) => {
     const none = emptyState(`No ${query.find ? 'matching ' : ''}${title.toLowerCase()}.`);
     return section(title, h`${rows.length ? rows.map(render) : none}${pager}`, mut(aside));
@@ -160,7 +174,7 @@ function show({ pools, quotas, budgets, limits, waits, reservations, spending, s
 ${filters('Filter resources', textFilter('Search', 'find', query, 'Name or ID'))}
 ${kind('Pools', 'concurrency limits', pools, (one) => pool(one, waits))}
 ${kind('Quotas', 'rate limits', quotas, (one) => quota(one, waits))}
-${kind('Budgets', 'spending limits', budgets, (one) => budget(one, reservations.get(one.id) ?? [], spending, waits))}
+${kind('Budgets', 'spending limits', budgets, (one) => budget(one, data, query))}
 ${kind('Work limits', 'outstanding tasks per run', limits, workLimit)}
 ${storage && section('Storage', h`<p>${num(storage.records)} of ${num(storage.maxRecords)} records. ${
     capitalize(storage.forecast)}.</p>`, link(to('storage'), 'Largest consumers', 'more'))}`;

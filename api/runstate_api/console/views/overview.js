@@ -7,6 +7,7 @@ import { h } from '../lib/html.js';
 import { activeRoots, loadBudgets, loadRuns } from '../lib/names.js';
 import { finishedByMinute } from '../lib/throughput.js';
 import { alertRow, countAlerts, fetchAlerts } from '../components/alerts.js';
+import { withLargestKeys } from '../components/budget_keys.js';
 import { eventRow } from '../components/event_row.js';
 import { failedJobs, loadFailures } from '../components/failed_jobs.js';
 import { gaugeSummary } from '../components/gauges.js';
@@ -22,7 +23,8 @@ async function load(_, query) {
   ] = await Promise.all([
     fetchAlerts(), activeRoots(), find('ops/history', { limit: 8 }), find('ops/holders', { limit: 10000 }),
     finishedByMinute(),
-    get('permits'), get('allowances'), loadBudgets(), get('events', { limit: 1 }), loadFailures({}, query),
+    get('permits'), get('allowances'), loadBudgets().then(withLargestKeys), get('events', { limit: 1 }),
+    loadFailures({}, query),
   ]);
   const [shown] = await Promise.all([
     Promise.all(roots.slice(0, RUNS_SHOWN).map((run) => find(at`ops/runs/${run.id}`))),

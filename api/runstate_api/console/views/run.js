@@ -7,6 +7,7 @@ import { h } from '../lib/html.js';
 import { ancestors, cacheRuns, loadRuns, runName, taskName } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
 import { alertTitle, fetchAlerts } from '../components/alerts.js';
+import { loadRunKeys, runKeys } from '../components/budget_keys.js';
 import { failedJobs, loadFailures } from '../components/failed_jobs.js';
 import { describeHold } from '../components/lease_history.js';
 import { tree, treeOf } from '../components/run_tree.js';
@@ -66,12 +67,13 @@ async function load([runId], query) {
   if (opened.runId !== runId) opened = { runId, tab: defaultTab(view, spending) };
   const tab = tabNames().includes(query.tab) ? query.tab : query.state || query.cursor ? 'tasks' : opened.tab;
   // Fetch a tab's data only while that tab is open.
-  const [tasks, meeting, first] = await Promise.all([
+  const [tasks, meeting, first, keys] = await Promise.all([
     tab === 'tasks' && loadTasks({ scopeId: runId }, query),
     tab === 'meeting' && syncPoints(runId),
     view.tasks.PENDING && firstPending(runId),
+    loadRunKeys(scope, [...(spending?.models.keys() ?? [])]),
   ]);
-  return { scope, owner, view, alerts, activity, family, failures, spending, tab, tasks, meeting, first };
+  return { scope, owner, view, alerts, activity, family, failures, spending, tab, tasks, meeting, first, keys };
 }
 
 /** The oldest pending task and what blocks it. This usually explains why a run has not finished. */
@@ -161,6 +163,7 @@ function show(data, _, query) {
 ${head(h`${runName(scope.id)} ${state(scope.effective)}`, sub, acts)}
 ${(scope.key || scope.tags) && h`<p class="labels">${scope.key && h`${mut('Key')} ${id(scope.key)} `}${
     scope.tags && h`${mut('Tags')} ${tagLinks(scope.tags)}`}</p>`}
+${runKeys(data.keys)}
 ${!over && statusBanner(data)}
 ${failedJobs(failures)}
 <div class="split tree"><section class="side"><h2>Run tree</h2>${tree(family, scope.id)}</section>

@@ -4,7 +4,7 @@ import { h } from '../lib/html.js';
 import { budgetOf, loadBudgets, loadRuns, runName } from '../lib/names.js';
 import { contains, scan } from '../lib/scan.js';
 import { choiceFilter, filters, orRejected, pageOf, scanned, textFilter } from '../components/lists.js';
-import { largestFirst, spendingTable, subjectText } from '../components/spending.js';
+import { largestFirst, OVERLAP, pricingNote, spendingTable, subjectText } from '../components/spending.js';
 import { button, crumbs, emptyState, head, link, to } from '../components/widgets.js';
 
 const PAGE = 50;
@@ -24,7 +24,9 @@ async function load(_, { by = 'run', tag, budget, run, period, find: text, curso
 }
 
 function list({ by, tag, found }, query) {
-  const render = (rows) => spendingTable(by === 'tag' ? tag : TITLES[by], rows, { budgets: !query.budget, tag });
+  const title = by === 'tag' ? tag : TITLES[by];
+  const render = (rows) => h`${spendingTable(title, rows, { budgets: !query.budget, tag })}${pricingNote(rows)}${
+    rows.some((row) => row.budgetId !== rows[0].budgetId) && OVERLAP}`;
   if (!hasLevel2()) return emptyState('Spending is tracked from feature level 2.');
   if (by === 'tag' && !tag) return emptyState('Enter the name of a tag, such as customer.');
   if (by === 'run' || found.rejected) return scanned(found, query, render, 'No matching charges.');

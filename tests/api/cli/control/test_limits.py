@@ -161,7 +161,7 @@ def test_a_key_of_a_budget_per_run_is_a_run_with_its_own_total(space, shown):
     assert "is now 2.00 USD (overridden)" in shown("limits set llm --key req-1 --limit 2")[0]
     expected = ["KEY RUN LIMIT USED LEFT", f"{request} req-1 2.00 USD (overridden) 0.0004 1.9996"]
     assert shown("limits keys llm") == shown(f"limits keys llm {request}") == expected
-    assert f"with key 'req-1' ({request}); pass that run" in shown(f"limits keys llm {step}")[0]
+    assert f"its charges count for run {request}" in shown(f"limits keys llm {step}")[0]
     assert "is 0.50 USD per run, and how a budget is split cannot change" in shown("limits set llm --per day")[0]
 
 
