@@ -49,7 +49,7 @@ import { Prices } from './dist/llm/prices.js';
 import { formatAmount } from './dist/money.js';
 
 const calls = await json(process.stdin);
-const cost = async ([model, counts]) => formatAmount((await new Prices().quote({ model })).cost({ counts }).amount);
+const cost = async ([model, counts]) => formatAmount((await new Prices().quote({ model })).bill({ counts }).amount);
 console.log(JSON.stringify(await Promise.all(calls.map(cost))));
 """
 FUNCTIONS: dict[str, Callable[..., str]] = {

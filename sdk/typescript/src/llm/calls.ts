@@ -4,7 +4,7 @@ import { type Abortable, checkCount, checkOptions } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
-import type { Settle } from './accounting.js';
+import type { Ticket } from './ticket.js';
 import { type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
 export interface MeteredCallOptions extends Abortable {
@@ -34,7 +34,7 @@ export interface MeteredCall {
 }
 
 /** Calls `fn`, and settles the call with its last report. */
-export async function runMetered<T>(fn: (call: MeteredCall) => T, settle: Settle): Promise<Awaited<T>> {
+export async function runMetered<T>(fn: (call: MeteredCall) => T, ticket: Ticket): Promise<Awaited<T>> {
   let [outcome, running] = [UNKNOWN, true];
   const report = (method: string, reported: Outcome): void => {
     if (!running) throw new ConfigError(`${method}: the call was already charged; report before the function returns`);
@@ -54,7 +54,7 @@ export async function runMetered<T>(fn: (call: MeteredCall) => T, settle: Settle
     });
   } finally {
     running = false;
-    await settle(outcome);
+    await ticket.settle(outcome);
   }
 }
 

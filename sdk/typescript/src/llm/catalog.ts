@@ -4,29 +4,46 @@ import { readFileSync } from 'node:fs';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 import type * as GenaiPrices from '@pydantic/genai-prices';
-import { ConfigError } from '../errors.js';
 import { parseAmount } from '../money.js';
 import { debug } from '../runtime/log.js';
-import type { Counts, Demand, Usage } from './usage.js';
+import { type Counts, type Demand, totalCounts, type Usage } from './usage.js';
 
 type Library = typeof GenaiPrices;
+
+/** The counts that have a fee instead of a price per token, and the names of their rates. */
+export const FEES = { web_searches: 'web_searches_kcount', storage_searches: 'storage_searches_kcount' } as const;
+const STANDARD = [
+  'default',
+  'auto',
+  'standard',
+  'standard_only',
+  'on_demand',
+  'unspecified',
+  'global',
+  'not_available',
+];
+
 /** Each rate, with the amount that it applies to in millionths of the rate's unit. For tokens, that is their number. */
 export type Items = (readonly [rate: bigint, millionths: number])[];
-export type Itemize = (usage: Usage) => Items;
+/** The prices of one model. It ignores the `parts` and `unpriced` of the usage. */
+export type Itemize = (usage: Usage) => { items: Items; unpriced: string[]; priceList?: string };
 
 export interface Catalog {
-  /** Identifies the price list in the spending report. */
-  name: string;
-  /** Returns the prices of a model, if it has any. */
-  find(demand: Demand, model: string): Itemize | undefined;
+  hasProvider(id: string): boolean;
+  /** Returns the prices of a model, if it has any. By default, the demand selects the provider. */
+  find(demand: Demand, model: string, providerId: string | undefined): Itemize | undefined;
 }
 
-let loading: Promise<Library | undefined> | undefined;
-let name: string | undefined;
+let loading: Promise<Catalog | undefined> | undefined;
 
-async function load(): Promise<Library | undefined> {
+/** Returns `undefined` if the package is not installed. */
+export function openCatalog(): Promise<Catalog | undefined> {
+  return (loading ??= load());
+}
+
+async function load(): Promise<Catalog | undefined> {
   try {
-    return await import('@pydantic/genai-prices');
+    return catalogOf(await import('@pydantic/genai-prices'), listName());
   } catch (error) {
     debug('failed to load genai-prices: %s', error);
     return undefined;
@@ -46,24 +63,37 @@ function listName(): string {
   }
 }
 
-/** Returns `undefined` if the package is not installed. Throws `ConfigError` if it does not know the provider. */
-export async function openCatalog(providerId: string | undefined): Promise<Catalog | undefined> {
-  const library = await (loading ??= load());
-  if (library === undefined) return undefined;
-  if (providerId !== undefined && library.findProvider({ providerId }) === undefined) {
-    throw new ConfigError(`provider: genai-prices has no '${providerId}'; use one of its IDs, such as 'groq'`);
-  }
-  const find: Catalog['find'] = ({ url, api }, model) => {
-    const provider =
-      providerId ??
-      library.findProvider({ providerApiUrl: url })?.id ??
-      library.findProvider({ modelId: model.toLowerCase() })?.id ??
-      (api === 'messages' ? 'anthropic' : 'openai');
-    const pricesOf = (priceContext?: GenaiPrices.PriceContext): GenaiPrices.ModelPrice | undefined =>
-      library.calcPrice({}, model, { providerId: provider, priceContext })?.model_price;
-    return pricesOf() && (({ counts, variant }) => itemize(library, pricesOf(variant)!, counts));
+function catalogOf(library: Library, priceList: string): Catalog {
+  return {
+    hasProvider: (providerId) => library.findProvider({ providerId }) !== undefined,
+    find({ url, api, cloud }, model, given) {
+      const providerId =
+        given ??
+        library.findProvider({ providerApiUrl: url })?.id ??
+        cloud ??
+        library.findProvider({ modelId: model.toLowerCase() })?.id ??
+        (api === 'messages' ? 'anthropic' : 'openai');
+      if (library.calcPrice({}, model, { providerId }) === null) return undefined;
+      return (usage) => {
+        const found = library.calcPrice({}, model, { providerId, priceContext: usage.variant })!;
+        const counts = totalCounts({ counts: usage.counts });
+        return { items: itemize(library, found.model_price, counts), unpriced: lacking(found, usage), priceList };
+      };
+    },
   };
-  return { name: (name ??= listName()), find };
+}
+
+/** Returns the fees and price variants of the usage that the list does not have. */
+function lacking({ model, model_price: rates, provider }: GenaiPrices.PriceCalculation, usage: Usage): string[] {
+  const fees = Object.entries(FEES).filter(
+    ([name, rate]) => usage.counts[name as keyof Counts] && rates[rate] === undefined,
+  );
+  // genai-prices ignores the variants of a model that it found under another provider.
+  const listed = provider.models.includes(model) ? (model.price_variants ?? []) : [];
+  const variants = Object.entries(usage.variant ?? {}).filter(
+    ([name, value]) => !STANDARD.includes(value) && !listed.some(({ when }) => when[name] === value),
+  );
+  return [...fees.map(([name]) => name), ...variants.map(([name, value]) => `${name}=${value}`)];
 }
 
 /**

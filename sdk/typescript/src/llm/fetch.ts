@@ -1,26 +1,37 @@
 /** Wraps `fetch`, so that each attempt of a provider's client is metered. */
 
+import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
 import { describeError } from '../runtime/log.js';
-import type { Accountant, Settle } from './accounting.js';
+import type { Accountant } from './accounting.js';
 import { observeBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
-import { EventReader, JsonReader, type Reader } from './readers.js';
-import { refuse } from './refusals.js';
-import { apiOf, measure, paidEndpoint, withStreamUsage } from './requests.js';
-import { rateLimited } from './responses.js';
-import { type Api, asObject, isSet, type Json, NOT_SENT, parseObject, REJECTED, UNKNOWN } from './usage.js';
+import { at, isSet, type Json, objectAt, parse } from './fields.js';
+import { exhaustedSeconds, rateLimited } from './rate-limits.js';
+import { readerFor } from './readers.js';
+import { refusalOf, refuse } from './refusals.js';
+import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
+import type { Ticket } from './ticket.js';
+import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
 // The `timeout` of a provider's client includes the wait, so the wait takes at most half of it by default.
 const CLIENT_TIMEOUT_SECONDS = 600;
 const CLIENT_TIMEOUT_HEADER = 'x-stainless-timeout';
+const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
 const NOT_CONNECTED = /^(UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
+
+/**
+ * The `headers` options of requests for which a meter threw before sending. A meter around it then charges nothing. The
+ * error cannot carry that mark, because all requests with one signal throw the same reason.
+ */
+const unsent = new WeakSet<object>();
 
 export interface FetchSettings {
   send: typeof fetch | undefined;
   estimate: ((body: Json) => TokenEstimate) | undefined;
   streamUsage: boolean;
+  refuseUnmetered: boolean;
   timeoutMs: number | undefined;
 }
 
@@ -28,61 +39,156 @@ type Input = Parameters<typeof fetch>[0];
 
 export function meteredFetch(accountant: Accountant, settings: FetchSettings): typeof fetch {
   return async (input, init) => {
-    const send = settings.send ?? fetch;
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
-    if ((init?.method ?? request?.method)?.toUpperCase() !== 'POST') return send(input, init);
-    const url = new URL(request?.url ?? input);
-    const api = apiOf(url.pathname);
-    if (api === undefined) {
-      const path = paidEndpoint(url.pathname);
-      if (path)
-        accountant.warnOnce(`POST ${path} is not metered, so its usage is not limited or charged; use meter.call`);
-      return send(input, init);
-    }
-
-    const signal = (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
-    const headers = new Headers(init?.headers ?? request?.headers);
-    const content = await readBody(input, init);
-    const body = parseObject(content);
-    let admitted: { model: string; settle: Settle };
+    if ((init?.method ?? request?.method)?.toUpperCase() !== 'POST') return (settings.send ?? fetch)(input, init);
+    const attempt = new Attempt(accountant, settings, input, init, request);
     try {
-      if (!isSet(body)) {
-        const failure = `failed to read the body of POST ${url.pathname}, so it was not sent`;
-        throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
-      }
-      const demand = measure(api, `${url.protocol}//${url.hostname}${url.pathname}`, body, content);
-      const timeoutMs = settings.timeoutMs ?? defaultTimeoutMs(headers);
-      const tokens = settings.estimate && checkEstimate(settings.estimate, body);
-      admitted = { model: demand.model, settle: await accountant.admit(demand, { tokens, timeoutMs, signal }) };
+      return await attempt.run();
     } catch (error) {
-      signal?.throwIfAborted();
-      if (error instanceof RunstateError) return refuse(error);
-      throw error;
-    }
-
-    const { model, settle } = admitted;
-    if (signal?.aborted) await settle(NOT_SENT).then(() => signal.throwIfAborted());
-    try {
-      const changed = settings.streamUsage ? withStreamUsage(api, body, content) : undefined;
-      headers.delete('content-length');
-      const response = await send(input, { ...init, headers, body: changed ?? content });
-      if (!response.ok) return await settleRejection(response, settle);
-      if (response.body === null) return await settle(UNKNOWN).then(() => response);
-      const reader = readerOf(api, response, Boolean(body.stream), changed !== undefined);
-      const settleRead = (complete: boolean): Promise<void> => {
-        if (complete && reader.outcome === UNKNOWN) {
-          accountant.warnOnce(
-            `a response of model '${model}' reported no usage; such calls are charged their reservation`,
-          );
-        }
-        return settle(reader.outcome);
-      };
-      return withBody(response, observeBody(response.body, reader, settleRead, signal));
-    } catch (error) {
-      await settle(neverConnected(asObject(error).cause) ? NOT_SENT : UNKNOWN);
+      if (!attempt.sent && init?.headers) unsent.add(init.headers);
       throw error;
     }
   };
+}
+
+/** A call that may start. */
+interface Admitted {
+  api: Api;
+  model: string;
+  ticket: Ticket;
+  streams: boolean;
+  /** The body, if the meter changed it to ask for the usage. */
+  changed: string | undefined;
+}
+
+/** One POST request. */
+class Attempt {
+  /** Whether the request may have reached the provider. */
+  sent = false;
+  readonly #url: URL;
+  readonly #path: string;
+  readonly #headers: Headers;
+  readonly #signal: AbortSignal | undefined;
+  #api: Api | undefined;
+  /** The body, if it was read. That of another endpoint, such as an upload, is never buffered. */
+  #content: string | Buffer<ArrayBuffer> | undefined;
+
+  constructor(
+    private readonly accountant: Accountant,
+    private readonly settings: FetchSettings,
+    private readonly input: Input,
+    private readonly init: RequestInit | undefined,
+    private readonly request: Request | undefined,
+  ) {
+    this.#url = new URL(request?.url ?? input);
+    this.#path = unescape(this.#url.pathname);
+    this.#headers = new Headers(init?.headers ?? request?.headers);
+    this.#signal = (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
+  }
+
+  async run(): Promise<Response> {
+    let admitted: Admitted | undefined;
+    try {
+      admitted = await this.#admit();
+    } catch (error) {
+      this.#signal?.throwIfAborted();
+      if (error instanceof RunstateError) return refuse(error, this.#api);
+      throw error;
+    }
+    if (admitted === undefined) return this.#send(this.#content);
+    const { ticket, changed } = admitted;
+    try {
+      this.#signal?.throwIfAborted();
+      const response = await this.#send(changed ?? this.#content);
+      if (response.ok) return await this.#observe(response, admitted);
+      await ticket.settle(await rejection(response)); // before the client gets it, so that its retry waits for a cooldown
+      return response;
+    } catch (error) {
+      await ticket.settle(this.sent ? UNKNOWN : NOT_SENT);
+      throw error;
+    }
+  }
+
+  /** Waits until the call may start. Returns `undefined` for a request that is not metered. */
+  async #admit(): Promise<Admitted | undefined> {
+    const { accountant, settings } = this;
+    const [url, path, headers] = [this.#url, this.#path, this.#headers];
+    if (apiOf(path) !== undefined) this.#content = await readBody(this.init?.body ?? this.request?.body);
+    const content = this.#content?.toString() ?? '';
+    const api = (this.#api = apiOf(path, content));
+    if (api === undefined) return void this.#checkUnmetered();
+    const body = objectAt(parse(content));
+    if (!isSet(body)) {
+      const failure = `failed to read the body of POST ${path}, so it was not sent`;
+      throw new ConfigError(`${accountant.label}: ${failure}; send an uncompressed JSON object`);
+    }
+    const demand = measure(api, `${url.protocol}//${url.hostname}${path}`, body, content, headers);
+    const signed = isSigned(headers, url);
+    const changed = settings.streamUsage && !signed ? withStreamUsage(api, body, content) : undefined;
+    if (settings.refuseUnmetered) await this.#checkAccountable(demand, body, !changed && lacksStreamUsage(api, body));
+    const ticket = await accountant.admit(demand, {
+      tokens: settings.estimate && checkEstimate(settings.estimate, body),
+      timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
+      signal: this.#signal,
+    });
+    const streams = Boolean(body.stream) || url.searchParams.get('alt') === 'sse';
+    return { api, model: demand.model, ticket, streams, changed };
+  }
+
+  #checkUnmetered(): void {
+    const path = paidEndpoint(this.#path);
+    if (path === undefined) return;
+    const cause = `POST ${path} is not metered`;
+    if (this.settings.refuseUnmetered) throw this.#refusal(cause, 'Send it with another client, in meter.call');
+    this.accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);
+  }
+
+  async #checkAccountable(demand: Demand, body: Json, lacksUsage: boolean): Promise<void> {
+    if (body.background && !body.stream) {
+      throw this.#refusal('a background response does not report its usage', 'Remove `background`');
+    }
+    if (lacksUsage) throw this.#refusal('the stream would not report its usage', 'Set `stream_options.include_usage`');
+    const [unpriced] = await this.accountant.unpriced(demand);
+    if (unpriced !== undefined) {
+      throw this.#refusal(`'${unpriced}' has no known price for model '${demand.model}'`, 'Remove it from the request');
+    }
+  }
+
+  #refusal(cause: string, remedy: string): ConfigError {
+    return new ConfigError(
+      `${this.accountant.label}: ${cause}, so the call was not sent. ${remedy}, or pass unmetered: 'warn'.`,
+    );
+  }
+
+  /** Calls the wrapped `fetch`, which may be another meter's. Without `body`, it gets the caller's arguments. */
+  async #send(body: string | Buffer<ArrayBuffer> | undefined): Promise<Response> {
+    const [send, headers] = [this.settings.send ?? fetch, this.#headers];
+    headers.delete('content-length');
+    try {
+      const response = await send(this.input, body === undefined ? this.init : { ...this.init, headers, body });
+      this.sent = true;
+      return response;
+    } catch (error) {
+      this.sent = !unsent.has(headers) && !neverConnected(at(error, 'cause'));
+      throw error;
+    }
+  }
+
+  /** Returns the response with a body that settles the call when it ends. */
+  async #observe(response: Response, { api, model, ticket, streams, changed }: Admitted): Promise<Response> {
+    ticket.pauseFor(exhaustedSeconds(response.headers) ?? 0);
+    if (response.body === null) return ticket.settle(UNKNOWN).then(() => response);
+    const reader = readerFor(api, response.headers.get('content-type') ?? '', streams, changed !== undefined);
+    const settle = (complete: boolean): Promise<void> => {
+      if (complete && reader.outcome === UNKNOWN) {
+        this.accountant.warnOnce(
+          `a response of model '${model}' reported no usage; such calls are charged their reservation`,
+        );
+      }
+      return ticket.settle(reader.outcome);
+    };
+    return withBody(response, observeBody(response.body, reader, settle, this.#signal));
+  }
 }
 
 export function defaultTimeoutMs(headers?: Headers): number {
@@ -90,15 +196,14 @@ export function defaultTimeoutMs(headers?: Headers): number {
   return ((announced > 0 ? announced : CLIENT_TIMEOUT_SECONDS) * 1000) / 2;
 }
 
-async function readBody(input: Input, init: RequestInit | undefined): Promise<string> {
-  const body = init?.body ?? (input as Partial<Request>).body;
-  return typeof body === 'string' ? body : new Response(body).text();
+async function readBody(body: RequestInit['body']): Promise<string | Buffer<ArrayBuffer>> {
+  return typeof body === 'string' ? body : Buffer.from(await new Response(body).arrayBuffer());
 }
 
 function checkEstimate(estimate: (body: Json) => TokenEstimate, body: Json): TokenEstimate {
   let tokens: Json;
   try {
-    tokens = asObject(estimate(structuredClone(body)));
+    tokens = objectAt(estimate(structuredClone(body)));
   } catch (cause) {
     throw new ConfigError(`estimate: the function threw ${describeError(cause)}`, { cause });
   }
@@ -108,23 +213,12 @@ function checkEstimate(estimate: (body: Json) => TokenEstimate, body: Json): Tok
   };
 }
 
-/** The cooldown starts before the client gets the response, so its retry waits for it. */
-async function settleRejection(response: Response, settle: Settle): Promise<Response> {
-  const content =
-    response.status === 429
-      ? await response
-          .clone()
-          .text()
-          .catch(() => '')
-      : undefined;
-  await settle(content === undefined ? REJECTED : rateLimited(response.headers, content));
-  return response;
-}
-
-function readerOf(api: Api, response: Response, streams: boolean, hideUsage: boolean): Reader {
-  const type = response.headers.get('content-type')?.toLowerCase() ?? '';
-  const hasEvents = type.includes('event-stream') || (streams && !type.includes('json'));
-  return hasEvents ? new EventReader(api, hideUsage) : new JsonReader(api);
+/** Returns the outcome of a response with an error status. */
+async function rejection(response: Response): Promise<Outcome> {
+  if (refusalOf(response) !== undefined) return NOT_SENT;
+  if (response.status !== 429) return REJECTED;
+  const copy = response.clone();
+  return rateLimited(response.headers, await copy.text().catch(() => ''));
 }
 
 function withBody(response: Response, body: ReadableStream<Uint8Array>): Response {
@@ -137,7 +231,7 @@ function withBody(response: Response, body: ReadableStream<Uint8Array>): Respons
 
 /** Returns whether the cause of a failed `fetch` shows that the provider got no request. */
 function neverConnected(cause: unknown): boolean {
-  const { errors, syscall, code } = asObject(cause);
+  const { errors, syscall, code } = objectAt(cause);
   if (Array.isArray(errors)) return errors.every(neverConnected); // one for each address
   return syscall === 'connect' || syscall === 'getaddrinfo' || (typeof code === 'string' && NOT_CONNECTED.test(code));
 }

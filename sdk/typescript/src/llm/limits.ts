@@ -10,6 +10,7 @@ import type { Space } from '../session/space.js';
 import { type OptionalBudget, parseBudget } from '../verbs/budget-settings.js';
 import { declare } from '../verbs/declarations.js';
 import type { Named } from '../verbs/holds.js';
+import type { TokenEstimate } from './estimates.js';
 import { findEntry } from './model-names.js';
 
 // A hold waits for the first quota that is short, so the narrowest come first.
@@ -129,6 +130,11 @@ export class Limits {
     if (await space.cached(['cooldown', own.name], exists, signal)) return own;
     return { ...own, name: SHARED_COOLDOWN, key: this.#name };
   }
+}
+
+/** Returns the units that a call with these tokens takes from a quota. */
+export function unitsOf({ option }: Quota, { inputTokens, outputTokens }: TokenEstimate): number {
+  return { rpm: 1, tpm: inputTokens + outputTokens, inputTpm: inputTokens, outputTpm: outputTokens }[option];
 }
 
 function parseBudgets(space: Space, budgets: Readonly<Record<string, Amount | MeterBudget>>): Named<'budgets'>[] {

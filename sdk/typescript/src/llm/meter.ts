@@ -21,6 +21,7 @@ const OPTIONS = [
   'estimate',
   'refund',
   'streamUsage',
+  'unmetered',
   'timeout',
   'fetch',
   'runstate',
@@ -49,6 +50,11 @@ export interface MeterOptions extends MeterLimits {
   refund?: boolean | undefined;
   /** Whether to add `stream_options.include_usage` to chat streams. Pass false if the server rejects it. */
   streamUsage?: boolean | undefined;
+  /**
+   * `'error'` refuses a request that the meter cannot account for, such as one to an unknown endpoint or with a tool that
+   * has no price. `'warn'`, the default, sends it and logs one warning.
+   */
+  unmetered?: 'warn' | 'error' | undefined;
   /**
    * The maximum wait for capacity. The provider client's own timeout includes this wait, so keep that longer.
    *
@@ -93,6 +99,7 @@ export class Meter {
       if (typeof value !== 'boolean') throw new ConfigError(`${option}: must be true or false, not ${show(value)}`);
     }
     const reserve = checkChoice(options.reserve, ['strict', 'estimate'], 'reserve');
+    const unmetered = checkChoice(options.unmetered, ['warn', 'error'], 'unmetered');
     if (provider !== undefined) checkName(provider, 'provider');
     checkCallback(estimate, 'estimate');
     checkCallback(options.fetch, 'fetch');
@@ -105,6 +112,7 @@ export class Meter {
       send: options.fetch,
       estimate,
       streamUsage,
+      refuseUnmetered: unmetered === 'error',
       timeoutMs: this.#timeoutMs,
     });
   }

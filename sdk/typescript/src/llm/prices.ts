@@ -4,13 +4,15 @@ import { checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, parseAmount } from '../money.js';
-import { type Itemize, type Items, openCatalog } from './catalog.js';
+import { type Catalog, FEES, type Itemize, openCatalog } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
 import { findEntry } from './model-names.js';
 import { deploymentOf } from './requests.js';
-import type { Demand, Usage } from './usage.js';
+import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
 
 const MILLION = 1_000_000n;
+const REPORTS_COST = ['openrouter', 'x-ai'];
+const REPORTS_COST_URL = /^https:\/\/((api\.)?openrouter\.ai|api\.x\.ai)\//;
 
 /** The prices of a model, in dollars per million tokens. */
 export interface ModelPrices {
@@ -24,24 +26,16 @@ export interface ModelPrices {
   cacheWrite1h?: Amount | undefined;
 }
 
-/** An amount, and what it is based on. */
-export interface Priced {
+/** The price of some usage. */
+export interface Bill {
   amount: bigint;
-  estimated?: boolean | undefined;
-  /** The name and version of the price list, if one was used. */
+  /** What the amount leaves out or only approximates. */
+  unpriced: string[];
+  /** The name and version of the price list, if one priced any of it. */
   priceList?: string | undefined;
 }
 
-/** The prices for one call. */
-export interface Quote {
-  /** The price list of the requested model, unless that has the user's prices. */
-  priceList: string | undefined;
-  /** Returns the most that these tokens can cost. */
-  worst(tokens: TokenEstimate): bigint;
-  /** Returns what the provider bills, by the model in the response if that has a price. */
-  cost(usage: Usage): Priced;
-}
-
+/** The prices of one meter. */
 export class Prices {
   readonly #own: Map<string, Itemize>;
   readonly #provider: string | undefined;
@@ -56,32 +50,86 @@ export class Prices {
 
   /** Throws `ConfigError` if the model has no price. */
   async quote(demand: Demand): Promise<Quote> {
-    const own = findEntry(this.#own, demand.model);
-    const catalog = own ? undefined : await openCatalog(this.#provider);
-    const requested = own ?? catalog?.find(demand, demand.model);
+    const [catalog, provider] = [await openCatalog(), this.#provider];
+    const find = (...models: string[]): Itemize | undefined => this.#find(catalog, demand, models);
+    const requested = find(demand.model);
+    if (requested === undefined && provider !== undefined && catalog?.hasProvider(provider) === false) {
+      throw new ConfigError(`provider: genai-prices has no '${provider}'; use one of its IDs, such as 'groq'`);
+    }
     if (requested === undefined) throw unknownPrice(demand, catalog !== undefined);
+    const reportsCost = REPORTS_COST.includes(provider ?? '') || REPORTS_COST_URL.test(demand.url ?? '');
+    return new Quote(demand, requested, find, reportsCost);
+  }
+
+  /** Returns the user's prices for any of these names, or else the list's for the first that it has. */
+  #find(catalog: Catalog | undefined, demand: Demand, models: string[]): Itemize | undefined {
+    const own = findEntry(this.#own, ...models);
+    return models.reduce((found, model) => found ?? catalog?.find(demand, model, this.#provider), own);
+  }
+}
+
+/** The prices for one call. */
+export class Quote {
+  constructor(
+    private readonly demand: Demand,
+    private readonly requested: Itemize,
+    private readonly find: (...models: string[]) => Itemize | undefined,
+    private readonly reportsCost: boolean,
+  ) {}
+
+  /** Returns the most that these tokens can cost. */
+  worst({ inputTokens, outputTokens }: TokenEstimate): Bill {
+    const { api, longCache, variant = {} } = this.demand;
+    const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
+    const cases: Counts[] = [
+      plain,
+      { ...plain, cache_write_tokens: inputTokens, cache_write_1h_tokens: longCache ? inputTokens : 0 },
+    ];
+    // Images and speech are output tokens with a higher price.
+    if (api === 'gemini')
+      cases.push({ ...plain, output_image_tokens: outputTokens }, { ...plain, output_audio_tokens: outputTokens });
+    // The provider can fall back to the standard tier.
+    const variants = Object.keys(variant).length > 0 ? [variant, {}] : [{}];
+    return variants
+      .flatMap((each) => cases.map((counts) => price(this.requested, { counts, variant: each })))
+      .reduce((a, b) => (b.amount > a.amount ? b : a));
+  }
+
+  /**
+   * Returns what the provider bills: its `reported` cost, or else the usage at the prices of the billed model.
+   *
+   * A part whose model has no price is charged at the prices of the call's model.
+   */
+  bill(usage: Usage, reported?: bigint): Bill {
+    if (reported !== undefined) return { amount: reported, unpriced: [] };
+    const { model, cloud, unreported = [] } = this.demand;
+    // Bedrock's responses omit the prefix of the model, which selects global or regional prices.
+    const billed = (usage.model && cloud !== 'aws' ? this.find(usage.model, model) : undefined) ?? this.requested;
+    const bills = [price(billed, usage)];
+    const unpriced = [...unreported, ...(usage.unpriced ?? [])];
+    for (const part of usage.parts ?? []) {
+      const own = part.model ? this.find(part.model) : undefined;
+      bills.push(own ? price(own, part) : price(billed, { ...part, variant: usage.variant }));
+      unpriced.push(...(part.unpriced ?? []), ...(part.model && !own ? [part.model] : []));
+    }
     return {
-      priceList: catalog?.name,
-      worst({ inputTokens, outputTokens }) {
-        const plain = { input_tokens: inputTokens, output_tokens: outputTokens };
-        const written = {
-          ...plain,
-          cache_write_tokens: inputTokens,
-          cache_write_1h_tokens: demand.longCache ? inputTokens : 0,
-        };
-        // The provider can fall back to the standard tier.
-        const variants = Object.keys(demand.variant ?? {}).length > 0 ? [demand.variant, {}] : [{}];
-        return variants
-          .flatMap((variant) => [plain, written].map((counts) => total(requested({ counts, variant }))))
-          .reduce((a, b) => (a > b ? a : b));
-      },
-      cost: (usage) => {
-        const given = usage.model ? findEntry(this.#own, usage.model, demand.model) : own;
-        if (given) return { amount: total(given(usage)) };
-        const listed = usage.model ? catalog?.find(demand, usage.model) : undefined;
-        return { amount: total((listed ?? requested)(usage)), priceList: catalog?.name };
-      },
+      amount: bills.reduce((sum, { amount }) => sum + amount, 0n),
+      unpriced: [...new Set([...unpriced, ...bills.flatMap((bill) => bill.unpriced)])].sort(),
+      priceList: bills.find(({ priceList }) => priceList)?.priceList,
     };
+  }
+
+  /** Returns the tools and options of the request that would make its charge an estimate. */
+  unpriced(): string[] {
+    if (this.reportsCost) return [];
+    const { tools = [], toolModels = [], variant } = this.demand;
+    const fees = tools.filter((tool) => Object.hasOwn(FEES, tool));
+    return this.bill({
+      counts: { ...NO_TOKENS, ...Object.fromEntries(fees.map((fee) => [fee, 1])) },
+      variant,
+      parts: toolModels.map((model) => ({ counts: NO_TOKENS, model })),
+      unpriced: tools.filter((tool) => !fees.includes(tool)),
+    }).unpriced;
   }
 }
 
@@ -95,8 +143,10 @@ function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean): ConfigE
 }
 
 /** Adds the items up, and rounds the sum up to 12 decimal places. */
-function total(items: Items): bigint {
-  return (items.reduce((sum, [rate, amount]) => sum + rate * BigInt(amount), 0n) + MILLION - 1n) / MILLION;
+function price(itemize: Itemize, usage: Usage): Bill {
+  const { items, ...basis } = itemize(usage);
+  const millionths = items.reduce((sum, [rate, amount]) => sum + rate * BigInt(amount), 0n);
+  return { amount: (millionths + MILLION - 1n) / MILLION, ...basis };
 }
 
 function parse(prices: ModelPrices, what: string): Itemize {
@@ -108,12 +158,14 @@ function parse(prices: ModelPrices, what: string): Itemize {
   const cacheWrite1h = optional('cacheWrite1h', cacheWrite);
   return ({ counts }) => {
     const { cache_read_tokens: read = 0, cache_write_tokens: written = 0, cache_write_1h_tokens: long = 0 } = counts;
-    return [
+    const items = [
       [input, counts.input_tokens - read - written],
       [output, counts.output_tokens],
       [cacheRead, read],
       [cacheWrite, written - long],
       [cacheWrite1h, long],
-    ];
+    ] as const;
+    const used = Object.keys(totalCounts({ counts }));
+    return { items: [...items], unpriced: used.filter((name) => Object.hasOwn(FEES, name) || name.includes('audio')) };
   };
 }

@@ -1,40 +1,52 @@
-/** Finds the outcome of a call in the body of its response, while that passes through. This module does no I/O. */
+/** Splits a response's body into events for its format, while the body passes through. This module does no I/O. */
 
-import { billed, failure, outcomeOf } from './responses.js';
-import { type Api, asObject, isSet, type Json, objectsIn, type Outcome, parseObject, UNKNOWN } from './usage.js';
+import { isSet, type Json, objectAt, objectsAt, parse, textAt } from './fields.js';
+import type { Stream } from './formats/base.js';
+import { FORMATS } from './formats/index.js';
+import { failure } from './rate-limits.js';
+import type { Api, Outcome } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
-const LAST_EVENTS: unknown[] = ['response.completed', 'response.incomplete', 'response.failed', 'message_stop'];
-const PREAMBLE: unknown[] = [
-  'response.created',
-  'response.queued',
-  'response.in_progress',
-  'message_start',
-  'ping',
-  'keepalive',
-];
+const [PRELUDE_BYTES, CHECKSUM_BYTES, LARGEST_FRAME_BYTES] = [12, 4, 2 ** 25];
+/** By type. The others start with their length. */
+const HEADER_VALUE_BYTES: Record<number, number> = { 0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16 };
 
-export interface Reader {
-  /** What the call is charged if the response ends here. */
-  readonly outcome: Outcome;
-  /** Whether nothing that follows can change `outcome`. */
-  readonly done: boolean;
-  /** Reads a part of the body, and returns the bytes to pass on. */
-  feed(chunk: Uint8Array): Uint8Array;
-  /** Reads the end of the body, and returns the remaining bytes to pass on. */
-  finish(): Uint8Array;
+/** Returns the reader for a response. `streams` is whether the request asked for a stream. */
+export function readerFor(api: Api, contentType: string, streams: boolean, hideUsage: boolean): Reader {
+  const type = contentType.toLowerCase();
+  if (type.includes('amazon.eventstream')) return new FrameReader(api);
+  const hasEvents = type.includes('event-stream') || (streams && !type.includes('json'));
+  return hasEvents ? new EventReader(api, hideUsage) : new JsonReader(api);
 }
 
-export class JsonReader implements Reader {
-  outcome = UNKNOWN;
-  readonly done = false;
-  readonly #api: Api;
+export abstract class Reader {
+  protected readonly stream: Stream;
+
+  constructor(protected readonly api: Api) {
+    this.stream = new FORMATS[api].Stream(FORMATS[api].read);
+  }
+
+  /** What the call is charged if the response ends here. */
+  get outcome(): Outcome {
+    return this.stream.outcome;
+  }
+
+  /** Whether nothing that follows can change `outcome`. */
+  get done(): boolean {
+    return this.stream.done;
+  }
+
+  /** Reads a part of the body, and returns the bytes to pass on. */
+  abstract feed(chunk: Uint8Array): Uint8Array;
+
+  /** Reads the end of the body, and returns the remaining bytes to pass on. */
+  abstract finish(): Uint8Array;
+}
+
+/** Reads a JSON response, or a JSON array of events, as Gemini streams them. */
+export class JsonReader extends Reader {
   readonly #decoder = new TextDecoder();
   #text = '';
-
-  constructor(api: Api) {
-    this.#api = api;
-  }
 
   feed(chunk: Uint8Array): Uint8Array {
     this.#text += this.#decoder.decode(chunk, { stream: true });
@@ -42,101 +54,110 @@ export class JsonReader implements Reader {
   }
 
   finish(): Uint8Array {
-    this.outcome = outcomeOf(this.#api, parseObject(this.#text));
+    const body = parse(this.#text);
+    for (const event of objectsAt(body)) this.stream.add(event);
+    const response = objectAt(body);
+    const failed = isSet(response.error) && ![response.choices, response.output, response.candidates].some(isSet);
+    this.stream.outcome = FORMATS[this.api].read(response) ?? (failed ? failure(response.error) : this.outcome);
     return new Uint8Array();
   }
 }
 
-/** Reads server-sent events, and passes on whole ones unchanged. Its strings hold one byte per character. */
-export class EventReader implements Reader {
-  outcome = UNKNOWN;
-  done = false;
-  readonly #api: Api;
+/** Passes on whole events, unchanged. Its strings hold one byte per character. */
+abstract class StreamReader extends Reader {
   readonly #hideUsage: boolean;
-  #partial = '';
-  #delayed = '';
-  /** The fields of the response that were seen so far. */
-  #response: Json = {};
-  #generating = false;
-  #finished = false;
+  #waiting = '';
+  protected buffer = '';
 
   /** `hideUsage` drops the usage chunk of a chat stream, for a caller that did not ask for it. */
-  constructor(api: Api, hideUsage: boolean) {
-    this.#api = api;
+  constructor(api: Api, hideUsage = false) {
+    super(api);
     this.#hideUsage = hideUsage;
   }
 
+  protected take(size = Infinity): string {
+    const taken = this.buffer.slice(0, size);
+    this.buffer = this.buffer.slice(size);
+    return taken;
+  }
+
+  protected pass(raw: string, event: Json = {}): string {
+    const [earlier, role] = [this.#waiting, isSet(event) ? this.stream.add(event) : 'pass'];
+    this.#waiting = role === 'wait' ? raw : '';
+    return role === 'wait' || (role === 'usage' && this.#hideUsage) ? earlier : earlier + raw;
+  }
+}
+
+/** Reads server-sent events. */
+export class EventReader extends StreamReader {
   feed(chunk: Uint8Array): Uint8Array {
-    let [passed, searched] = ['', Math.max(0, this.#partial.length - 3)];
-    this.#partial += Buffer.from(chunk).toString('latin1');
-    for (let end; (end = EVENT_END.exec(this.#partial.slice(searched))); searched = 0) {
-      const length = searched + end.index + end[0].length;
-      passed += this.#readEvent(this.#partial.slice(0, length));
-      this.#partial = this.#partial.slice(length);
+    let [passed, searched] = ['', Math.max(0, this.buffer.length - 3)];
+    this.buffer += Buffer.from(chunk).toString('latin1');
+    for (let end; (end = EVENT_END.exec(this.buffer.slice(searched))); searched = 0) {
+      passed += this.#readEvent(this.take(searched + end.index + end[0].length));
     }
-    return Buffer.from(passed, 'latin1');
+    return bytesOf(passed);
   }
 
   finish(): Uint8Array {
-    return Buffer.from(this.#readEvent(this.#partial) + this.#delayed, 'latin1');
+    return bytesOf(this.#readEvent(this.take()) + this.pass(''));
   }
 
-  #readEvent(event: string): string {
-    const lines = event.split(/[\r\n]/).filter((line) => line.startsWith('data:'));
-    const text = Buffer.from(lines.map((line) => line.slice('data:'.length)).join('\n'), 'latin1')
+  #readEvent(raw: string): string {
+    const lines = raw.split(/[\r\n]/).filter((line) => line.startsWith('data:'));
+    const text = bytesOf(lines.map((line) => line.slice('data:'.length)).join('\n'))
       .toString()
       .trim();
-    const [earlier, data] = [this.#delayed, parseObject(text)];
-    this.#delayed = '';
-    if (text === '[DONE]') {
-      if (!this.done) this.#acceptUsage();
-      this.done = true;
-    } else if (isSet(data) && this.#api === 'chat') return earlier + this.#readChunk(data, event);
-    else if (isSet(data) && !this.done) this.#readTyped(data);
-    return earlier + event;
+    if (text === '[DONE]') this.stream.end();
+    return this.pass(raw, objectAt(parse(text)));
   }
+}
 
-  #readChunk(data: Json, event: string): string {
-    const choices = objectsIn(data.choices);
-    const [finishes, hasUsage] = [choices.some((choice) => choice.finish_reason), isSet(data.usage)];
-    this.#finished ||= finishes;
-    for (const key of ['model', 'service_tier', 'usage']) if (isSet(data[key])) this.#response[key] = data[key];
-    if (isSet(data.error)) {
-      this.#fail(data.error);
-      return event;
+/** Reads the binary event stream of AWS. The caller's client checks its checksums. */
+export class FrameReader extends StreamReader {
+  #malformed = false;
+
+  feed(chunk: Uint8Array): Uint8Array {
+    let passed = '';
+    this.buffer += Buffer.from(chunk).toString('latin1');
+    while (!this.#malformed && this.buffer.length >= PRELUDE_BYTES) {
+      const size = bytesOf(this.buffer.slice(0, 4)).readUInt32BE();
+      this.#malformed = size < PRELUDE_BYTES + CHECKSUM_BYTES || size > LARGEST_FRAME_BYTES;
+      if (this.#malformed || this.buffer.length < size) break;
+      const frame = this.take(size);
+      passed += this.pass(frame, eventOf(bytesOf(frame)));
     }
-    this.#generating ||= choices.length > 0;
-    if (hasUsage && this.#finished) {
-      this.#acceptUsage();
-      this.done ||= choices.length === 0;
-    }
-    if (hasUsage && choices.length === 0 && this.#hideUsage) return '';
-    if (hasUsage || !finishes) return event;
-    this.#delayed = event; // a caller may cancel the stream at this chunk, just before the usage
-    return '';
+    return bytesOf(this.#malformed ? passed + this.pass(this.take()) : passed);
   }
 
-  #readTyped(data: Json): void {
-    const { type } = data;
-    this.#response = [data.response, data.message].map(asObject).find(isSet) ?? this.#response;
-    if (type === 'message_delta') {
-      const changes = Object.entries(asObject(data.usage)).filter(([, value]) => isSet(value));
-      this.#response.usage = { ...asObject(this.#response.usage), ...Object.fromEntries(changes) };
-      if (changes.length > 0) this.#acceptUsage();
-    } else if (LAST_EVENTS.includes(type) && this.#api === 'responses') this.#acceptUsage();
-    if (type === 'error' || type === 'response.failed' || isSet(data.error)) {
-      this.#fail([data.error, this.#response.error].find(isSet) ?? data);
-    }
-    this.done ||= LAST_EVENTS.includes(type);
-    this.#generating ||= !PREAMBLE.includes(type);
+  finish(): Uint8Array {
+    return bytesOf(this.pass(this.take()));
   }
+}
 
-  #acceptUsage(): void {
-    this.outcome = billed(this.#api, this.#response) ?? this.outcome;
-  }
+function bytesOf(raw: string): Buffer {
+  return Buffer.from(raw, 'latin1');
+}
 
-  #fail(error: unknown): void {
-    this.done = true;
-    if (!this.#generating) this.outcome = billed(this.#api, this.#response) ?? failure(error);
+/** Returns a frame as an event with a `type`. A frame of InvokeModel wraps an event of the model's own format. */
+function eventOf(frame: Buffer): Json {
+  const end = PRELUDE_BYTES + frame.readUInt32BE(4);
+  const headers = frameHeaders(frame.subarray(PRELUDE_BYTES, end));
+  const payload = objectAt(parse(frame.subarray(end, -CHECKSUM_BYTES).toString()));
+  if (['exception', 'error'].includes(headers.get(':message-type') ?? '')) {
+    return { type: 'error', error: { type: headers.get(':exception-type') || headers.get(':error-code') } };
   }
+  if (headers.get(':event-type') !== 'chunk') return { ...payload, type: headers.get(':event-type') };
+  return objectAt(parse(Buffer.from(textAt(payload, 'bytes'), 'base64').toString()));
+}
+
+function frameHeaders(block: Buffer): Map<string, string> {
+  const headers = new Map<string, string>();
+  for (let at = 0, typeAt; at < block.length && (typeAt = at + 1 + block[at]!) < block.length;) {
+    const [name, fixed] = [block.toString('latin1', at + 1, typeAt), HEADER_VALUE_BYTES[block[typeAt]!]];
+    const start = typeAt + (fixed === undefined ? 3 : 1);
+    at = start + (fixed ?? 256 * (block[typeAt + 1] ?? 0) + (block[typeAt + 2] ?? 0));
+    headers.set(name, block.toString('latin1', start, at));
+  }
+  return headers;
 }

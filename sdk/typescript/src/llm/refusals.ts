@@ -2,18 +2,29 @@
  * Carries the SDK's errors through a provider's client.
  *
  * Those clients retry whatever `fetch` throws, and then report a connection error. A refusal is therefore a response,
- * with a status that no client retries. The client's error keeps the response's headers, which identify the refusal.
+ * with a status that no client retries. Some clients' errors keep the response's headers, which identify the SDK's error.
+ * The others keep the body, from which it is rebuilt.
  */
 
 import { causeChain, refusals } from '../codes.js';
-import { BudgetExceededError, type RunstateError } from '../errors.js';
+import * as errors from '../errors.js';
+import { at, objectAt, parse, textAt } from './fields.js';
+import type { Api } from './usage.js';
 
-/** Returns a response whose body suits the clients of both OpenAI and Anthropic. */
-export function refuse(error: RunstateError): Response {
-  const { code, message } = error;
-  const response = Response.json(
-    { type: 'error', error: { type: 'runstate_error', code, message: `runstate: ${message}` } },
-    { status: error instanceof BudgetExceededError ? 402 : 400, headers: { 'x-should-retry': 'false' } },
+/** Returns a response whose message the clients of this API can read. */
+export function refuse(error: errors.RunstateError, api: Api | undefined): Response {
+  const { name, code, status, requestId, retryAfter, details, outcomeUnknown } = error;
+  const [message, httpStatus] = [`runstate: ${error.message}`, error instanceof errors.BudgetExceededError ? 402 : 400];
+  const codes = api === 'gemini' ? { code: httpStatus, status: code } : { code };
+  const body = {
+    type: 'error',
+    message,
+    error: { type: 'runstate_error', ...codes, message },
+    runstate: { name, message: error.message, code, status, requestId, retryAfter, details, outcomeUnknown },
+  };
+  const response = new Response(
+    JSON.stringify(body, (_, value: unknown) => (typeof value === 'bigint' ? String(value) : value)),
+    { status: httpStatus, headers: { 'content-type': 'application/json', 'x-should-retry': 'false' } },
   );
   refusals.set(response.headers, error);
   return response;
@@ -27,8 +38,19 @@ export function refuse(error: RunstateError): Response {
  * @example
  * if (refusalOf(error) instanceof BudgetExceededError) await runstate.stop();
  */
-export function refusalOf(error: unknown): RunstateError | undefined {
+export function refusalOf(error: unknown): errors.RunstateError | undefined {
   return causeChain(error)
-    .map(({ headers }) => refusals.get(headers as object))
+    .flatMap((each) => [each, ...causeChain(at(each, 'lastError'))]) // the AI SDK's error after retries
+    .map((each) => refusals.get(each.headers as object) ?? rebuild(each))
     .find((refusal) => refusal !== undefined);
+}
+
+/** The AWS SDK copies the body's fields to its error. The AI SDK keeps its text in `responseBody`, and Google's in `message`. */
+function rebuild(error: object): errors.RunstateError | undefined {
+  const text = textAt(error, 'responseBody') || textAt(error, 'message');
+  const { name, message, ...fields } = objectAt('runstate' in error ? error : parse(text), 'runstate');
+  if (typeof name !== 'string' || typeof message !== 'string') return undefined;
+  const kind = at(errors, name);
+  const isClass = typeof kind === 'function' && kind.prototype instanceof errors.RunstateError;
+  return new (isClass ? (kind as typeof errors.RunstateError) : errors.RunstateError)(message, fields);
 }

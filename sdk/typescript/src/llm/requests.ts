@@ -1,65 +1,61 @@
 /** Recognizes a provider request, and measures it without a tokenizer. */
 
-import {
-  type Api,
-  asObject,
-  countAt,
-  type Demand,
-  isObject,
-  isSet,
-  type Json,
-  objectsIn,
-  priceVariant,
-} from './usage.js';
+import { unescape } from 'node:querystring';
+import { at, isObject, type Json, sum, textAt } from './fields.js';
+import { priceVariant } from './formats/base.js';
+import { FORMATS } from './formats/index.js';
+import type { Api, Demand } from './usage.js';
 
 const BYTES_PER_TOKEN = 4; // typical; a token is never shorter than one byte
 const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what the JSON syntax of each message covers
 const TOOL_PROMPT_TOKENS = 1024; // the most that a provider's instructions for tools or structured output add
 
-const APIS = new Map<string | undefined, Api>([
-  ['completions', 'chat'],
-  ['responses', 'responses'],
-  ['embeddings', 'embeddings'],
-  ['messages', 'messages'],
-]);
+const INVOKE = /\/model\/(.+)\/invoke(?:-with-response-stream)?\/?$/;
+/** The end of a path, its API, and its cloud. A cloud's path names the model. */
+const ROUTES: [RegExp, Api, string?][] = [
+  [/\/completions\/?$/, 'chat'],
+  [/\/responses(?:\/compact)?\/?$/, 'responses'],
+  [/\/embeddings\/?$/, 'embeddings'],
+  [/\/messages\/?$/, 'messages'],
+  [/\/model\/(.+)\/converse(?:-stream)?\/?$/, 'converse', 'aws'],
+  [INVOKE, 'messages', 'aws'],
+  [/\/publishers\/anthropic\/models\/([^/]+):(?:rawPredict|streamRawPredict)\/?$/, 'messages', 'google'],
+  [/\/([^/]+):(?:generateContent|streamGenerateContent)\/?$/, 'gemini', 'google'],
+  [/\/([^/]+):(?:embedContent|batchEmbedContents)\/?$/, 'gemini_embeddings', 'google'],
+  [/\/models\/([^/]*embedding[^/]*):predict\/?$/, 'gemini_embeddings', 'google'],
+];
 const FREE = [
   /\/(count_tokens|input_tokens|tokenize|moderations|cancel|token|threads|threads\/[^/]+\/messages)$/,
+  /(\/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$/,
   // A deployment or a gateway's prefix can have one of these names.
-  /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|embeddings|v1\/messages)\/?$)(\/|$)/,
+  /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
 const ID = /(?<=\/)(?=[^/]*[0-9])[^/:]{12,}/g;
 const DEPLOYMENT = /\/deployments\/([^/]+)\//;
-
-const OUTPUT_LIMITS = ['max_tokens', 'max_completion_tokens', 'max_output_tokens'];
-const TOOL_FIELDS = ['tools', 'functions', 'response_format', 'text', 'output_config', 'output_format'];
-const OPAQUE_FIELDS = [
-  'previous_response_id',
-  'conversation',
-  'container',
-  'mcp_servers',
-  'web_search_options',
-  'audio',
-  'context_management',
-];
-const MEDIA: unknown[] = [
-  'image',
-  'image_url',
-  'input_image',
-  'input_audio',
-  'file',
-  'input_file',
-  'document',
-  'computer_screenshot',
-];
-const STORED: unknown[] = ['item_reference', 'reasoning', 'compaction'];
+const MODEL_ARN = /^arn:[^/]*:(foundation-model|inference-profile)\//;
+const TIER_HEADERS = ['x-vertex-ai-llm-shared-request-type', 'x-amzn-bedrock-service-tier'];
 
 function isFree(path: string): boolean {
   return FREE.some((pattern) => pattern.test(path));
 }
 
-/** Returns the API of a POST to this path, or `undefined` if it is not metered. */
-export function apiOf(path: string): Api | undefined {
-  return isFree(path) ? undefined : APIS.get(path.split('/').findLast(Boolean));
+/**
+ * Returns the API of a POST to this path, or `undefined` if it is not metered.
+ *
+ * Bedrock's InvokeModel takes each model's own format, so its API is certain only with the `content` of the body.
+ */
+export function apiOf(path: string, content?: string): Api | undefined {
+  if (content !== undefined && INVOKE.test(path) && !content.includes('"anthropic_version"')) return undefined;
+  return isFree(path) ? undefined : route(path).api;
+}
+
+/** Returns the API, the cloud and the model that a path names. */
+function route(path: string): { api?: Api; cloud?: string | undefined; model?: string } {
+  for (const [pattern, api, cloud] of ROUTES) {
+    const found = pattern.exec(path);
+    if (found) return { api, cloud, model: unescape(found[1] ?? '').replace(MODEL_ARN, '') };
+  }
+  return {};
 }
 
 /** Returns an unmetered path without its IDs, or `undefined` if a POST to it is known to be free. */
@@ -67,65 +63,52 @@ export function paidEndpoint(path: string): string | undefined {
   return isFree(path) ? undefined : path.replace(ID, '{id}');
 }
 
-/** Returns the demand of a request. `content` is the JSON text of `body`. */
-export function measure(api: Api, url: string, body: Json, content: string): Demand {
-  const blocks = opaqueBlocks([body.messages, body.input, body.system]);
-  const media = blocks.filter(({ type }) => MEDIA.includes(type));
+/** Returns the demand of a request. `url` has no query, and `content` is the JSON text of `body`. */
+export function measure(api: Api, url: string, body: Json, content: string, headers?: Headers): Demand {
+  const { media = [], instructed, choices = 1, ...shape } = FORMATS[api].describe(body);
+  const { cloud, model } = route(url);
   const textBytes = Math.max(0, Buffer.byteLength(content) - characters(media));
-  const limit = Math.max(...OUTPUT_LIMITS.map((name) => countAt(body, name))) || undefined;
-  const added = TEMPLATE_TOKENS + (TOOL_FIELDS.some((name) => isSet(body[name])) ? TOOL_PROMPT_TOKENS : 0);
+  const added = shape.outputLimit === 0 ? 0 : TEMPLATE_TOKENS + (instructed ? TOOL_PROMPT_TOKENS : 0);
+  const tiers = TIER_HEADERS.map((name) => ({ service_tier: headers?.get(name) }));
   return {
-    model: typeof body.model === 'string' ? body.model : (deploymentOf(url) ?? ''),
+    ...shape,
+    model: model || textAt(body, 'model') || (deploymentOf(url) ?? ''),
     inputTokens: Math.ceil(textBytes / BYTES_PER_TOKEN),
-    inputBound: textBytes + (api === 'embeddings' ? 0 : added),
-    outputLimit: api === 'embeddings' ? 0 : limit,
-    choices: Math.max(1, countAt(body, 'n'), countAt(body, 'best_of')) * countPrompts(body.prompt),
-    opaque: blocks.length > 0 || usesProviderContext(body),
+    inputBound: textBytes + added,
+    choices,
+    opaque: shape.opaque === true || media.length > 0,
     longCache: content.includes('"1h"'),
-    variant: priceVariant(body),
+    variant: { ...priceVariant(...tiers), ...shape.variant },
     api,
     url,
+    cloud,
   };
+}
+
+/** Returns whether a request has an AWS signature, which covers its body and expires. */
+export function isSigned(headers: Headers, url: URL): boolean {
+  return headers.get('authorization')?.startsWith('AWS4-') === true || url.searchParams.has('X-Amz-Signature');
+}
+
+/** Returns whether a request is for a chat stream, and does not ask for its usage. */
+export function lacksStreamUsage(api: Api, body: Json): boolean {
+  return api === 'chat' && Boolean(body.stream) && !at(body, 'stream_options', 'include_usage');
 }
 
 /** Returns a body that asks for the usage of a chat stream, or `undefined` if the request needs no change. */
 export function withStreamUsage(api: Api, body: Json, content: string): string | undefined {
   const options = body.stream_options ?? {};
-  if (api !== 'chat' || !body.stream || !isObject(options) || options.include_usage) return undefined;
+  if (!lacksStreamUsage(api, body) || !isObject(options)) return undefined;
   if ('stream_options' in body) return JSON.stringify({ ...body, stream_options: { ...options, include_usage: true } });
   return `${content.slice(0, content.lastIndexOf('}'))},"stream_options":{"include_usage":true}}`;
-}
-
-/** Counts the prompts of a legacy completion. An array of numbers is one prompt of tokens. */
-function countPrompts(prompt: unknown): number {
-  return Array.isArray(prompt) && prompt.length > 0 && typeof prompt[0] !== 'number' ? prompt.length : 1;
-}
-
-function usesProviderContext(body: Json): boolean {
-  return (
-    OPAQUE_FIELDS.some((name) => (body[name] ?? null) !== null) ||
-    isObject(body.prompt) ||
-    objectsIn(body.tools).some(({ type }) => (type ?? 'custom') !== 'custom' && type !== 'function')
-  );
-}
-
-/** Returns the content blocks whose size in the request says nothing about their tokens. */
-function opaqueBlocks(value: unknown): Json[] {
-  if (Array.isArray(value)) return value.flatMap(opaqueBlocks);
-  if (!isObject(value)) return [];
-  const source = asObject(value.source);
-  if (source.type === 'text' || source.type === 'content') return opaqueBlocks(source.content);
-  if (MEDIA.includes(value.type) || STORED.includes(value.type)) return [value];
-  return opaqueBlocks([value.content, value.output]);
-}
-
-function characters(value: unknown): number {
-  if (typeof value === 'string') return value.length;
-  if (typeof value !== 'object' || value === null) return 0;
-  return Object.values(value).reduce((sum: number, item) => sum + characters(item), 0);
 }
 
 /** Returns the name of the Azure deployment that a URL addresses. */
 export function deploymentOf(url: string): string | undefined {
   return DEPLOYMENT.exec(url)?.[1];
+}
+
+function characters(value: unknown): number {
+  if (typeof value === 'string') return value.length;
+  return typeof value === 'object' && value !== null ? sum(Object.values(value).map(characters)) : 0;
 }

@@ -1,7 +1,6 @@
 /** What a call may use and what it did use, in terms that do not depend on the provider. */
 
-export type Api = 'chat' | 'responses' | 'embeddings' | 'messages';
-export type Json = Record<string, unknown>;
+export type Api = 'chat' | 'responses' | 'embeddings' | 'messages' | 'gemini' | 'gemini_embeddings' | 'converse';
 /** The fields of a request or response that select other prices, such as `service_tier`. */
 export type Variant = Record<string, string>;
 
@@ -20,74 +19,72 @@ export interface Demand {
   /** Whether the request may write to the one-hour prompt cache, which costs more. */
   longCache?: boolean;
   variant?: Variant;
+  /** The tools with a fee, whose use the response shows. Searches have the names of their `Counts`. */
+  tools?: string[];
+  /** The models that tools may call. */
+  toolModels?: string[];
+  /** What the provider may bill without showing it in the response. */
+  unreported?: string[];
   api?: Api;
   /** The provider's URL, which selects its prices. */
   url?: string;
+  /** The genai-prices ID of the cloud whose kind of path the URL has, whatever its host. */
+  cloud?: string | undefined;
 }
 
-/** Billed amounts, named as in genai-prices. `input_tokens` and `output_tokens` include the other token counts. */
+export type Medium = 'audio' | 'image' | 'video';
+
+/**
+ * Billed amounts. `input_tokens` and `output_tokens` include the other token counts.
+ *
+ * They have the names that genai-prices uses, and overlap as they do there: cached audio is part of both
+ * `cache_read_tokens` and `input_audio_tokens`.
+ */
 export type Counts = {
   input_tokens: number;
   output_tokens: number;
   cache_read_tokens?: number;
   cache_write_tokens?: number;
   cache_write_1h_tokens?: number;
-  input_audio_tokens?: number;
-  output_audio_tokens?: number;
   web_searches?: number;
   storage_searches?: number;
-};
+} & { [Name in `${'input' | 'output'}_${Medium}_tokens` | `cache_${Medium}_read_tokens`]?: number };
 
 /** `model` and `variant` are those of the response. */
 export interface Usage {
   counts: Counts;
   model?: string | undefined;
   variant?: Variant | undefined;
+  /** Further steps, which the counts do not include. One without a model has that of the call. */
+  parts?: Usage[];
+  /** The quantities and tools in the response that the meter does not know how to price. */
+  unpriced?: string[];
+}
+
+export interface Billed {
+  kind: 'billed';
+  usage: Usage;
+  /** The exact price, if the provider or the caller reports it. */
+  cost?: bigint | undefined;
 }
 
 /** How a call ended. A call with an unknown outcome is charged everything that it acquired. */
-export type Outcome =
-  | { kind: 'unknown' | 'not-sent' }
-  | { kind: 'billed'; usage: Usage; cost?: bigint | undefined }
-  | { kind: 'rate-limited'; cooldownSeconds: number };
+export type Outcome = { kind: 'unknown' | 'not-sent' } | Billed | { kind: 'rate-limited'; cooldownSeconds: number };
 
+export const NO_TOKENS: Counts = { input_tokens: 0, output_tokens: 0 };
 export const UNKNOWN: Outcome = { kind: 'unknown' };
 export const NOT_SENT: Outcome = { kind: 'not-sent' };
-export const REJECTED: Outcome = { kind: 'billed', usage: { counts: { input_tokens: 0, output_tokens: 0 } } };
+export const REJECTED: Outcome = { kind: 'billed', usage: { counts: NO_TOKENS } };
 
-export function isObject(value: unknown): value is Json {
-  return typeof value === 'object' && value !== null && !Array.isArray(value);
-}
-
-export function asObject(value: unknown): Json {
-  return isObject(value) ? value : {};
-}
-
-export function objectsIn(value: unknown): Json[] {
-  return Array.isArray(value) ? value.filter(isObject) : [];
-}
-
-/** Returns whether a JSON value is truthy, and not an empty array or object. */
-export function isSet(value: unknown): boolean {
-  return typeof value === 'object' && value !== null ? Object.keys(value).length > 0 : Boolean(value);
-}
-
-/** Returns the JSON object in `text`, or `{}` if there is none. */
-export function parseObject(text: string): Json {
-  try {
-    return asObject(JSON.parse(text));
-  } catch {
-    return {};
+/** Returns the counts of a call and its parts together. Only `input_tokens` and `output_tokens` can be 0. */
+export function totalCounts({ counts, parts = [] }: Usage): Counts {
+  const totals: Record<string, number> = { ...NO_TOKENS };
+  for (const [name, count] of [counts, ...parts.map((part) => part.counts)].flatMap(Object.entries<number>)) {
+    if (count > 0) totals[name] = (totals[name] ?? 0) + count;
   }
+  return totals as Counts;
 }
 
-/** Returns the count at a path of JSON objects, or 0 if it is missing or not a count. */
-export function countAt(value: unknown, ...path: string[]): number {
-  const found = path.reduce((parent, key) => asObject(parent)[key], value);
-  return typeof found === 'number' && Number.isSafeInteger(found) && found > 0 ? found : 0;
-}
-
-export function priceVariant(...objects: Json[]): Variant {
-  const fields = objects.flatMap((each) => ['service_tier', 'speed'].map((key) => [key, each[key]] as const));
-  return Object.fromEntries(fields.filter(([, value]) => typeof value === 'string')) as Variant;
+export function isEmpty(usage: Usage): boolean {
+  return !Object.values(totalCounts(usage)).some(Boolean);
 }

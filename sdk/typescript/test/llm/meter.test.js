@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
 import { Meter, refusalOf } from 'runstate-cluster-sdk';
-import { deferred, eventually } from '../support/server.js';
+import { aborted, deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
 const LIST_VERSION = createRequire(import.meta.url)('../../node_modules/@pydantic/genai-prices/package.json').version;
@@ -203,6 +203,72 @@ describe('meter.fetch', { concurrency: true }, () => {
       assert.equal(stream.cancelled, how !== 'cut');
     });
   }
+
+  it('warns once about a quantity without a price, and marks the charge as an estimate', async (t) => {
+    const { post, provider, server, settled } = await start(t);
+    provider.respond = () => Response.json({ usage: { ...USAGE, citation_tokens: 7 } });
+    for (const model of ['large', 'small']) await (await post({ model })).text();
+    assert.deepEqual(
+      [settled().budgets[0].amount, settled().estimated, server.warnings.length],
+      [String(COST), true, 1],
+    );
+    assert.match(server.warnings[0], /'citation_tokens' in a call of model 'large' has no known price/);
+  });
+
+  it('pauses when a successful response says that a limit is used up', async (t) => {
+    const { post, provider, balance } = await start(t, { timeout: 0 });
+    const headers = { 'x-ratelimit-remaining-tokens': '0', 'x-ratelimit-reset-tokens': '50s' };
+    provider.respond = () => Response.json({ usage: USAGE }, { headers });
+    await (await post()).text();
+    assert.match(refusalOf(await post()).message, /'llm:tpm' is in a cooldown/);
+    assert.deepEqual(await balance(), { spent: COST, reserved: 0 });
+  });
+
+  it('leaves the bytes of a signed request and of an unknown Bedrock model unchanged', async (t) => {
+    const { meter, post, provider, server } = await start(t);
+    provider.respond = async (...args) => new Response(await new Request(...args).arrayBuffer());
+    const signed = await post({ stream: true }, { headers: { authorization: 'AWS4-HMAC-SHA256 Signature=1' } });
+    assert.deepEqual(await signed.json(), { ...REQUEST, stream: true });
+    const body = Buffer.from([0xff, 0xfe, 0]);
+    const echo = await meter.fetch(new Request('http://provider.test/model/titan/invoke', { method: 'POST', body }));
+    assert.deepEqual(Buffer.from(await echo.arrayBuffer()), body);
+    assert.match(server.warnings.at(-1), /POST \/model\/titan\/invoke is not metered/);
+  });
+
+  it('refuses what it cannot account for, on request', async (t) => {
+    const { meter, post, provider } = await start(t, { unmetered: 'error', streamUsage: false });
+    for (const [response, cause] of [
+      [
+        await meter.fetch('http://provider.test/v1/images/generations', { method: 'POST' }),
+        /generations is not metered/,
+      ],
+      [await post({ background: true }), /a background response/],
+      [await post({ stream: true }), /the stream would not report its usage/],
+      [await post({ web_search_options: {} }), /'web_search' has no known price for model 'small'/],
+    ]) {
+      assert.match(String(refusalOf(response)), new RegExp(`^ConfigError: .*${cause.source}.* unmetered: 'warn'`));
+    }
+    assert.equal(provider.calls, 0);
+    assert.deepEqual((await (await post()).json()).usage, USAGE);
+  });
+
+  it('charges nothing for a call that a meter inside it refuses, or that is aborted while it waits there', async (t) => {
+    const { rs, meter, provider, holds, balance } = await start(t, { concurrency: 1 });
+    const outer = new Meter('outer', { rpm: 2, budget: 5, prices, timeout: 0, runstate: rs, fetch: meter.fetch });
+    const post = (fields, signal) =>
+      outer.fetch(URL, { method: 'POST', body: JSON.stringify({ ...REQUEST, ...fields }), signal });
+    for (let call = 0; call < 3; call++)
+      assert.equal(refusalOf(await post({ max_tokens: 600_000 })).name, 'BudgetExceededError');
+    const caller = new AbortController();
+    provider.respond = (_, { signal }) => aborted(signal).then((reason) => Promise.reject(reason));
+    const sent = post({}, caller.signal);
+    await eventually(() => provider.calls === 1);
+    const waiting = post({}, caller.signal);
+    await holds({ slots: 1, waiters: 1 });
+    caller.abort();
+    await Promise.all([sent, waiting].map((call) => assert.rejects(call, { name: 'AbortError' })));
+    assert.deepEqual(await balance('outer'), { spent: RESERVATION, reserved: 0 });
+  });
 
   it('rejects a call before the provider sees it', async (t) => {
     const { rs, post, provider } = await start(t);

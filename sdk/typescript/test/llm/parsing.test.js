@@ -6,24 +6,80 @@ import { Meter } from 'runstate-cluster-sdk';
 import { Estimator } from '../../dist/llm/estimates.js';
 import { findEntry } from '../../dist/llm/model-names.js';
 import { Prices } from '../../dist/llm/prices.js';
-import { EventReader, JsonReader } from '../../dist/llm/readers.js';
+import { exhaustedSeconds, rateLimited } from '../../dist/llm/rate-limits.js';
+import { EventReader, FrameReader, JsonReader, readerFor } from '../../dist/llm/readers.js';
 import { apiOf, measure, paidEndpoint, withStreamUsage } from '../../dist/llm/requests.js';
-import { rateLimited } from '../../dist/llm/responses.js';
-import { REJECTED } from '../../dist/llm/usage.js';
+import { REJECTED, totalCounts } from '../../dist/llm/usage.js';
 import { formatAmount } from '../../dist/money.js';
 import { cases } from '../support/fixtures.js';
+import { frame } from '../support/providers.js';
 
 function read(reader, body, size) {
   const [bytes, passed] = [Buffer.from(body), []];
   for (let at = 0; at < bytes.length; at += size) passed.push(reader.feed(bytes.subarray(at, at + size)));
-  return Buffer.concat([...passed, reader.finish()]).toString();
+  return Buffer.concat([...passed, reader.finish()]);
 }
 
 function described(outcome) {
   if (outcome === REJECTED) return 'nothing';
   if (outcome.kind !== 'billed') return { unknown: 'reservation', 'rate-limited': 'cooldown' }[outcome.kind];
-  return { output_tokens: 0, ...Object.fromEntries(Object.entries(outcome.usage.counts).filter(([, count]) => count)) };
+  return {
+    output_tokens: 0,
+    ...Object.fromEntries(Object.entries(totalCounts(outcome.usage)).filter(([, count]) => count)),
+  };
 }
+
+function camelCase(rates) {
+  const rename = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+  return Object.fromEntries(Object.entries(rates).map(([name, rate]) => [rename(name), rate]));
+}
+
+function demandOf(url, request, headers) {
+  const content = JSON.stringify(request);
+  return measure(apiOf(new URL(url).pathname, content), url, request, content, new Headers(headers));
+}
+
+describe('calls', () => {
+  const prices = new Prices(
+    Object.fromEntries(cases('llm', 'ownPrices').map(([model, rates]) => [model, camelCase(rates)])),
+  );
+
+  function responseOf({ frames, sse, json }) {
+    if (frames) return ['application/vnd.amazon.eventstream', Buffer.concat(frames.map(frame))];
+    if (sse)
+      return ['text/event-stream', Buffer.from(sse.map((each) => `data: ${JSON.stringify(each)}\r\n\r\n`).join(''))];
+    return ['application/json', Buffer.from(JSON.stringify(json))];
+  }
+
+  for (const { name, url, request, charge, tokens, unpriced = [], ...response } of cases('llm', 'calls')) {
+    it(`are charged: ${name}`, async () => {
+      const [demand, [type, body]] = [demandOf(url, request), responseOf(response)];
+      const reader = readerFor(demand.api, type, false, false);
+      assert.deepEqual(read(reader, body, 7), body);
+      const { kind, usage, cost } = reader.outcome;
+      if (kind !== 'billed') return assert.equal(described(reader.outcome), charge);
+      const [bill, total] = [(await prices.quote(demand)).bill(usage, cost), totalCounts(usage)];
+      assert.deepEqual(
+        [formatAmount(bill.amount), [total.input_tokens, total.output_tokens], bill.unpriced],
+        [charge, tokens, unpriced],
+      );
+    });
+  }
+
+  it('show in their request what has no price', async () => {
+    for (const [url, request, unpriced] of cases('llm', 'unaccountable')) {
+      assert.deepEqual((await prices.quote(demandOf(url, request))).unpriced(), unpriced, JSON.stringify(request));
+    }
+  });
+
+  it('reserve for an image as output, and for a tier in a header', async () => {
+    const url = 'http://h/models/gemini-3-pro-image-preview:generateContent';
+    const quote = await prices.quote(demandOf(url, {}));
+    assert.equal(formatAmount(quote.worst({ inputTokens: 0, outputTokens: 1000 }).amount), '0.12');
+    const { variant } = demandOf(url, {}, { 'x-vertex-ai-llm-shared-request-type': 'priority' });
+    assert.deepEqual(variant, { service_tier: 'priority' });
+  });
+});
 
 describe('requests', () => {
   it('are metered, free or unmetered by their path', () => {
@@ -66,7 +122,7 @@ describe('responses', () => {
       for (const text of ['\n', '\r\n', '\r'].map((end) => body.replaceAll('\n', end))) {
         for (const size of [1, 7, 1_000_000]) {
           const reader = stream ? new EventReader(api, false) : new JsonReader(api);
-          assert.equal(read(reader, text, size), text);
+          assert.equal(String(read(reader, text, size)), text);
           assert.deepEqual(described(reader.outcome), outcome);
         }
       }
@@ -82,23 +138,42 @@ describe('responses', () => {
     assert.deepEqual(passed, [filters, text, '', stop]);
   });
 
+  it('of Bedrock delay the end of a message until its usage, and pass unchanged if they are malformed', () => {
+    const [stop, usage] = [frame(['messageStop', {}]), frame(['metadata', { usage: { inputTokens: 1 } }])];
+    const reader = new FrameReader('converse');
+    assert.deepEqual(
+      [reader.feed(stop).length, reader.feed(usage), reader.done],
+      [0, Buffer.concat([stop, usage]), true],
+    );
+    for (const body of [Buffer.from('<html>not a stream</html>'), Buffer.alloc(40), usage.subarray(0, -1)]) {
+      const broken = new FrameReader('converse');
+      assert.deepEqual([read(broken, body, 5), broken.outcome.kind], [body, 'unknown']);
+    }
+  });
+
+  it('name the reset of a limit that is used up', () => {
+    for (const [headers, seconds] of cases('llm', 'exhausted')) {
+      assert.equal(exhaustedSeconds(new Headers(headers)) ?? null, seconds, JSON.stringify(headers));
+    }
+  });
+
   it('name the cooldown of a 429, unless the account has no credit', () => {
     for (const [headers, seconds] of cases('llm', 'retryAfter')) {
       assert.equal(rateLimited(new Headers(headers), '').cooldownSeconds, seconds, JSON.stringify(headers));
     }
     assert.equal(rateLimited(new Headers(), '{"error":{"code":"insufficient_quota"}}'), REJECTED);
+    assert.equal(rateLimited(new Headers(), '[{"error":{"details":[{"retryDelay":"20.5s"}]}}]').cooldownSeconds, 20.5);
   });
 });
 
 describe('prices', () => {
   const quote = (model, fields, ...options) => new Prices(...options).quote({ model, api: 'chat', ...fields });
   const million = { counts: { input_tokens: 1_000_000, output_tokens: 0 } };
-  const cost = async (quoting, usage) => formatAmount((await quoting).cost(usage).amount);
+  const cost = async (quoting, usage) => formatAmount((await quoting).bill(usage).amount);
 
   it('of the user are exact', async () => {
-    const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
     for (const [rates, counts, dollars] of cases('llm', 'costs')) {
-      const m = Object.fromEntries(Object.entries(rates).map(([name, rate]) => [camelCase(name), rate]));
+      const m = camelCase(rates);
       assert.equal(await cost(quote('m', {}, { m }), { counts }), dollars);
     }
   });
@@ -137,7 +212,7 @@ describe('prices', () => {
 
   it('of a reservation cover the most expensive use of the cache, and a fallback from a cheaper tier', async () => {
     const worst = async (quoting, inputTokens, outputTokens) =>
-      formatAmount((await quoting).worst({ inputTokens, outputTokens }));
+      formatAmount((await quoting).worst({ inputTokens, outputTokens }).amount);
     assert.equal(await worst(quote('claude-sonnet-4-5'), 1000, 100), '0.00525');
     assert.equal(await worst(quote('claude-sonnet-4-5', { longCache: true }), 1000, 100), '0.0075');
     assert.equal(await worst(quote('gpt-5', { variant: { service_tier: 'flex' } }), 0, 1_000_000), '10');
@@ -167,6 +242,7 @@ it('names an invalid option of Meter', () => {
     [{ budget: 1, budgets: { openai: 1 } }, /^budgets: 'openai' is also the name/],
     [{ budget: 1, budgets: { a: 1, b: 1, c: 1 }, models: { m: { budget: 1 } } }, /^budgets: .* at most 4 budgets/],
     [{ reserve: 'loose' }, /^reserve: must be 'strict' or 'estimate'/],
+    [{ unmetered: true }, /^unmetered: must be 'warn' or 'error'/],
     [{ estimate: 500 }, /^estimate: must be a function/],
     [{ refund: 'no' }, /^refund: must be true or false/],
     [{ timeout: 'soon' }, /^timeout: /],

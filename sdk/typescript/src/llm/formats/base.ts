@@ -1,0 +1,100 @@
+/** What each API format provides. */
+
+import { at, isObject, type Json, textAt } from '../fields.js';
+import { failure } from '../rate-limits.js';
+import { type Billed, type Demand, UNKNOWN, type Variant } from '../usage.js';
+
+/** What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it. */
+export type Role = 'pass' | 'wait' | 'usage';
+
+const MEDIA = [
+  'image',
+  'image_url',
+  'input_image',
+  'input_audio',
+  'file',
+  'input_file',
+  'document',
+  'computer_screenshot',
+];
+const STORED = ['item_reference', 'reasoning', 'compaction'];
+
+/** What a request's body says about its cost. */
+export interface Shape extends Pick<
+  Demand,
+  'outputLimit' | 'opaque' | 'variant' | 'tools' | 'toolModels' | 'unreported'
+> {
+  choices?: number;
+  /** The parts of the body whose size says nothing about their tokens. */
+  media?: unknown[];
+  /** Whether the provider adds instructions, for tools or structured output. */
+  instructed?: boolean;
+}
+
+/** One API format. */
+export interface Format {
+  describe: (body: Json) => Shape;
+  /** Returns the outcome of a whole response, or `undefined` if it reports no usage. */
+  read: (response: Json) => Billed | undefined;
+  Stream: typeof Stream;
+}
+
+/** Rebuilds from events what `Format.read` needs of a response. */
+export class Stream {
+  /** What the call is charged if the stream ends here. */
+  outcome = UNKNOWN;
+  /** Whether nothing that follows can change `outcome`. */
+  done = false;
+  protected response: Json = {};
+  protected generating = false;
+  readonly #read: Format['read'];
+
+  constructor(read: Format['read']) {
+    this.#read = read;
+  }
+
+  /** Reads one event. */
+  add(event: Json): Role;
+  add(): Role {
+    return 'pass';
+  }
+
+  /** Reads the `[DONE]` that ends a chat stream. */
+  end(): void {
+    this.done = true;
+  }
+
+  protected accept(): void {
+    this.outcome = this.#read(this.response) ?? this.outcome;
+  }
+
+  /** Ends the stream. After output, the cost of a failed call is unknown. */
+  protected fail(error: unknown): void {
+    this.done = true;
+    if (this.generating) return;
+    this.outcome = failure(error);
+    this.accept();
+  }
+}
+
+/** Returns the fields of a request or response that can select other prices. */
+export function priceVariant(...objects: Json[]): Variant {
+  const names = ['service_tier', 'speed', 'inference_geo'];
+  const fields = objects.flatMap((each) => names.map((name) => [name, textAt(each, name).toLowerCase()] as const));
+  return Object.fromEntries(fields.filter(([, value]) => value !== ''));
+}
+
+/** Returns the media in OpenAI's or Anthropic's content blocks, and whether any block refers to stored context. */
+export function opaqueBlocks(...contents: unknown[]): { media: Json[]; stored: boolean } {
+  const blocks = findOpaque(contents);
+  const media = blocks.filter((block) => MEDIA.includes(textAt(block, 'type')));
+  return { media, stored: media.length < blocks.length };
+}
+
+function findOpaque(value: unknown): Json[] {
+  if (Array.isArray(value)) return value.flatMap(findOpaque);
+  if (!isObject(value)) return [];
+  if (['text', 'content'].includes(textAt(value, 'source', 'type'))) return findOpaque(at(value, 'source', 'content'));
+  const type = textAt(value, 'type');
+  return MEDIA.includes(type) || STORED.includes(type) ? [value] : findOpaque([value.content, value.output]);
+}

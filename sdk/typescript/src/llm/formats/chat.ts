@@ -1,0 +1,66 @@
+/** OpenAI's chat completions and legacy completions. */
+
+import { countAt, hasAny, isSet, type Json, objectsAt, pick, textAt } from '../fields.js';
+import type { Billed } from '../usage.js';
+import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { readOutcome } from './openai-usage.js';
+
+const SEARCH_FIELDS = ['web_search_options', 'search_parameters'];
+
+/** A chat completion does not count the searches and other tools that the provider runs. */
+function describe(body: Json): Shape {
+  const { media, stored } = opaqueBlocks(body.messages);
+  const kinds = objectsAt(body, 'tools').map((tool) => textAt(tool, 'type'));
+  const hosted = kinds.filter((kind) => !['', 'function', 'custom'].includes(kind));
+  if (hasAny(body, SEARCH_FIELDS) || textAt(body, 'model').includes('-search-')) hosted.push('web_search');
+  return {
+    outputLimit: Math.max(countAt(body, 'max_tokens'), countAt(body, 'max_completion_tokens')) || undefined,
+    choices: Math.max(1, countAt(body, 'n'), countAt(body, 'best_of')) * countPrompts(body.prompt),
+    media,
+    opaque: stored || [hosted, body.audio, body.plugins, body.context_management].some(isSet),
+    instructed: [body.tools, body.functions, body.response_format].some(isSet),
+    variant: priceVariant(body),
+    unreported: hosted,
+  };
+}
+
+/** Counts the prompts of a legacy completion. An array of numbers is one prompt of tokens. */
+function countPrompts(prompt: unknown): number {
+  return Array.isArray(prompt) && prompt.length > 0 && typeof prompt[0] !== 'number' ? prompt.length : 1;
+}
+
+/** Groq's compound systems list several models, and bill their tools too. */
+function read(response: Json): Billed | undefined {
+  const isCompound = objectsAt(response, 'usage_breakdown', 'models').length > 0;
+  return readOutcome(response, { unpriced: isCompound ? ['usage_breakdown'] : [] });
+}
+
+class Chunks extends Stream {
+  #finished = false;
+
+  override add(event: Json): Role {
+    const choices = objectsAt(event, 'choices');
+    const finishes = choices.some((choice) => choice.finish_reason);
+    this.#finished ||= finishes;
+    Object.assign(this.response, pick(event, ['model', 'service_tier', 'usage', 'usage_breakdown']));
+    if (isSet(event.error)) {
+      this.fail(event.error);
+      return 'pass';
+    }
+    this.generating ||= choices.length > 0;
+    if (!isSet(event.usage)) return finishes ? 'wait' : 'pass';
+    // Some servers send running totals.
+    if (this.#finished) {
+      this.accept();
+      this.done ||= choices.length === 0;
+    }
+    return choices.length > 0 ? 'pass' : 'usage';
+  }
+
+  override end(): void {
+    if (!this.done) this.accept();
+    this.done = true;
+  }
+}
+
+export const CHAT: Format = { describe, read, Stream: Chunks };

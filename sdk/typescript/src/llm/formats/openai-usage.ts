@@ -1,0 +1,78 @@
+/** The `usage` object of OpenAI's APIs, with the additions of compatible servers. */
+
+import { minorUnit, parseAmount } from '../../money.js';
+import { anyOf, at, countAt, type Json, objectAt, textAt, unknownQuantities } from '../fields.js';
+import type { Billed, Counts, Usage } from '../usage.js';
+import { priceVariant } from './base.js';
+
+const TICK = minorUnit(10); // xAI's unit
+
+const KNOWN = anyOf(
+  /(prompt|completion|input|output|total|reasoning|cached|num_cached|prompt_cache_(hit|miss))_tokens/,
+  /cache_(read|creation)_input_tokens/,
+  /(prompt|completion|input|output)_tokens_details\.(text|audio|image|video|reasoning|cached|cache_write|cache_creation|(accepted|rejected)_prediction)_tokens/,
+  /(estimated_)?cost(_details|_in_usd_ticks)?|.*(_time|_ms|_per_sec|_per_second)|time_.*/,
+);
+const CACHE_READS = ['cached_tokens', 'num_cached_tokens', 'prompt_cache_hit_tokens', 'cache_read_input_tokens'];
+
+/** What a response bills outside its `usage`. */
+interface Extras extends Pick<Usage, 'parts' | 'unpriced'> {
+  counts?: Partial<Counts>;
+}
+
+/** Returns the tokens in a `usage` object. */
+export function readUsage(usage: Json): Required<Pick<Usage, 'counts' | 'unpriced'>> {
+  const [sent, received] = 'prompt_tokens' in usage ? ['prompt', 'completion'] : ['input', 'output'];
+  const inputs = countAt(usage, `${sent}_tokens`);
+  // Some compatible servers count reasoning tokens only in the total.
+  const outputs = Math.max(countAt(usage, `${received}_tokens`), countAt(usage, 'total_tokens') - inputs);
+  const [given, made] = [usage[`${sent}_tokens_details`], usage[`${received}_tokens_details`]];
+  const reads = [countAt(given, 'cached_tokens'), ...CACHE_READS.map((name) => countAt(usage, name))];
+  const writes = [countAt(given, 'cache_write_tokens'), countAt(given, 'cache_creation_tokens')];
+  const read = Math.min(inputs, Math.max(...reads));
+  const written = Math.min(inputs - read, Math.max(...writes, countAt(usage, 'cache_creation_input_tokens')));
+  const audioIn = Math.min(inputs - read - written, countAt(given, 'audio_tokens'));
+  const audioOut = Math.min(outputs, countAt(made, 'audio_tokens'));
+  const counts = {
+    input_tokens: inputs,
+    output_tokens: outputs,
+    cache_read_tokens: read,
+    cache_write_tokens: written,
+    input_audio_tokens: audioIn,
+    input_image_tokens: Math.min(inputs - read - written - audioIn, countAt(given, 'image_tokens')),
+    output_audio_tokens: audioOut,
+    output_image_tokens: Math.min(outputs - audioOut, countAt(made, 'image_tokens')),
+  };
+  return { counts, unpriced: unknownQuantities(usage, KNOWN) };
+}
+
+/** Returns the outcome of a response, or `undefined` if it reports neither tokens nor a cost. */
+export function readOutcome(response: Json, extras: Extras = {}): Billed | undefined {
+  const reported = objectAt(response, 'usage');
+  const [{ counts, unpriced }, cost] = [readUsage(reported), reportedCost(reported)];
+  if (!counts.input_tokens && !counts.output_tokens && !cost) return undefined;
+  const usage = {
+    counts: { ...counts, ...extras.counts },
+    model: textAt(response, 'model') || undefined,
+    variant: priceVariant(response, reported),
+    parts: extras.parts ?? [],
+    unpriced: [...unpriced, ...(extras.unpriced ?? [])],
+  };
+  return { kind: 'billed', usage, cost };
+}
+
+/** Returns what the provider says that it bills. */
+export function reportedCost(usage: Json): bigint | undefined {
+  const ticks = countAt(usage, 'cost_in_usd_ticks');
+  if (ticks > 0) return BigInt(ticks) * TICK;
+  const cost = dollars(usage.cost);
+  if (cost === undefined) return dollars(at(usage, 'cost', 'total_cost')); // Perplexity
+  if (usage.is_byok !== true) return cost;
+  // OpenRouter bills only its fee, and the user's own provider the rest.
+  const upstream = dollars(at(usage, 'cost_details', 'upstream_inference_cost'));
+  return upstream === undefined ? undefined : cost + upstream;
+}
+
+function dollars(value: unknown): bigint | undefined {
+  return typeof value === 'number' && value >= 0 && value < 1e308 ? parseAmount(value, 'cost') : undefined;
+}

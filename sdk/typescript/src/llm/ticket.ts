@@ -1,0 +1,116 @@
+/** Settles the hold of one call with its outcome. */
+
+import { formatAmount } from '../money.js';
+import type { ResourceHold, Settlement } from '../operations/holds.js';
+import { clamp } from '../runtime/clock.js';
+import { describeError } from '../runtime/log.js';
+import type { Estimator } from './estimates.js';
+import { type Resources, unitsOf } from './limits.js';
+import type { Bill, Quote } from './prices.js';
+import { type Billed, type Demand, type Outcome, totalCounts } from './usage.js';
+
+const COOLDOWN_SECONDS = { min: 1, max: 3600 };
+
+/** What a call was admitted with. */
+export interface Terms {
+  demand: Demand;
+  resources: Resources;
+  /** Undefined for a call without a budget. */
+  quote: Quote | undefined;
+  reserved: Bill;
+  estimator: Estimator;
+  refund: boolean;
+  featureLevel: number;
+  warnOnce: (message: string, key: string) => void;
+}
+
+export class Ticket {
+  readonly #hold: ResourceHold;
+  readonly #terms: Terms;
+  /** The units that the hold took from each quota. */
+  readonly #taken: number[];
+  #pauseUntil = 0;
+  #settling: Promise<void> | undefined;
+
+  constructor(hold: ResourceHold, terms: Terms) {
+    this.#hold = hold;
+    this.#terms = terms;
+    this.#taken = hold.request.requirements.quotas!.map(({ units }) => units!);
+  }
+
+  /** Notes that a limit of the provider is used up for this long. The settlement pauses the quotas for the rest of it. */
+  pauseFor(seconds: number): void {
+    this.#pauseUntil = performance.now() + 1000 * seconds;
+  }
+
+  /** Charges the call. Only the first outcome counts. An outage is not thrown, because the provider has done the work. */
+  settle(outcome: Outcome): Promise<void> {
+    return (this.#settling ??=
+      outcome.kind === 'not-sent'
+        ? this.#hold.release()
+        : this.#hold.settle(this.#withPause(this.#used(outcome), outcome)));
+  }
+
+  #used(outcome: Outcome): Settlement {
+    // The units stay taken: the provider has fewer left than the quotas say, and a refund would keep it so.
+    if (outcome.kind === 'rate-limited') return { budgets: this.#charge(0n) };
+    try {
+      if (outcome.kind === 'billed') return this.#billed(outcome);
+    } catch (error) {
+      // genai-prices rejects counts that contradict each other.
+      this.#terms.warnOnce(`failed to price a call, so its reservation is charged: ${describeError(error)}`, 'price');
+    }
+    return this.#basis(this.#terms.reserved, true);
+  }
+
+  #billed({ usage, cost }: Billed): Settlement {
+    const { demand, resources, quote, estimator, refund, warnOnce } = this.#terms;
+    const counts = totalCounts(usage);
+    const { input_tokens: inputTokens, output_tokens: outputTokens, cache_read_tokens: cached = 0 } = counts;
+    const ran = inputTokens + outputTokens > 0;
+    if (ran) estimator.record(demand, counts);
+    const bill = ran && quote ? quote.bill(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
+    for (const name of bill.unpriced) {
+      const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
+      warnOnce(message, `unpriced ${name}`);
+    }
+    // Anthropic and Bedrock do not count cache reads against their limits.
+    const exempt = demand.api === 'messages' || demand.api === 'converse' ? cached : 0;
+    const counted = { inputTokens: inputTokens - exempt, outputTokens };
+    return {
+      quotas: resources.quotas.map((quota, index) => ({
+        name: quota.name,
+        units: Math.max(ran && !refund ? this.#taken[index]! : 0, unitsOf(quota, counted)),
+      })),
+      budgets: this.#charge(bill.amount),
+      ...this.#basis(bill, bill.unpriced.length > 0),
+      inputTokens,
+      outputTokens,
+    };
+  }
+
+  #charge(amount: bigint): Settlement['budgets'] {
+    return this.#terms.resources.budgets.map(({ name }) => ({ name, amount: formatAmount(amount) }));
+  }
+
+  /** Returns the fields that tell the spending report how a charge was computed. */
+  #basis({ priceList }: Bill, estimated: boolean): Settlement {
+    return this.#terms.quote && this.#terms.featureLevel >= 3 ? { estimated: estimated || undefined, priceList } : {};
+  }
+
+  #withPause(used: Settlement, outcome: Outcome): Settlement {
+    const { min, max } = COOLDOWN_SECONDS;
+    const cooldownMs = Math.ceil(
+      outcome.kind === 'rate-limited'
+        ? 1000 * clamp(outcome.cooldownSeconds, min, max)
+        : this.#pauseUntil - performance.now(),
+    );
+    if (cooldownMs <= 0) return used;
+    const quotas = this.#terms.resources.quotas.map(({ name, pauses }, index) => ({
+      name,
+      units: used.quotas?.[index]!.units ?? this.#taken[index]!,
+      cooldownMs: pauses ? cooldownMs : undefined,
+    }));
+    return { ...used, quotas };
+  }
+}
