@@ -226,4 +226,12 @@ def _read_final_state(
             break
         cursor = f"&cursor={reply.body['nextCursor']}"
     budgets |= {row["name"]: row for row in space.do(node, "GET", "/budgets")["budgets"]}
+    for budget in [row for row in budgets.values() if "keys" in row]:
+        budget["byKey"], cursor = [], ""
+        while True:
+            page = space.do(node, "GET", f"/budgets/{budget['id']}/keys?limit=1000{cursor}")
+            budget["byKey"] += page["keys"]
+            if page["nextCursor"] is None:
+                break
+            cursor = f"&cursor={page['nextCursor']}"
     pools |= {row["name"]: row for row in space.do(node, "GET", "/permits")["permits"]}

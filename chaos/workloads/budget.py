@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from chaos.harness.concurrency import NEVER_NS, Hold, peak_units
 from chaos.workloads.evidence import Evidence
-from chaos.workloads.worker import HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX, Worker, format_cents
+from chaos.workloads.worker import CAPS_BUDGET_PREFIX, HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX, Worker, format_cents
 from runstate import BudgetExceededError
 from runstate.handles.reservations import BudgetReservation
 
@@ -63,7 +63,7 @@ def check(evidence: Evidence) -> Iterator[str]:
     for name in sorted(holds.keys() - evidence.budgets.keys()):
         yield f"budget {name} is missing from the cluster"
     for name, row in evidence.budgets.items():
-        if name.startswith((HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX)):
+        if name.startswith((HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX, CAPS_BUDGET_PREFIX)):
             continue
         of_it = [fact for fact in charging.values() if fact["budget"] == name]
         sure = sum(fact["minor"] for fact in of_it if fact["use"] in charged)

@@ -15,7 +15,7 @@ class Evidence:
     Attributes:
         history: The observations of all workers.
         events: All events of the workers' space.
-        budgets: The final state of each budget, by name.
+        budgets: The final state of each budget, by name. That of a split budget lists its keys as `byKey`.
         healed_ns: The monotonic time at which the last fault was healed.
         with_node: Whether the run had a Node worker.
         audit: The audit records of the workers' space.

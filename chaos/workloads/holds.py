@@ -8,14 +8,16 @@ identifies its charges in the events.
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from decimal import Decimal
+from typing import Any
 
+from chaos.history import Observation
 from chaos.workloads import pool, quota
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import HOLDS_BUDGET_PREFIX, Worker
 from runstate import BudgetExceededError
-from runstate._operations.billing.holds import acquire_hold
+from runstate._operations.billing.holds import Hold, acquire_hold
 from runstate._runtime.loop import run_async
 
 QUOTA, POOL = "provider:tokens", "provider:concurrency"
@@ -29,6 +31,22 @@ async def prepare(worker: Worker) -> None:
     await worker.client.pools.ensure(POOL, capacity=SLOTS)
 
 
+async def acquire(worker: Worker, run_id: str, needs: Mapping[str, Any], call: str) -> Hold:
+    """Wait for the hold of a call. It is charged if its lease expires."""
+    return await run_async(
+        acquire_hold(
+            worker.space,
+            run_id,
+            needs,
+            label=call,
+            timeout_ms=20_000,
+            lease_seconds=LEASE_SECONDS,
+            charge_on_expiry=True,
+            model=call,
+        )
+    )
+
+
 async def work(worker: Worker) -> None:
     number, call = worker.holds_budget_number, worker.unique()
     budget = f"{HOLDS_BUDGET_PREFIX}{number}"
@@ -40,18 +58,8 @@ async def work(worker: Worker) -> None:
     }
     asked_ns, tokens = time.monotonic_ns(), worker.rng.randint(0, ESTIMATE)
     worker.record("holds.asked", hold=call, budget=budget)
-    acquiring = acquire_hold(
-        worker.space,
-        worker.run.id,
-        needs,
-        label=call,
-        timeout_ms=20_000,
-        lease_seconds=LEASE_SECONDS,
-        charge_on_expiry=True,
-        model=call,
-    )
     try:
-        hold = await run_async(acquiring)
+        hold = await acquire(worker, worker.run.id, needs, call)
     except BudgetExceededError:
         worker.holds_budget_number = max(worker.holds_budget_number, number + 1)
         return
@@ -74,17 +82,24 @@ def check(evidence: Evidence) -> Iterator[str]:
     yield from _check_money(evidence)
 
 
-def _check_money(evidence: Evidence) -> Iterator[str]:
-    charged: defaultdict[str, Decimal] = defaultdict(Decimal)
+def charges(evidence: Evidence) -> defaultdict[tuple[str, str], Decimal]:
+    """Return what the events say that each call was charged in each budget."""
+    charged: defaultdict[tuple[str, str], Decimal] = defaultdict(Decimal)
     for event in evidence.events:
         facts = event["payload"]
         if event["type"] == "budget.settled" and "model" in facts:
-            charged[facts["model"]] += Decimal(facts["charged"]) - Decimal(facts.get("replaced", 0))
+            charged[facts["model"], facts["name"]] += Decimal(facts["charged"]) - Decimal(facts.get("replaced", 0))
+    return charged
+
+
+def _check_money(evidence: Evidence) -> Iterator[str]:
+    charged = charges(evidence)
     spent: defaultdict[str, Decimal] = defaultdict(Decimal)
-    for call, budget, allowed in _allowed_charges(evidence):
-        spent[budget] += charged[call]
-        if charged[call] not in allowed:
-            yield f"call {call} was charged {charged[call]}, not {' or '.join(map(str, allowed))}"
+    for fact, allowed in allowed_charges(evidence, "holds"):
+        call, budget = fact["hold"], fact["budget"]
+        spent[budget] += charged[call, budget]
+        if charged[call, budget] not in allowed:
+            yield f"call {call} was charged {charged[call, budget]}, not {' or '.join(map(str, allowed))}"
     for name, total in spent.items():
         row = evidence.budgets[name]
         if (Decimal(row["spent"]), Decimal(row["reserved"])) != (total, Decimal(0)):
@@ -93,12 +108,12 @@ def _check_money(evidence: Evidence) -> Iterator[str]:
             yield f"{total} of {name} was spent, but its limit is {LIMIT}"
 
 
-def _allowed_charges(evidence: Evidence) -> Iterator[tuple[str, str, list[Decimal]]]:
-    """Yield each call with its budget and the amounts that it may have been charged."""
+def allowed_charges(evidence: Evidence, workload: str) -> Iterator[tuple[Observation, list[Decimal]]]:
+    """Yield each request for a hold in a workload, with the amounts that its call may have been charged."""
     survivors = evidence.survivors()
-    took = {fact["hold"] for fact in evidence.of("holds.took")}
-    costs = {fact["hold"]: Decimal(fact["cost"]) for fact in evidence.of("holds.settling")}
-    for fact in evidence.of("holds.asked"):
+    took = {fact["hold"] for fact in evidence.of(f"{workload}.took")}
+    costs = {fact["hold"]: Decimal(fact["cost"]) for fact in evidence.of(f"{workload}.settling")}
+    for fact in evidence.of(f"{workload}.asked"):
         call, survived = fact["hold"], fact.worker in survivors
         if call in costs:  # a worker retries its settlement for as long as it lives
             allowed = [costs[call]] if survived else [costs[call], RESERVE]
@@ -106,4 +121,4 @@ def _allowed_charges(evidence: Evidence) -> Iterator[tuple[str, str, list[Decima
             allowed = [RESERVE]
         else:  # a worker withdraws a request that it has given up
             allowed = [Decimal(0)] if survived else [Decimal(0), RESERVE]
-        yield call, fact["budget"], allowed
+        yield fact, allowed

@@ -8,6 +8,7 @@ from chaos.workloads import (
     admission,
     budget,
     cancel,
+    caps,
     children,
     claims,
     expiry,
@@ -48,6 +49,7 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "budget": budget.work,
     "admission": admission.work,
     "holds": holds.work,
+    "caps": caps.work,
     "keys": limit_keys.work,
     "stacks": stacks.work,
     "groups": groups.work,
@@ -58,7 +60,18 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "wakes": wakes.work,
 }
 # The rounds and workloads that need feature level 3.
-LEVEL_3 = ("once-ttl", "task-ttl", "expiry", "children", "ledgers", "tenants", "partitions", "schedules", "wakes")
+LEVEL_3 = (
+    "once-ttl",
+    "task-ttl",
+    "expiry",
+    "children",
+    "ledgers",
+    "tenants",
+    "partitions",
+    "schedules",
+    "wakes",
+    "caps",
+)
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -76,6 +89,7 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "budget": ("spending stays within the limit and adds up to the cent", budget.check),
     "admission": ("a task starts with all of its resources or none, and no limit is exceeded", admission.check),
     "holds": ("a call is charged its cost, or its reservation if its worker died, within all limits", holds.check),
+    "caps": ("each run and customer is charged exactly its calls, within its cap", caps.check),
     "keys": ("no key exceeds its slots or its quota", limit_keys.check),
     "stacks": ("stacked decorators keep their guarantees, and leave nothing held", stacks.check),
     "groups": ("a group is finalized once, and none of its tasks starts afterwards", groups.check),

@@ -29,7 +29,8 @@ from runstate.handles.budgets import BudgetSettings
 from runstate.handles.scopes import ScopeHandle
 
 RUN = "chaos"
-HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX = "provider-", "summary-"  # these budgets have checkers of their own
+# These budgets have checkers of their own.
+HOLDS_BUDGET_PREFIX, STACKS_BUDGET_PREFIX, CAPS_BUDGET_PREFIX = "provider-", "summary-", "cap-"
 # Errors that faults can cause. Any other error is a violation.
 EXPECTED_ERRORS = (UnavailableError, TimeoutError, LeaseLostError, ResourceExhaustedError, RateLimitError)
 SHARED_NUMBER_PERIOD_NS = 300_000_000

@@ -1,4 +1,4 @@
-"""The checkers of the holds and keys workloads accept valid histories and detect each kind of violation."""
+"""The checkers of the holds, caps and keys workloads accept valid histories and detect each kind of violation."""
 
 from decimal import Decimal
 from typing import Any
@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from chaos.history import Observation
-from chaos.workloads import holds, limit_keys
+from chaos.workloads import caps, holds, limit_keys
 from tests.chaos.test_workloads import SECOND, evidence, fact
 
 BUDGET, COST, RESERVE = "provider-1", "0.000417", str(holds.RESERVE)
@@ -19,7 +19,7 @@ SURVIVED = fact(20, "round.began")
 def violations(facts: list[Observation], *charges: str, **row: str) -> list[str]:
     """Check a call that was charged these amounts, each of which replaces the previous one."""
     events: list[dict[str, Any]] = [
-        {"type": "budget.settled", "payload": {"model": "c", "charged": charged, "replaced": replaced}}
+        {"type": "budget.settled", "payload": {"model": "c", "name": BUDGET, "charged": charged, "replaced": replaced}}
         for replaced, charged in zip(("0", *charges), charges, strict=False)
     ]
     budgets = {BUDGET: {"spent": charges[-1] if charges else "0", "reserved": "0", **row}}
@@ -57,3 +57,25 @@ def test_usage_counts_against_its_own_key_only(kind: str, amount: dict[str, int]
 
     assert not check("acme", "globex")
     assert check("acme", "acme")
+
+
+@pytest.mark.parametrize(
+    ("cost", "changes", "valid"),
+    [
+        pytest.param(COST, {}, True, id="valid"),
+        pytest.param(COST, {"key": "globex"}, False, id="another customer pays"),
+        pytest.param(COST, {"charged": "0", "spent": "0"}, False, id="only the run pays"),
+        pytest.param(COST, {"spent": RESERVE}, False, id="wrong total"),
+        pytest.param("0.045", {}, False, id="above the cap"),
+    ],
+)
+def test_a_call_counts_in_both_of_its_keys(cost, changes, valid):
+    keys = {caps.PER_RUN: "scp_1", caps.PER_CUSTOMER: "acme"}
+    seen = {
+        name: {"model": "c", "name": name, "key": key, "charged": cost, "spent": cost} for name, key in keys.items()
+    }
+    seen[caps.PER_CUSTOMER] |= changes
+    facts = [fact(1, "caps.asked", hold="c", keys=keys), fact(3, "caps.settling", hold="c", cost=cost), SURVIVED]
+    events = [{"type": "budget.settled", "payload": one} for one in seen.values()]
+    budgets = {name: {"byKey": [one]} for name, one in seen.items()}
+    assert (not list(caps.check(evidence(*facts, events=events, budgets=budgets, healed_ns=10 * SECOND)))) == valid
