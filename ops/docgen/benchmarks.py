@@ -12,7 +12,7 @@ from ops.bench.framework.figures import Figure, Result
 from ops.bench.framework.machine import About
 from ops.bench.framework.paths import PUBLISHED
 from ops.bench.llm import results as llm
-from ops.bench.llm.workload import MODEL
+from ops.bench.llm.workload import CUSTOMERS, MODEL
 from ops.bench.parts import PARTS
 from ops.docgen import markdown, speed_chart
 from ops.docgen.pages import DOCS, ROOT
@@ -87,7 +87,8 @@ def _llm_section() -> list[str]:
     setup = (
         f"{workload.agents} agents in {workload.processes} processes each make {workload.calls_per_agent} streaming "
         f"calls to a simulated `{MODEL}`. They share {workload.rpm:,} requests and {workload.tpm:,} tokens per minute, "
-        f"and a budget {workload.budget_margin:.0%} above the cost of the job. Prompts have "
+        f"and a budget {workload.budget_margin:.0%} above the cost of the job. Each agent handles a request of one of "
+        f"{len(CUSTOMERS)} customers, with a cap per customer and per request. Prompts have "
         f"{workload.prompt_words[0]}-{workload.prompt_words[1]} words. Outputs have "
         f"{workload.output_tokens[0]}-{workload.output_tokens[1]} tokens and arrive at {workload.tokens_per_second} "
         f"tokens per second, with `max_tokens={workload.max_tokens}`."

@@ -1,5 +1,6 @@
 """The settings with which a test shapes one response."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,6 +29,7 @@ class Behavior:
             The call is billed in full.
         omit_usage: Report no usage, as some compatible servers do. The call is billed in full.
         split_bytes: Write the body in pieces of this size, which splits events and characters.
+        payers: Names under which the provider also totals this request's cost, such as a customer.
     """
 
     output_tokens: int = 20
@@ -46,3 +48,4 @@ class Behavior:
     cut_after: int | None = None
     omit_usage: bool = False
     split_bytes: int | None = None
+    payers: Sequence[str] = ()

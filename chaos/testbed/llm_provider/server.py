@@ -30,6 +30,7 @@ class Provider:
     Attributes:
         url: The base URL, without `/v1`.
         requests: The path, headers (in lower case) and body of the last 100 requests.
+        bills: The cost of the accepted requests by each of their `Behavior.payers`, in dollars.
     """
 
     url: str
@@ -52,6 +53,7 @@ class Provider:
     def reset(self, *, rpm: int | None = None, tpm: int | None = None, window_seconds: float = 60) -> None:
         """Clear the bill, the statistics and all behaviors, and replace the limits."""
         self.requests: deque[Json] = deque(maxlen=100)
+        self.bills: defaultdict[str, Decimal] = defaultdict(Decimal)
         self._request_bucket = TokenBucket(rpm, window_seconds) if rpm else None
         self._token_bucket = TokenBucket(tpm, window_seconds) if tpm else None
         self._default = Behavior()
@@ -131,6 +133,8 @@ class Provider:
         if rejection is not None:
             await asyncio.sleep(behavior.delay_seconds)
             return rejection
+        for payer in behavior.payers:
+            self.bills[payer] += reply.usage.cost(reply.model)
 
         self._open_responses += 1
         self._peak_open_responses = max(self._peak_open_responses, self._open_responses)

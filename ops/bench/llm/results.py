@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from ops.bench.framework.machine import About
-from ops.bench.llm.workload import Workload
+from ops.bench.llm.workload import CUSTOMERS, Workload
 
 FILE_NAME = "llm.json"
 MAX_RATE_LIMITED = 0.02
@@ -45,12 +45,22 @@ class Ledger(msgspec.Struct, frozen=True, rename="camel"):
     peak_committed: Decimal
 
 
+class Keys(msgspec.Struct, frozen=True, rename="camel"):
+    """A split budget at the end. `exact` counts the keys that were charged their bill and reserve nothing."""
+
+    limit: Decimal
+    exact: int
+    most_spent: Decimal
+
+
 class Metered(msgspec.Struct, frozen=True, rename="camel"):
     """A run with the meter. `streams_at_kill` counts the responses that were open when the leader was killed."""
 
     traffic: Traffic
     ledger: Ledger
     streams_at_kill: int
+    customers: Keys
+    requests: Keys
 
 
 class Row(NamedTuple):
@@ -103,6 +113,8 @@ class Results(msgspec.Struct, frozen=True, rename="camel"):
             Row("Duration", f"{traffic.seconds:.0f} s", f"{self.uncoordinated.seconds:.0f} s"),
             Row("Provider's bill", _dollars(traffic.bill), _dollars(self.uncoordinated.bill)),
             Row("Charged to the budget", _dollars(ledger.spent), "", "the bill", ledger.spent == traffic.bill),
+            *_key_rows("customer", self.metered.customers, len(CUSTOMERS)),
+            *_key_rows("request", self.metered.requests, self.workload.agents),
             Row("Still reserved at the end", _dollars(ledger.reserved), "", "$0", ledger.reserved == 0),
             Row(
                 "Peak of spent plus reserved",
@@ -125,6 +137,14 @@ class Results(msgspec.Struct, frozen=True, rename="camel"):
         """Return the header and the cells of the results table."""
         header = ("Measurement", "With the meter", "Uncoordinated", "Target")
         return header, [(*row[:3], row.target if row.met else f"{row.target}, missed") for row in self.rows()]
+
+
+def _key_rows(noun: str, keys: Keys, count: int) -> list[Row]:
+    cap = f"≤ {_dollars(keys.limit)}, its cap"
+    return [
+        Row(f"{noun.title()}s charged exactly their bill", f"{keys.exact} of {count}", "", "all", keys.exact == count),
+        Row(f"Most charged to one {noun}", _dollars(keys.most_spent), "", cap, keys.most_spent <= keys.limit),
+    ]
 
 
 def _dollars(amount: Decimal) -> str:

@@ -15,8 +15,8 @@ import runstate
 from chaos.harness.local_cluster import local_cluster
 from chaos.testbed.llm_provider import Behavior, Provider
 from ops.bench.framework.paths import ROOT
-from ops.bench.llm.results import Ledger, Metered, Traffic
-from ops.bench.llm.workload import METER, Assignment, ProcessReport, Workload
+from ops.bench.llm.results import Keys, Ledger, Metered, Traffic
+from ops.bench.llm.workload import METER, PER_CUSTOMER, PER_REQUEST, Assignment, ProcessReport, Workload
 from runstate_api.cli.client.env_file import SPACE_ID
 
 _SAMPLE_SECONDS = 0.25
@@ -55,7 +55,14 @@ def run_metered(workload: Workload) -> Metered:
                     read_ledger()
 
             traffic = _run_agents(workload, provider, workload.budget(), environment, sample)
-            return Metered(traffic, read_ledger(), streams_at_kill or 0)
+            customers, requests = (_read_keys(client, name, provider.bills) for name in (PER_CUSTOMER, PER_REQUEST))
+            return Metered(traffic, read_ledger(), streams_at_kill or 0, customers, requests)
+
+
+def _read_keys(client: runstate.Runstate, budget: str, bills: Mapping[str, Decimal]) -> Keys:
+    keys = list(client.budgets.keys(budget))
+    exact = [key for key in keys if (Decimal(key["spent"]), Decimal(key["reserved"])) == (bills.get(key["name"]), 0)]
+    return Keys(Decimal(keys[0]["limit"]), len(exact), max(Decimal(key["spent"]) for key in keys))
 
 
 @contextmanager

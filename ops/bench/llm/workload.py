@@ -7,7 +7,8 @@ import msgspec
 
 from chaos.testbed.llm_provider.billing import Usage, count_tokens
 
-METER = "openai"
+METER, PER_CUSTOMER, PER_REQUEST = "openai", "per-customer", "per-request"
+CUSTOMERS = ("acme", "globex", "initech")
 MODEL = "gpt-4o"
 
 _VOCABULARY_TEXT = (
@@ -34,10 +35,14 @@ class Call(msgspec.Struct, frozen=True):
 class Workload(msgspec.Struct, frozen=True, rename="camel"):
     """The benchmark's settings. By default the job needs about three times `tpm`, which takes two minutes.
 
+    Each agent handles one request of a customer.
+
     Attributes:
         prompt_words, output_tokens: The ranges of uniform distributions.
         tokens_per_second: The speed of each stream.
-        budget_margin: The fraction by which the budget exceeds the cost of all calls.
+        budget_margin: The fraction by which the budget exceeds the cost of all calls. The cap per customer exceeds
+            the cost of the most expensive one by the same fraction.
+        request_cap: The limit of each request, in dollars.
     """
 
     agents: int = 200
@@ -50,6 +55,7 @@ class Workload(msgspec.Struct, frozen=True, rename="camel"):
     rpm: int = 500
     tpm: int = 200_000
     budget_margin: Decimal = Decimal("0.05")
+    request_cap: Decimal = Decimal("0.06")
 
     @property
     def calls(self) -> int:
@@ -68,8 +74,20 @@ class Workload(msgspec.Struct, frozen=True, rename="camel"):
 
     def budget(self) -> Decimal:
         """Return the cost of all calls plus the margin, rounded up to a cent."""
-        cost = sum(call.usage.cost(MODEL) for agent in range(self.agents) for call in self.calls_of(agent))
+        return self._with_margin(range(self.agents))
+
+    def customer_cap(self) -> Decimal:
+        """Return the same for the customer whose calls cost the most."""
+        return max(self._with_margin(range(first, self.agents, len(CUSTOMERS))) for first in range(len(CUSTOMERS)))
+
+    def _with_margin(self, agents: range) -> Decimal:
+        cost = sum(call.usage.cost(MODEL) for agent in agents for call in self.calls_of(agent))
         return (cost * (1 + self.budget_margin)).quantize(Decimal("0.01"), ROUND_UP)
+
+
+def request_of(agent: int) -> tuple[str, str]:
+    """Return the key of an agent's request, and its customer."""
+    return f"request-{agent}", CUSTOMERS[agent % len(CUSTOMERS)]
 
 
 class Assignment(msgspec.Struct, frozen=True):
