@@ -25,6 +25,7 @@ DECISIONS = frozenset(
         "barrier.cancelled",
         "barrier.released",
         "budget.changed",
+        "budget.key-limit-changed",
         "claim.revoked",
         "group.finalized",
         "once.exhausted",

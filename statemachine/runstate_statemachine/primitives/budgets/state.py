@@ -139,9 +139,9 @@ def create(
     id_, now_ms = context.new_id("bdg"), context.wall_now_ms
     created = Budget(id_, context.space, name, currency, scale, terms, now_ms, per_run=per_run, by_tag=by_tag)
     _put(context, created)
-    context.emit(
-        "budget.created", ("budget", created.id), name=name, currency=currency, scale=scale, **_facts(context, created)
-    )
+    split = {field: value for field, value in (("perRun", per_run), ("byTag", by_tag)) if value}
+    facts = {"name": name, "currency": currency, "scale": scale, **_facts(context, created), **split}
+    context.emit_payload("budget.created", ("budget", created.id), None, facts)
     return created
 
 
