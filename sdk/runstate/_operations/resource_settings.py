@@ -13,7 +13,7 @@ from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import ConfigError, ConflictError
+from runstate.errors import ConfigError, ConflictError, ValidationError
 from runstate.keys import check_name
 from runstate.units import from_minor
 
@@ -49,7 +49,7 @@ async def patch(space: Space, kind: str, resource: Resource, changes: Mapping[st
         limit, warn_at = (
             from_minor(minor, resource["scale"]) for minor in (changes["limitMinor"], resource["softLimitMinor"])
         )
-        raise ConflictError(
+        raise ValidationError(
             f"failed to lower budget {resource['name']!r} to limit={limit}: that is below its warn_at={warn_at}. "
             "Pass a lower warn_at too, or 0 to remove it."
         )

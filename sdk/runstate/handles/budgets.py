@@ -258,7 +258,8 @@ class BudgetsAPI:
 
         Raises:
             ConfigError: An argument is invalid, or `key` was given and the budget is not split.
-            ConflictError: The limit is below `warn_at`, or below what is spent or reserved in a budget without keys.
+            ConflictError: The limit is below what is spent or reserved in a budget without keys.
+            ValidationError: The limit is below `warn_at`.
             NotFoundError: The budget does not exist.
         """
         return await run_async(_update(self._space, name, key, limit, per, warn_at))

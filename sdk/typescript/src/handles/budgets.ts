@@ -86,7 +86,8 @@ export class BudgetsAPI {
   /**
    * Changes the settings for all workers at once. Spending is kept.
    *
-   * @throws ConflictError The limit is below `warnAt`, or below what is spent or reserved in a budget without keys.
+   * @throws ConflictError The limit is below what is spent or reserved in a budget without keys.
+   * @throws ValidationError The limit is below `warnAt`.
    */
   update(name: string, options: BudgetChanges & { key?: never }): Promise<BudgetSettings>;
   /** Gives one key of a split budget its own limit, which may be 0 or below its spending. */

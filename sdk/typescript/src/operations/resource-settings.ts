@@ -5,7 +5,7 @@
  */
 
 import { checkName } from '../arguments.js';
-import { ConfigError, ConflictError } from '../errors.js';
+import { ConfigError, ConflictError, ValidationError } from '../errors.js';
 import { type Amount, formatAmount, minorToDecimal, parseAmount } from '../money.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';
@@ -43,7 +43,7 @@ export async function update<K extends Kind>(
   await space.requireLevel(2, `updating ${what}`);
   if (found !== undefined && isBelowSoftLimit(found, changes)) {
     const { softLimitMinor, scale } = found as ResourceOf<'budgets'>;
-    throw new ConflictError(
+    throw new ValidationError(
       `failed to lower the limit of ${what} below its warnAt of ${minorToDecimal(softLimitMinor!, scale)}. ` +
         'Pass a lower warnAt too, or 0 to remove it.',
     );

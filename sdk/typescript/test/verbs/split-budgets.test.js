@@ -55,7 +55,7 @@ describe('a budget with per, by or warnAt', () => {
     const { limitMinor, resetEvery, softLimitMinor } = await rs.budgets.update('customers', { warnAt: 15 });
     assert.deepEqual([limitMinor, resetEvery, softLimitMinor], ['2000', 'DAY', '1500']);
     for (const [name, changes, message] of [
-      ['customers', { limit: 5 }, /below its warnAt of 15.00/],
+      ['customers', { limit: 5 }, /ValidationError.*below its warnAt of 15.00/],
       ['customers', { per: 'run' }, /only be set when a budget is created/],
       ['customers', { key: 'acme', limit: 5, per: 'day' }, /limit and nothing else/],
       ['customers', { key: undefined, limit: 50 }, /key: must be a string/],

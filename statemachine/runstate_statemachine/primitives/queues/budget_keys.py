@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.budgets import accounts, reservations
-from runstate_statemachine.primitives.budgets.state import BUDGETS
+from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
 from runstate_statemachine.primitives.queues import lifecycle, resources
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DISPATCH, Message, awaiting_place
@@ -34,21 +34,21 @@ def resolve(context: Context, task: Message, wanted: ResourceRequirements) -> Re
         try:
             account = accounts.for_run(context, budget, context.rows(RUNS)[task.scope_id])
         except ApiError:
-            _fail(context, task, f"budget '{budget.name}' needs the tag '{budget.by_tag}', which the job's run lacks")
+            _fail(context, task, budget, f"needs the tag '{budget.by_tag}'; send the job from a run that has it")
             return None
         if account.per_run and reservations.is_exhausted(context, account, amount):
-            _fail(context, task, f"budget '{account.full_name}' has too little left for the job")
+            _fail(context, task, account, "has too little left; raise this run's limit, and retry the job")
             return None
         wanted = wanted.with_account(account.id)
         if resources.shortage(context, wanted, "") is not None:
             task = lifecycle.transition(context, replace(task, awaits=account.id))
             index = context.rows(MESSAGES).dispatch_index(DISPATCH)
             if index.kinds(awaiting_place(task.mailbox_id, task.path[0])) > AWAITED_MAX:
-                _fail(context, task, f"budget '{account.full_name}' is short, and too many keys have waiting jobs")
+                _fail(context, task, account, "is short, and too many keys have waiting jobs; retry the job later")
             return None
     return wanted
 
 
-def _fail(context: Context, task: Message, cause: str) -> None:
+def _fail(context: Context, task: Message, account: Budget, cause: str) -> None:
     """`cause` is stored, so it uses neither the text of an `ApiError` nor `repr`, which depends on Unicode tables."""
-    lifecycle.give_up(context, task, f"{REASON}: {cause}")
+    lifecycle.give_up(context, task, f"{REASON}: budget '{account.full_name}' {cause}")

@@ -170,6 +170,8 @@ def test_a_shared_name_needs_a_kind_unless_the_flags_decide(space, limits):
     assert "pass --kind limit or --kind slots" in limits("set", "search", "--max", "5").err
     assert limits("set", "search", "--max", "5", "--per", "1s").out.startswith("limit 'search' is now 5 per second")
     assert limits("set", "search", "--max", "5", "--kind", "slots").out.startswith("slots 'search' is now 5 at once")
+    space.do("PUT", "/budgets/by-name/search", {"currency": "USD", "scale": 2, "limitMinor": "100"})
+    assert limits("set", "search", "--per", "day").out.startswith("limit 'search' is now 5 per day")
 
 
 def test_delete_needs_confirmation_and_an_unused_limit(limits):

@@ -91,7 +91,7 @@ def test_update_changes_only_the_given_settings(rs) -> None:
     changed = rs.budgets.update("customers", per="never", warn_at="9.50")
     assert (changed["limitMinor"], changed["resetEvery"], changed["softLimitMinor"]) == ("1000", "NEVER", "950")
     for name, changes, error, message in [
-        ("customers", {"limit": 5}, ConflictError, "below its warn_at=9.50"),
+        ("customers", {"limit": 5}, ValidationError, "below its warn_at=9.50"),
         ("customers", {"warn_at": 11}, ConfigError, "at most the limit of 10"),
         ("customers", {"per": "run"}, ConfigError, "only be set when a budget is created"),
         ("customers", {"key": "acme", "limit": 5, "per": "day"}, ConfigError, "limit= and nothing else"),
