@@ -108,7 +108,8 @@ def spend_the_rest(budget):
 
 def test_every_block_of_the_page_is_run() -> None:
     counts = {title: len(blocks) for title, blocks in BLOCKS.items() if blocks}
-    assert counts == {AGENTS: 1, PYDANTIC: 2, LANGGRAPH: 2, "Tenants": 1}
+    clients = dict.fromkeys(("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM"), 1)  # in test_clients.py
+    assert counts == {AGENTS: 1, PYDANTIC: 2, LANGGRAPH: 2, "Tenants": 1, **clients}
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)
