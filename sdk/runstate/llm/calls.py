@@ -5,8 +5,8 @@ from __future__ import annotations
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
-from runstate.llm.refusals import before_sending
-from runstate.llm.usage import REJECTED, Outcome, Usage
+from runstate.llm.refusals import before_sending, was_not_sent
+from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN, Outcome, Usage
 from runstate.units import Amount, Duration, check_count, parse_duration
 
 
@@ -14,7 +14,8 @@ class MeteredCall:
     """One call of a provider, as a `with` or `async with` block. Returned by `Meter.call`.
 
     Entering the block waits for capacity, and leaving it charges the last report. A block that reports nothing is
-    charged its reservation, even if it raises, because the provider may bill a call that timed out.
+    charged its reservation, even if it raises, because the provider may bill a call that timed out. Only a
+    refusal by another meter makes it free.
     """
 
     def __init__(self, ticket: Ticket) -> None:
@@ -73,6 +74,11 @@ class MeteredCall:
             raise ConfigError("meter.call: its result covers one call; use a new meter.call(...) for each block")
         self._entered = True
 
+    def _close(self, error: BaseException | None) -> None:
+        self._open = False
+        if error is not None and was_not_sent(error) and self._ticket.outcome is UNKNOWN:
+            self._ticket.outcome = NOT_SENT
+
     def __enter__(self) -> MeteredCall:
         self._enter_once()
         with before_sending():
@@ -80,8 +86,8 @@ class MeteredCall:
         self._open = True
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._open = False
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._close(error)
         self._ticket.settle()
 
     async def __aenter__(self) -> MeteredCall:
@@ -91,6 +97,6 @@ class MeteredCall:
         self._open = True
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        self._open = False
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        self._close(error)
         await self._ticket.asettle()

@@ -9,12 +9,12 @@ import runstate as sdk
 from runstate.client import Runstate
 from runstate.errors import ConfigError
 from runstate.keys import check_name
-from runstate.llm import boto
 from runstate.llm.accounting import Account, Ticket
+from runstate.llm.adapters import boto
+from runstate.llm.adapters.clients import make_client, make_transport
+from runstate.llm.adapters.metering import Metering
 from runstate.llm.calls import MeteredCall
-from runstate.llm.clients import make_client, make_transport
 from runstate.llm.limits import Limits
-from runstate.llm.metering import Metering
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand
 from runstate.units import Amount, Duration, check_count, parse_duration

@@ -7,9 +7,9 @@ import re
 from contextlib import suppress
 from typing import Any
 
-from runstate.llm.fields import object_at, objects_at, parse, text_at
 from runstate.llm.formats import FORMATS
-from runstate.llm.rate_limits import failure
+from runstate.llm.formats.fields import object_at, objects_at, parse, text_at
+from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import Api, Outcome
 
 _EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
-from runstate.llm.fields import Json, at, text_at
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import price_variant
+from runstate.llm.formats.fields import Json, at, text_at
 from runstate.llm.usage import Api, Demand
 
 BYTES_PER_TOKEN = 4  # typical; a token is never shorter than one byte

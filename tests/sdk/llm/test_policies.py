@@ -9,7 +9,8 @@ import pytest
 
 import runstate
 from chaos.harness.waiting import eventually
-from runstate.llm import Meter, refusal_of, transports
+from runstate.llm import Meter, refusal_of
+from runstate.llm.adapters import transports
 from runstate.testing import server
 from tests.sdk.llm.test_meter import CHAT, OUTPUT_PRICE, chat
 
@@ -151,6 +152,13 @@ def test_a_call_that_an_inner_meter_refuses_or_that_is_cancelled_in_its_wait_cos
     poor = Meter("poor", budget="0.01", prices=OUTPUT_PRICE, runstate=cluster.rs)
     with pytest.raises(runstate.BudgetExceededError, match="poor"):
         post(outer, provider=poor.transport(replying()))
+    size = {"input_tokens": 1, "max_output_tokens": 100}
+    with (
+        pytest.raises(runstate.BudgetExceededError),
+        outer.call("local-model", **size),
+        poor.call("local-model", **size),
+    ):
+        pass
     busy = Meter("busy", concurrency=1, runstate=cluster.rs)
 
     async def cancel_a_waiting_call():

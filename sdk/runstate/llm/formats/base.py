@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from runstate.llm.fields import Json, at, text_at
-from runstate.llm.rate_limits import failure
+from runstate.llm.formats.fields import Json, at, text_at
+from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import UNKNOWN, Outcome
 
 # What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from runstate.llm.fields import Json, count_at, objects_at, text_at
 from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.fields import Json, count_at, objects_at, text_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome
 

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from runstate.llm.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
 _KNOWN = re.compile(r"(input|output|total)Tokens|cache(Read|Write)InputToken(s|Count)|cacheDetails")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from runstate.llm.fields import Json, count_at, object_at, objects_at
 from runstate.llm.formats import gemini
 from runstate.llm.formats.base import Format, Shape, opaque_blocks
+from runstate.llm.formats.fields import Json, count_at, object_at, objects_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome, Usage
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from runstate._runtime import money
 from runstate.errors import ConfigError
-from runstate.llm.fields import Json, at, count_at, object_at, text_at, unknown_quantities
 from runstate.llm.formats.base import price_variant
+from runstate.llm.formats.fields import Json, at, count_at, object_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
 TICKS_PER_DOLLAR = 10**10  # xAI's unit

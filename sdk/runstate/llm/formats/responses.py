@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from runstate.llm.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.openai_usage import read_outcome, read_usage
 from runstate.llm.usage import Outcome
 

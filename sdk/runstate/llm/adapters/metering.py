@@ -9,7 +9,7 @@ from typing import Any
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
-from runstate.llm.fields import Json
+from runstate.llm.formats.fields import Json
 from runstate.llm.usage import Api
 from runstate.units import check_count
 

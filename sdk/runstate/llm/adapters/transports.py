@@ -11,10 +11,11 @@ from functools import cache
 from typing import Any
 
 from runstate.errors import ConfigError
-from runstate.llm import rate_limits, requests
-from runstate.llm.bodies import AsyncBody, SyncBody
-from runstate.llm.fields import object_at, parse
-from runstate.llm.metering import Metering
+from runstate.llm import requests
+from runstate.llm.adapters.bodies import AsyncBody, SyncBody
+from runstate.llm.adapters.metering import Metering
+from runstate.llm.formats import rate_limits
+from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, Api

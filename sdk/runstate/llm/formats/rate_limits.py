@@ -11,7 +11,7 @@ from datetime import datetime
 from email.utils import mktime_tz, parsedate_tz
 from typing import Any
 
-from runstate.llm.fields import at, objects_at, parse, text_at
+from runstate.llm.formats.fields import at, objects_at, parse, text_at
 from runstate.llm.usage import REJECTED, Outcome
 
 COOLDOWN_SECONDS = 1.0  # if the provider names no delay

@@ -12,11 +12,11 @@ from urllib.parse import unquote, urlsplit
 
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
-from runstate.llm.fields import at, object_at, parse
+from runstate.llm.adapters.metering import Metering
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.base import Format
-from runstate.llm.metering import Metering
-from runstate.llm.rate_limits import rate_limited
+from runstate.llm.formats.fields import at, object_at, parse
+from runstate.llm.formats.rate_limits import rate_limited
 from runstate.llm.refusals import before_sending
 from runstate.llm.usage import NOT_SENT, REJECTED, UNKNOWN
 

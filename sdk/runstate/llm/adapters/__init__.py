@@ -1,0 +1,1 @@
+"""Connect a meter to the HTTP libraries that the clients of providers use."""
