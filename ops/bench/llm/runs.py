@@ -60,8 +60,8 @@ def run_metered(workload: Workload) -> Metered:
 
 
 def _read_keys(client: runstate.Runstate, budget: str, bills: Mapping[str, Decimal]) -> Keys:
-    keys = list(client.budgets.keys(budget))
-    exact = [key for key in keys if (Decimal(key["spent"]), Decimal(key["reserved"])) == (bills.get(key["name"]), 0)]
+    keys = client.budgets.keys(budget)
+    exact = [key for key in keys if Decimal(key["spent"]) == bills.get(key["name"]) and not Decimal(key["reserved"])]
     return Keys(Decimal(keys[0]["limit"]), len(exact), max(Decimal(key["spent"]) for key in keys))
 
 
