@@ -4,8 +4,9 @@ import { type Abortable, checkCount, checkOptions } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
+import { wasNotSent } from './refusals.js';
 import type { Ticket } from './ticket.js';
-import { type Outcome, REJECTED, UNKNOWN } from './usage.js';
+import { NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
 
 export interface MeteredCallOptions extends Abortable {
   /** The size of the input. Pass an upper bound to make the budget strict. */
@@ -52,6 +53,9 @@ export async function runMetered<T>(fn: (call: MeteredCall) => T, ticket: Ticket
         });
       },
     });
+  } catch (error) {
+    if (outcome === UNKNOWN && wasNotSent(error)) outcome = NOT_SENT;
+    throw error;
   } finally {
     running = false;
     await ticket.settle(outcome);

@@ -7,10 +7,10 @@ import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
 import { observeBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
-import { at, isSet, type Json, objectAt, parse } from './fields.js';
-import { exhaustedSeconds, rateLimited } from './rate-limits.js';
+import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
+import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { readerFor } from './readers.js';
-import { refusalOf, refuse } from './refusals.js';
+import { refuse, unsent, wasNotSent } from './refusals.js';
 import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
@@ -20,12 +20,6 @@ const CLIENT_TIMEOUT_SECONDS = 600;
 const CLIENT_TIMEOUT_HEADER = 'x-stainless-timeout';
 const SIGNED_TIMEOUT_MS = 240_000; // AWS rejects a signature after five minutes
 const NOT_CONNECTED = /^(UND_ERR_CONNECT_TIMEOUT|ERR_SSL_WRONG_VERSION_NUMBER)$|CERT|^UNABLE_TO_VERIFY/;
-
-/**
- * The `headers` options of requests for which a meter threw before sending. A meter around it then charges nothing. The
- * error cannot carry that mark, because all requests with one signal throw the same reason.
- */
-const unsent = new WeakSet<object>();
 
 export interface FetchSettings {
   send: typeof fetch | undefined;
@@ -169,7 +163,7 @@ class Attempt {
       this.sent = true;
       return response;
     } catch (error) {
-      this.sent = !unsent.has(headers) && !neverConnected(at(error, 'cause'));
+      this.sent = !unsent.has(headers) && !wasNotSent(error) && !neverConnected(at(error, 'cause'));
       throw error;
     }
   }
@@ -215,7 +209,7 @@ function checkEstimate(estimate: (body: Json) => TokenEstimate, body: Json): Tok
 
 /** Returns the outcome of a response with an error status. */
 async function rejection(response: Response): Promise<Outcome> {
-  if (refusalOf(response) !== undefined) return NOT_SENT;
+  if (wasNotSent(response)) return NOT_SENT;
   if (response.status !== 429) return REJECTED;
   const copy = response.clone();
   return rateLimited(response.headers, await copy.text().catch(() => ''));

@@ -3,7 +3,7 @@
 import { checkCallback, checkCount, checkName, checkOptions, checkWork, show } from '../arguments.js';
 import { defaultClient, Runstate } from '../client.js';
 import { type Duration, timeoutMs } from '../durations.js';
-import { ConfigError } from '../errors.js';
+import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import type { Amount } from '../money.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
@@ -11,6 +11,7 @@ import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, meteredFetch } from './fetch.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
 import { type ModelPrices, Prices } from './prices.js';
+import { unsent } from './refusals.js';
 
 const OPTIONS = [
   'budgets',
@@ -121,7 +122,7 @@ export class Meter {
    * Meters one call of any provider: waits for capacity, calls `fn`, and charges what that has reported.
    *
    * A function that reports nothing is charged its reservation, even if it throws, because the provider may bill a call
-   * that timed out. Read a stream to its end inside the function.
+   * that timed out. Only a refusal by another meter makes it free. Read a stream to its end inside the function.
    *
    * @throws BudgetExceededError Too much of the budget is spent.
    * @throws TimeoutError There was no capacity within the meter's `timeout`.
@@ -142,7 +143,12 @@ export class Meter {
     const outputLimit = maxOutputTokens === undefined ? undefined : checkCount(maxOutputTokens, 'maxOutputTokens', 0);
     const demand = { model, inputTokens, inputBound: inputTokens, outputLimit, choices: 1 };
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
-    return runMetered(fn, await this.#accountant.admit(demand, admission));
+    const ticket = await this.#accountant.admit(demand, admission).catch((error: unknown) => {
+      const isShared = error instanceof StoppedError || error === signal?.reason;
+      if (error instanceof RunstateError && !isShared) unsent.add(error);
+      throw error;
+    });
+    return runMetered(fn, ticket);
   }
 }
 

@@ -1,9 +1,9 @@
 /** Splits a response's body into events for its format, while the body passes through. This module does no I/O. */
 
-import { isSet, type Json, objectAt, objectsAt, parse, textAt } from './fields.js';
 import type { Stream } from './formats/base.js';
+import { isSet, type Json, objectAt, objectsAt, parse, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
-import { failure } from './rate-limits.js';
+import { failure } from './formats/rate-limits.js';
 import type { Api, Outcome } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;

@@ -8,8 +8,21 @@
 
 import { causeChain, refusals } from '../codes.js';
 import * as errors from '../errors.js';
-import { at, objectAt, parse, textAt } from './fields.js';
+import { at, objectAt, parse, textAt } from './formats/fields.js';
 import type { Api } from './usage.js';
+
+/**
+ * Marks a call that a meter ended by throwing before it was sent, so that a meter around it charges nothing.
+ *
+ * The mark is on the error of `meter.call`, or on the `headers` option of `meter.fetch`. It is never on the reason of a
+ * signal, which calls that were sent throw too.
+ */
+export const unsent = new WeakSet<object>();
+
+/** Returns whether an error or a response shows that a meter did not send a call. */
+export function wasNotSent(ending: unknown): boolean {
+  return unsent.has(ending as object) || refusalOf(ending) !== undefined;
+}
 
 /** Returns a response whose message the clients of this API can read. */
 export function refuse(error: errors.RunstateError, api: Api | undefined): Response {

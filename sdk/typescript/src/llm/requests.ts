@@ -1,8 +1,8 @@
 /** Recognizes a provider request, and measures it without a tokenizer. */
 
 import { unescape } from 'node:querystring';
-import { at, isObject, type Json, sum, textAt } from './fields.js';
 import { priceVariant } from './formats/base.js';
+import { at, isObject, type Json, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import type { Api, Demand } from './usage.js';
 

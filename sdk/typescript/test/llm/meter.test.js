@@ -300,6 +300,15 @@ describe('meter.call', { concurrency: true }, () => {
     assert.deepEqual(await balance(), { spent: 0.262072, reserved: 0 });
   });
 
+  it('charges nothing if another meter refuses the call inside it', async (t) => {
+    const { rs, meter, post, balance } = await start(t);
+    const outer = new Meter('outer', { budget: 5, prices, runstate: rs });
+    const byHand = () => meter.call('large', assert.fail, { inputTokens: 1_000_000 });
+    const byClient = async () => Promise.reject(new Error('402', { cause: await post({ max_tokens: 600_000 }) }));
+    for (const inner of [byHand, byClient]) await assert.rejects(outer.call('small', inner, size), /Budget|402/);
+    assert.deepEqual(await balance('outer'), { spent: 0, reserved: 0 });
+  });
+
   it('waits for a slot until its signal aborts, and for a reported cooldown', async (t) => {
     const { rs, meter, holds } = await start(t, { concurrency: 1 });
     const [started, finish, caller] = [deferred(), deferred(), new AbortController()];

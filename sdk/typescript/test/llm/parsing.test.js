@@ -6,7 +6,7 @@ import { Meter } from 'runstate-cluster-sdk';
 import { Estimator } from '../../dist/llm/estimates.js';
 import { findEntry } from '../../dist/llm/model-names.js';
 import { Prices } from '../../dist/llm/prices.js';
-import { exhaustedSeconds, rateLimited } from '../../dist/llm/rate-limits.js';
+import { exhaustedSeconds, rateLimited } from '../../dist/llm/formats/rate-limits.js';
 import { EventReader, FrameReader, JsonReader, readerFor } from '../../dist/llm/readers.js';
 import { apiOf, measure, paidEndpoint, withStreamUsage } from '../../dist/llm/requests.js';
 import { REJECTED, totalCounts } from '../../dist/llm/usage.js';

@@ -1,8 +1,8 @@
 /** What each API format provides. */
 
-import { at, isObject, type Json, textAt } from '../fields.js';
-import { failure } from '../rate-limits.js';
 import { type Billed, type Demand, UNKNOWN, type Variant } from '../usage.js';
+import { at, isObject, type Json, textAt } from './fields.js';
+import { failure } from './rate-limits.js';
 
 /** What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it. */
 export type Role = 'pass' | 'wait' | 'usage';

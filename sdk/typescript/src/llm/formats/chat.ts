@@ -1,8 +1,8 @@
 /** OpenAI's chat completions and legacy completions. */
 
-import { countAt, hasAny, isSet, type Json, objectsAt, pick, textAt } from '../fields.js';
 import type { Billed } from '../usage.js';
 import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { countAt, hasAny, isSet, type Json, objectsAt, pick, textAt } from './fields.js';
 import { readOutcome } from './openai-usage.js';
 
 const SEARCH_FIELDS = ['web_search_options', 'search_parameters'];

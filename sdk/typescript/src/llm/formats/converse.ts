@@ -1,19 +1,8 @@
 /** Bedrock's Converse and ConverseStream. */
 
-import {
-  anyOf,
-  at,
-  countAt,
-  isSet,
-  type Json,
-  objectAt,
-  objectsAt,
-  sum,
-  textAt,
-  unknownQuantities,
-} from '../fields.js';
 import { type Billed, isEmpty, type Variant } from '../usage.js';
 import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { anyOf, at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt, unknownQuantities } from './fields.js';
 
 const KNOWN = anyOf(/(input|output|total)Tokens|cache(Read|Write)InputToken(s|Count)|cacheDetails/);
 

@@ -1,7 +1,7 @@
 /** The embeddings of OpenAI, and those of Gemini's API and Vertex. */
 
-import { countAt, objectAt, objectsAt, sum } from '../fields.js';
 import { type Format, opaqueBlocks, Stream } from './base.js';
+import { countAt, objectAt, objectsAt, sum } from './fields.js';
 import { GEMINI, mediaIn } from './gemini.js';
 import { readOutcome } from './openai-usage.js';
 

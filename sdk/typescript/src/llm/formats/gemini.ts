@@ -1,5 +1,7 @@
 /** Gemini's generateContent, on its own API and on Vertex. */
 
+import type { Billed, Counts, Medium } from '../usage.js';
+import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
 import {
   anyOf,
   at,
@@ -12,9 +14,7 @@ import {
   sum,
   textAt,
   unknownQuantities,
-} from '../fields.js';
-import type { Billed, Counts, Medium } from '../usage.js';
-import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+} from './fields.js';
 
 const SEARCH_TOOLS = ['googleSearch', 'googleSearchRetrieval'];
 const NO_FEE = ['functionDeclarations', 'codeExecution', 'urlContext', 'computerUse', 'fileSearch', 'mcpServers'];

@@ -1,8 +1,8 @@
 /** Anthropic's messages, also through Bedrock's InvokeModel and Vertex's rawPredict. */
 
-import { anyOf, countAt, hasAny, isSet, type Json, objectAt, objectsAt, textAt, unknownQuantities } from '../fields.js';
 import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
 import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { anyOf, countAt, hasAny, isSet, type Json, objectAt, objectsAt, textAt, unknownQuantities } from './fields.js';
 import { reportedCost } from './openai-usage.js';
 
 // The caller runs these tools, or they cost only their tokens. A tool's type ends with the date of its version.

@@ -1,9 +1,9 @@
 /** The `usage` object of OpenAI's APIs, with the additions of compatible servers. */
 
 import { minorUnit, parseAmount } from '../../money.js';
-import { anyOf, at, countAt, type Json, objectAt, textAt, unknownQuantities } from '../fields.js';
 import type { Billed, Counts, Usage } from '../usage.js';
 import { priceVariant } from './base.js';
+import { anyOf, at, countAt, type Json, objectAt, textAt, unknownQuantities } from './fields.js';
 
 const TICK = minorUnit(10); // xAI's unit
 

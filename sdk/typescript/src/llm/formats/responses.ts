@@ -1,5 +1,7 @@
 /** OpenAI's responses, and their compaction. */
 
+import { type Billed, isEmpty } from '../usage.js';
+import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
 import {
   anyOf,
   at,
@@ -11,9 +13,7 @@ import {
   objectsAt,
   textAt,
   unknownQuantities,
-} from '../fields.js';
-import { type Billed, isEmpty } from '../usage.js';
-import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+} from './fields.js';
 import { readOutcome, readUsage } from './openai-usage.js';
 
 // The caller runs these tools, or they cost only their tokens.

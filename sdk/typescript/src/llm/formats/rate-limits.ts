@@ -1,7 +1,7 @@
 /** Finds how long a provider wants its callers to pause. */
 
+import { type Outcome, REJECTED } from '../usage.js';
 import { at, objectAt, objectsAt, parse, sum, textAt } from './fields.js';
-import { type Outcome, REJECTED } from './usage.js';
 
 const COOLDOWN_SECONDS = 1; // if the provider names no delay
 // A reset header says when a limit is whole again. A daily limit has room long before that.
