@@ -91,8 +91,8 @@ class Ticket:
         self._taken: dict[str, int] = {}
 
     def _likely(self) -> Bill:
-        """Return the price of the expected tokens, or the reservation if that is less."""
-        tokens = self._given_tokens or self._estimator.expected(self.demand, refund=True)
+        """Return the price of a typical call, or the reservation if that is less."""
+        tokens = self._given_tokens or self._estimator.typical(self.demand)
         likely = self._prices.worst(self.demand, *tokens) if self._prices else self._reserve
         return min(likely, self._reserve, key=lambda bill: bill.amount)
 

@@ -9,24 +9,33 @@ from runstate.llm.usage import Demand, Usage
 HISTORY_CALLS = 16
 FIRST_OUTPUT_TOKENS = 4096
 FIRST_HIDDEN_TOKENS = 2048
+FIRST_TYPICAL_TOKENS = 512
 UNLIMITED_OUTPUT_TOKENS = 4096  # the least that money is reserved for, if the request sets no limit
 
 
 class Estimator:
-    """The recent usage of one model in this process. Thread-safe, because `max` and `append` on a deque are atomic.
+    """The recent usage of one model in this process. Thread-safe, because each use of a deque here is atomic.
 
-    It predicts the recent maximum. An estimate that is too high costs no throughput, since the excess is refunded when
-    the call ends. One that is too low lets more calls start than the provider accepts.
+    For quotas, it predicts the recent maximum. An estimate that is too high costs no throughput, since the excess is
+    refunded when the call ends. One that is too low lets more calls start than the provider accepts.
     """
 
     def __init__(self) -> None:
         self._outputs = deque([FIRST_OUTPUT_TOKENS], HISTORY_CALLS)
+        self._typical_outputs = deque([FIRST_TYPICAL_TOKENS], HISTORY_CALLS)
         self._hidden_inputs = deque([FIRST_HIDDEN_TOKENS], HISTORY_CALLS)
 
     def expected(self, demand: Demand, *, refund: bool) -> tuple[int, int]:
         """Return the input and output tokens to take from the quotas."""
         recent, limit = max(self._outputs), demand.output_limit
         output = recent if limit is None else min(limit, recent) if refund else limit
+        return demand.input_tokens + self._hidden(demand), demand.choices * output
+
+    def typical(self, demand: Demand) -> tuple[int, int]:
+        """Return the tokens to reserve money for under `reserve="estimate"`, where too many would refuse the call."""
+        recent = self._typical_outputs.copy()
+        mean, limit = -(-sum(recent) // len(recent)), demand.output_limit
+        output = mean if limit is None else min(limit, mean)
         return demand.input_tokens + self._hidden(demand), demand.choices * output
 
     def worst(self, demand: Demand) -> tuple[int, int]:
@@ -37,7 +46,9 @@ class Estimator:
 
     def record(self, demand: Demand, usage: Usage) -> None:
         """Add a finished call to the history."""
-        self._outputs.append(-(-usage.output_tokens // demand.choices))
+        output = -(-usage.output_tokens // demand.choices)
+        self._outputs.append(output)
+        self._typical_outputs.append(output)
         if demand.opaque:
             self._hidden_inputs.append(max(0, usage.input_tokens - demand.input_tokens))
 

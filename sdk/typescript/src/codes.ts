@@ -67,25 +67,56 @@ export function isTransient(error: unknown): boolean {
 /** The errors behind a meter's refusals, by the `Headers` of their responses, which a provider client's error keeps. */
 export const refusals = new WeakMap<object, errors.RunstateError>();
 
+type Thrown = Record<string, unknown>;
+
 /** Returns an error and its causes. */
-export function causeChain(error: unknown): { cause?: unknown; headers?: unknown }[] {
-  const chain: { cause?: unknown }[] = [];
+export function causeChain(error: unknown): Thrown[] {
+  const chain: Thrown[] = [];
   for (
     let each = error;
-    typeof each === 'object' && each !== null && !chain.includes(each);
+    typeof each === 'object' && each !== null && !chain.includes(each as Thrown);
     each = chain.at(-1)!.cause
   ) {
-    chain.push(each);
+    chain.push(each as Thrown);
   }
   return chain;
+}
+
+/**
+ * Returns the SDK's error if a meter refused a call, and otherwise `undefined`.
+ *
+ * @param error What the provider's client threw, an error that has that as its `cause`, or a response of `meter.fetch`.
+ *
+ * @example
+ * if (refusalOf(error) instanceof BudgetExceededError) await runstate.stop();
+ */
+export function refusalOf(error: unknown): errors.RunstateError | undefined {
+  return causeChain(error)
+    .flatMap((each) => [each, ...causeChain(each.lastError)]) // the AI SDK's error after retries
+    .map((each) => refusals.get(each.headers as object) ?? rebuildRefusal(each))
+    .find((refusal) => refusal !== undefined);
+}
+
+/** The AWS SDK copies the body's fields to its error. The AI SDK keeps its text in `responseBody`, and Google's in `message`. */
+function rebuildRefusal(error: Thrown): errors.RunstateError | undefined {
+  let body = error as Thrown | null;
+  try {
+    if (!('runstate' in error)) body = JSON.parse((error.responseBody || error.message) as string) as Thrown | null;
+  } catch {
+    return undefined;
+  }
+  const { name, message, ...fields } = (body?.runstate ?? {}) as Thrown;
+  if (typeof name !== 'string' || typeof message !== 'string') return undefined;
+  const kind = (errors as Thrown)[name];
+  const isClass = typeof kind === 'function' && kind.prototype instanceof errors.RunstateError;
+  return new (isClass ? (kind as typeof errors.RunstateError) : errors.RunstateError)(message, fields);
 }
 
 /** Returns whether work failed because the space is full, even if another error wraps the SDK's. */
 export function isSpaceFull(error: unknown): boolean {
   try {
-    return causeChain(error)
-      .map((each) => refusals.get(each.headers as object) ?? each)
-      .some((each) => errors.isRunstateError(each) && each.details.spaceFull === true);
+    const found = [...causeChain(error), refusalOf(error)];
+    return found.some((each) => errors.isRunstateError(each) && each.details.spaceFull === true);
   } catch {
     return false; // the getters of a thrown value can throw
   }

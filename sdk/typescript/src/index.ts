@@ -69,7 +69,7 @@ export type { TokenEstimate } from './llm/estimates.js';
 export type { MeterBudget, MeterLimits } from './llm/limits.js';
 export { Meter, type MeterOptions } from './llm/meter.js';
 export type { ModelPrices } from './llm/prices.js';
-export { refusalOf } from './llm/refusals.js';
+export { refusalOf } from './codes.js';
 
 export * from './handles/barriers.js';
 export * from './handles/budgets.js';

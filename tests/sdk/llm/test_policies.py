@@ -70,12 +70,14 @@ def test_a_level_2_cluster_gets_two_budgets_and_no_later_fields(settlements):
 
 def test_an_estimated_reservation_admits_a_call_that_a_strict_one_refuses(cluster):
     options, large = {"prices": OUTPUT_PRICE}, chat("local-model", max_tokens=64_000)
-    with pytest.raises(runstate.BudgetExceededError, match=r'price of 4\.096 instead, pass reserve="estimate"') as info:
+    with pytest.raises(runstate.BudgetExceededError, match=r'price of 0\.512 instead, pass reserve="estimate"') as info:
         post(cluster.meter(**options), large)
     assert (info.value.code, info.value.details["name"]) == ("INSUFFICIENT_BUDGET", "llm")
-    post(cluster.meter(**options, reserve="estimate"), large)
-    with cluster.meter(**options, reserve="estimate").call("local-model", input_tokens=1, max_output_tokens=64_000):
-        assert cluster.money() == (Decimal("0.02"), Decimal("4.096"))
+    meter = cluster.meter(**options, reserve="estimate")
+    post(meter, large)
+    with meter.call("local-model", input_tokens=1, max_output_tokens=64_000) as call:
+        assert cluster.money() == (Decimal("0.02"), Decimal("0.266"))  # the mean of 512 and 20 tokens
+        call.report_usage(input_tokens=1, output_tokens=4_500)
     with pytest.raises(runstate.BudgetExceededError) as info:  # the estimate does not fit either
         post(cluster.meter(**options), large)
     assert "estimate" not in str(info.value)

@@ -68,7 +68,8 @@ def reported_cost(usage: Json) -> int | None:
     if usage.get("is_byok") is True:  # OpenRouter bills only its fee, and the user's own provider the rest
         upstream = _dollars(at(usage, "cost_details", "upstream_inference_cost"))
         return None if upstream is None else cost + upstream
-    return cost
+    # A gateway may report 0 for a model that it cannot price. OpenRouter, which sends `is_byok`, means that it is free.
+    return cost if cost or "is_byok" in usage else None
 
 
 def _dollars(value: Any) -> int | None:

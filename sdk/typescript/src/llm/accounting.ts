@@ -66,7 +66,7 @@ export class Accountant {
     const expected = tokens ?? estimator.expected(demand, refund);
     const strict = quote?.worst(estimator.worst(demand)) ?? FREE;
     const likely = (): Bill => {
-      const bill = quote?.worst(tokens ?? estimator.expected(demand, true)) ?? FREE;
+      const bill = quote?.worst(tokens ?? estimator.typical(demand)) ?? FREE;
       return bill.amount < strict.amount ? bill : strict;
     };
     const reserved = this.#policy.reserve === 'strict' ? strict : likely();

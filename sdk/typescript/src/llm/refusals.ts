@@ -6,9 +6,8 @@
  * The others keep the body, from which it is rebuilt.
  */
 
-import { causeChain, refusals } from '../codes.js';
+import { refusalOf, refusals } from '../codes.js';
 import * as errors from '../errors.js';
-import { at, objectAt, parse, textAt } from './formats/fields.js';
 import type { Api } from './usage.js';
 
 /**
@@ -41,29 +40,4 @@ export function refuse(error: errors.RunstateError, api: Api | undefined): Respo
   );
   refusals.set(response.headers, error);
   return response;
-}
-
-/**
- * Returns the SDK's error if a meter refused a call, and otherwise `undefined`.
- *
- * @param error What the provider's client threw, an error that has that as its `cause`, or a response of `meter.fetch`.
- *
- * @example
- * if (refusalOf(error) instanceof BudgetExceededError) await runstate.stop();
- */
-export function refusalOf(error: unknown): errors.RunstateError | undefined {
-  return causeChain(error)
-    .flatMap((each) => [each, ...causeChain(at(each, 'lastError'))]) // the AI SDK's error after retries
-    .map((each) => refusals.get(each.headers as object) ?? rebuild(each))
-    .find((refusal) => refusal !== undefined);
-}
-
-/** The AWS SDK copies the body's fields to its error. The AI SDK keeps its text in `responseBody`, and Google's in `message`. */
-function rebuild(error: object): errors.RunstateError | undefined {
-  const text = textAt(error, 'responseBody') || textAt(error, 'message');
-  const { name, message, ...fields } = objectAt('runstate' in error ? error : parse(text), 'runstate');
-  if (typeof name !== 'string' || typeof message !== 'string') return undefined;
-  const kind = at(errors, name);
-  const isClass = typeof kind === 'function' && kind.prototype instanceof errors.RunstateError;
-  return new (isClass ? (kind as typeof errors.RunstateError) : errors.RunstateError)(message, fields);
 }

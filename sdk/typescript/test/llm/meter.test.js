@@ -137,9 +137,9 @@ describe('meter.fetch', { concurrency: true }, () => {
   it('reserves the expected price on request, and names that remedy if it would help', async (t) => {
     const { rs, post } = await start(t, { budget: '0.05' });
     const refusal = refusalOf(await post({ max_tokens: 64_000 }));
-    assert.match(refusal.message, /budget 'llm' .* expected price of 0.008216 instead, pass reserve: 'estimate'/);
+    assert.match(refusal.message, /budget 'llm' .* expected price of 0.001048 instead, pass reserve: 'estimate'/);
     assert.deepEqual([refusal.code, Number(refusal.details.available)], ['INSUFFICIENT_BUDGET', 0.05]);
-    assert.doesNotMatch(refusalOf(await post({ model: 'large', max_tokens: 64_000 })).message, /estimate/);
+    assert.doesNotMatch(refusalOf(await post({ model: 'large', max_tokens: 64_000, n: 8 })).message, /estimate/);
     const meter = new Meter('llm', { budget: '0.05', prices, reserve: 'estimate', refund: false, runstate: rs });
     const reserved = async () =>
       (
@@ -148,7 +148,9 @@ describe('meter.fetch', { concurrency: true }, () => {
           .budget('llm')
           .status()
       ).reserved;
-    assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8, maxOutputTokens: 64_000 })), 0.0082);
+    assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8, maxOutputTokens: 64_000 })), 0.001032);
+    await meter.call('small', (call) => call.reportUsage({ inputTokens: 8, outputTokens: 20 }), { inputTokens: 8 });
+    assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8 })), 0.00054); // the mean of 512 and 20
   });
 
   it('reports the price list, and whether a charge is an estimate', async (t) => {

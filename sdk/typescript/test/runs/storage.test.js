@@ -128,9 +128,10 @@ test('a retry that cannot tell whether its reservation was settled charges, and 
 describe('a full space', { concurrency: true }, () => {
   const full = json(507, { error: { code: 'RESOURCE_EXHAUSTED', message: 'full', details: { spaceFull: true } } });
 
-  for (const [cause, path] of [
+  for (const [cause, path, bodyOnly] of [
     ['a send', '/tasks'],
     ["a provider client's meter", '/holds'],
+    ['the meter of a client whose error keeps only the body', '/holds', true],
   ]) {
     test(`uses no attempt of a job or its once when it rejects ${cause}, and the spending counts`, async (t) => {
       const { rs, serve, proxied, warned } = await start(t);
@@ -138,9 +139,13 @@ describe('a full space', { concurrency: true }, () => {
       await rs.budgets.ensure('llm', { limit: 50 });
       const meter = new Meter('openai', { rpm: 10, runstate: client, fetch: async () => Response.json({}) });
       const openai = new OpenAI({ apiKey: 'test', baseURL: `${proxy.url}/v1`, fetch: meter.fetch });
+      const throwBody = async () => {
+        const response = await meter.fetch(`${proxy.url}/v1/responses`, { method: 'POST', body: '{"model":"m"}' });
+        if (!response.ok) throw new Error(await response.text());
+      };
       const nested = {
         '/tasks': () => client.queue('parts').send('a'),
-        '/holds': () => openai.chat.completions.create({ model: 'gpt-5', messages: [] }),
+        '/holds': bodyOnly ? throwBody : () => openai.chat.completions.create({ model: 'gpt-5', messages: [] }),
       };
       const plan = client.once(() => nested[path]().then(() => context().attempt), { name: 'plan', attempts: 1 });
       const handler = async () => (reportCost(0.25), [context().attempt, await plan()]);

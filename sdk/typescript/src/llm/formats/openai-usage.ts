@@ -67,7 +67,8 @@ export function reportedCost(usage: Json): bigint | undefined {
   if (ticks > 0) return BigInt(ticks) * TICK;
   const cost = dollars(usage.cost);
   if (cost === undefined) return dollars(at(usage, 'cost', 'total_cost')); // Perplexity
-  if (usage.is_byok !== true) return cost;
+  // A gateway may report 0 for a model that it cannot price. OpenRouter, which sends `is_byok`, means that it is free.
+  if (usage.is_byok !== true) return cost > 0n || 'is_byok' in usage ? cost : undefined;
   // OpenRouter bills only its fee, and the user's own provider the rest.
   const upstream = dollars(at(usage, 'cost_details', 'upstream_inference_cost'));
   return upstream === undefined ? undefined : cost + upstream;
