@@ -84,17 +84,18 @@ class Ticket:
         self._given_tokens = tokens
         self._tokens = tokens or self._estimator.expected(demand, refund=account.refund)
         self._prices = account.prices if any(limit.option == "budget" for limit in self._limits) else None
-        self._reserve = self._prices.worst(demand, *self._estimator.worst(demand)) if self._prices else Bill(0)
-        if not account.strict:
-            self._reserve = self._likely()
+        self._reserve = self._price(self._estimator, strict=account.strict)
         self._level = 0
         self._taken: dict[str, int] = {}
 
-    def _likely(self) -> Bill:
-        """Return the price of a typical call, or the reservation if that is less."""
-        tokens = self._given_tokens or self._estimator.typical(self.demand)
-        likely = self._prices.worst(self.demand, *tokens) if self._prices else self._reserve
-        return min(likely, self._reserve, key=lambda bill: bill.amount)
+    def _price(self, estimator: Estimator, *, strict: bool) -> Bill:
+        """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
+        if self._prices is None:
+            return Bill(0)
+        cases = [estimator.worst(self.demand)]
+        if not strict:
+            cases.append(self._given_tokens or estimator.typical(self.demand))
+        return min((self._prices.worst(self.demand, *tokens) for tokens in cases), key=lambda bill: bill.amount)
 
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
@@ -155,7 +156,11 @@ class Ticket:
                 self._hold = await self._acquire_hold(resources)
                 break
             except BudgetExceededError as error:
-                raise self._with_remedy(error) from None
+                # Refused calls teach nothing, so one long output could otherwise lock every key out for good.
+                first = self._price(Estimator(), strict=self.account.strict)
+                if "key" not in error.details or first.amount >= self._reserve.amount:
+                    raise self._with_remedy(error) from None
+                self._reserve = first
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
@@ -166,7 +171,7 @@ class Ticket:
 
     def _with_remedy(self, error: BudgetExceededError) -> BudgetExceededError:
         """Name `reserve="estimate"`, if the budget that refused the call would have covered its expected price."""
-        likely = self._likely().amount
+        likely = self._price(self._estimator, strict=False).amount
         with suppress(ConfigError):  # an overdrawn budget has a negative amount
             if likely < self._reserve.amount and likely <= money.parse(error.details.get("available", ""), "available"):
                 return BudgetExceededError(

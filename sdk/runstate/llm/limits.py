@@ -132,6 +132,8 @@ def _checked(limits: list[Limit]) -> list[Limit]:
 
 def _whole_cents(budget: Amount, what: str) -> str:
     """Return the budget as a decimal string. Raises ConfigError instead of rounding it."""
+    if isinstance(budget, Mapping):
+        raise ConfigError(f"{what}: must be an amount; for other settings, pass budgets={{NAME: {budget!r:.80}}}")
     with suppress(ConfigError):
         amount = money.parse(budget, what)
         if amount and amount % money.minor_unit(2) == 0:

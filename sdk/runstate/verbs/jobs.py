@@ -277,8 +277,8 @@ class Job(Generic[R]):
         if _is_unfinished(task):
             raise TimeoutError(
                 f"job {self.id} has not ended within {seconds:g} s and was not cancelled. "
-                "Check that a worker serves its queue in its run or an ancestor, then call result() again or raise "
-                "timeout=."
+                f"Check that a worker serves its queue in its run or an ancestor; `runstate explain {self.id}` shows "
+                "what else it waits for. Then call result() again or raise timeout=."
             )
         return task
 

@@ -84,6 +84,16 @@ def test_an_estimated_reservation_admits_a_call_that_a_strict_one_refuses(cluste
     post(cluster.meter(**options, reserve="estimate", estimate=lambda _: (0, 10**6)))  # at most the strict amount
 
 
+@pytest.mark.parametrize("reserve", ["strict", "estimate"])
+def test_one_long_output_does_not_lock_other_runs_out_of_their_caps(cluster, reserve):
+    caps = {"request": {"limit": 5, "per": "run"}}
+    meter = Meter("m", budgets=caps, prices=OUTPUT_PRICE, reserve=reserve, runstate=cluster.rs)
+    for key, output_tokens in (("long", 64_000), ("short", 5)):
+        with runstate.use(cluster.rs.child("request", key=key)), meter.call("local-model", input_tokens=1) as call:
+            call.report_usage(input_tokens=1, output_tokens=output_tokens)
+    assert cluster.money("request") == (Decimal("64.005"), 0)
+
+
 def test_a_charge_says_whether_it_is_an_estimate_and_which_list_priced_it(cluster, settlements, caplog):
     meter, unknown = cluster.meter(prices=OUTPUT_PRICE), {**USAGE, "prompt_audio_seconds": 3}
     for body, usage in ((LOCAL, USAGE), (LOCAL, unknown), (chat(), unknown), (chat(), None), (chat(), {"cost": 0.5})):

@@ -13,6 +13,7 @@ A job that fails because the space is full is treated like a temporary refusal, 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from runstate import errors
 from runstate._operations.call_tracking import never_started
@@ -42,10 +43,24 @@ def _is_short_of_own_budget(error: errors.RunstateError) -> bool:
 
 def space_full_error(error: BaseException) -> errors.RunstateError | None:
     """Return the error of a full space, if it is `error`, one of its causes, or in its exception group."""
+    return _find(error, lambda each: bool(each.details.get("spaceFull")))
+
+
+def is_capped(error: BaseException) -> bool:
+    """Return whether work failed because its key of a split budget is spent, or its run lacks the budget's tag."""
+
+    def matches(each: errors.RunstateError) -> bool:
+        untagged = isinstance(each, errors.ValidationError) and "tag" in each.details
+        return untagged or bool(each.details.get("exhausted"))
+
+    return _find(error, matches) is not None
+
+
+def _find(error: BaseException, matches: Callable[[errors.RunstateError], bool]) -> errors.RunstateError | None:
     pending, seen = [error], set[int]()
     while pending:
         each = pending.pop()
-        if isinstance(each, errors.RunstateError) and each.details.get("spaceFull"):
+        if isinstance(each, errors.RunstateError) and matches(each):
             return each
         seen.add(id(each))
         members = getattr(each, "exceptions", None)

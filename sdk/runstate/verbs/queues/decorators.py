@@ -157,7 +157,7 @@ class QueueVerbs(Verbs):
         logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
         keeps it from starting. The worker then backs off and retries, or raises if the decorator is misconfigured.
         A job that fails because the space is full uses no attempt either. A `budget` decorator with `per="run"` or `by`
-        is the exception: its rejection uses an attempt, so that other runs and customers continue.
+        is the exception: its rejection uses an attempt, or fails the job if its total is spent, so others continue.
 
         Args:
             concurrency: The number of jobs to run at once for each queue. Overrides the queues' own settings.

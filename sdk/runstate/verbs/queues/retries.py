@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Union
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.consuming.refusals import is_capped
 from runstate._session.session import Space
 from runstate.errors import ConfigError, DeadlockError, NonRetryableError, OnceFailedError, TimeoutError
 from runstate.units import Duration, parse_duration
@@ -94,6 +95,8 @@ class RetryPolicy:
         """Return whether the error fails its job without a retry."""
         if isinstance(error, DeadlockError) and not isinstance(error, TimeoutError):
             return True  # a cycle of results recurs, unlike one that involves the timed waits for slots or claims
+        if is_capped(error):
+            return True  # retries would keep the job's callers, and their worker slots, from serving other customers
         cause = error.__cause__ if isinstance(error, OnceFailedError) else None
         return any(isinstance(each, (NonRetryableError, *self.non_retryable)) for each in (error, cause))
 

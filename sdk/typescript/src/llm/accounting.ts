@@ -64,37 +64,34 @@ export class Accountant {
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
     this.#estimators.set(demand.model, estimator);
     const expected = tokens ?? estimator.expected(demand, refund);
-    const strict = quote?.worst(estimator.worst(demand)) ?? FREE;
-    const likely = (): Bill => {
-      const bill = quote?.worst(tokens ?? estimator.typical(demand)) ?? FREE;
-      return bill.amount < strict.amount ? bill : strict;
+    const price = (from: Estimator, reserve = this.#policy.reserve): Bill => {
+      const strict = quote?.worst(from.worst(demand)) ?? FREE;
+      const typical = reserve === 'strict' ? undefined : quote?.worst(tokens ?? from.typical(demand));
+      return typical !== undefined && typical.amount < strict.amount ? typical : strict;
     };
-    const reserved = this.#policy.reserve === 'strict' ? strict : likely();
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
       const space = run.space.pin();
       const resources = await this.#limits.resolve(space, demand.model, label, signal);
-      const needs = {
-        quotas: resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) })),
-        pools: resources.pools,
-        budgets: resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount })),
-      };
+      const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const featureLevel = await space.featureLevel(signal);
-      try {
-        const hold = await holdDeclared(space, needs, {
-          label,
-          scopeId,
-          model,
-          chargeOnExpiry: true,
-          timeoutMs,
-          signal,
-        });
-        const warnOnce = this.warnOnce.bind(this);
-        return new Ticket(hold, { demand, resources, quote, reserved, estimator, refund, featureLevel, warnOnce });
-      } catch (error) {
-        throw error instanceof BudgetExceededError ? withRemedy(error, likely().amount, reserved.amount) : error;
-      }
+      const acquire = async (reserved: Bill): Promise<Ticket> => {
+        const budgets = resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount }));
+        const options = { label, scopeId, model, chargeOnExpiry: true, timeoutMs, signal };
+        try {
+          const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
+          const warnOnce = this.warnOnce.bind(this);
+          return new Ticket(hold, { demand, resources, quote, reserved, estimator, refund, featureLevel, warnOnce });
+        } catch (error) {
+          if (!(error instanceof BudgetExceededError)) throw error;
+          // Refused calls teach nothing, so one long output could otherwise lock every key out for good.
+          const first = price(new Estimator());
+          if ('key' in error.details && first.amount < reserved.amount) return acquire(first);
+          throw withRemedy(error, price(estimator, 'estimate').amount, reserved.amount);
+        }
+      };
+      return acquire(price(estimator));
     });
   }
 }

@@ -190,6 +190,7 @@ function parse(space: Space, prefix: string, limits: MeterLimits, where: string)
 
 /** Returns the budget as a decimal string. Throws `ConfigError` instead of rounding it. */
 function wholeCents(budget: Amount, what: string): string {
+  if (isPlainObject(budget)) throw new ConfigError(`${what}: must be an amount; pass other settings in budgets`);
   try {
     const amount = parseAmount(budget, what);
     if (amount > 0n && amount % minorUnit(2) === 0n) return formatAmount(amount);

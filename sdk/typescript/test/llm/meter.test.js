@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { describe, it } from 'node:test';
-import { Meter, refusalOf } from 'runstate-cluster-sdk';
+import { Meter, refusalOf, use } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually } from '../support/server.js';
 import { startClient } from '../support/verbs.js';
 
@@ -151,6 +151,18 @@ describe('meter.fetch', { concurrency: true }, () => {
     assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8, maxOutputTokens: 64_000 })), 0.001032);
     await meter.call('small', (call) => call.reportUsage({ inputTokens: 8, outputTokens: 20 }), { inputTokens: 8 });
     assert.equal(Number(await meter.call('small', reserved, { inputTokens: 8 })), 0.00054); // the mean of 512 and 20
+  });
+
+  it('does not let one long output lock other runs out of their caps', async (t) => {
+    const { rs } = await start(t);
+    const budgets = { request: { limit: '0.05', per: 'run' } };
+    const meter = new Meter('m', { budgets, prices, reserve: 'estimate', runstate: rs });
+    for (const outputTokens of [64_000, 5]) {
+      const report = (call) => call.reportUsage({ inputTokens: 0, outputTokens });
+      await use(rs.child('request', { key: `${outputTokens}` }), () => meter.call('small', report, { inputTokens: 0 }));
+    }
+    const spent = (await rs.budgets.keys('request')).map((row) => row.spent);
+    assert.deepEqual(spent, ['0.128', '0.00001']);
   });
 
   it('reports the price list, and whether a charge is an estimate', async (t) => {

@@ -116,12 +116,12 @@ describe('a budget with per, by or warnAt', () => {
   it('charges a job to its run, and fails only the jobs of a key that is spent', async (t) => {
     const { rs, as, spent, serve } = await startSplit(t);
     const step = rs.queue('step', ok, { budget: { name: 'requests', reserve: 1 } });
-    const wrapped = rs.queue('wrapped', rs.budget('requests', ok, { reserve: 1 }), { attempts: 1 });
+    const wrapped = rs.queue('wrapped', rs.budget('requests', ok, { reserve: 1 }));
     serve();
     await as('acme', async () => {
       await step.gather([1, 2]);
-      for (const queue of [step, wrapped])
-        await assert.rejects(queue(3), { name: 'TaskFailedError', message: /'requests\[/ });
+      await assert.rejects(step(3), { name: 'TaskFailedError', message: /'requests\[/, attempts: 0 });
+      await assert.rejects(wrapped(3), { message: /^BudgetExceededError: budget 'requests\[/, attempts: 1 });
     });
     await as('zed', () => step(4));
     await eventually(async () => (await spent('requests')).zed === 1);

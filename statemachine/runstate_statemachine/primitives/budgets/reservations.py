@@ -528,6 +528,8 @@ def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
     needed = amounts.text(amount, budget.scale)
     message = f"budget {budget.full_name!r} has {left} of {limit} {budget.currency} available, {needed} needed"
     facts: dict[str, Any] = budget.subject | ({} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)})
+    if budget.key is not None:
+        facts["exhausted"] = is_exhausted(view, budget, amount)
     return ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
 
 

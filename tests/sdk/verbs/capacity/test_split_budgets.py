@@ -182,8 +182,13 @@ def test_a_worker_reserves_its_own_budget_in_the_key_of_the_job(rs) -> None:
         eventually(lambda: spent(rs, "customers") == {"acme": 1}, within_seconds=10, what="the charge")
 
 
-def test_a_spent_key_under_a_handler_fails_its_job_instead_of_pausing_the_worker(rs) -> None:
-    step = rs.queue("step", rs.budget("customers", abs, reserve=1), attempts=1)
+def test_a_job_fails_at_once_if_its_key_is_spent_or_unknown_but_not_if_it_is_reserved(rs) -> None:
+    step = rs.queue("step", rs.budget("customers", abs, reserve=1), attempts=2, backoff=0)
     rs.budgets.update("customers", key="acme", limit=0)
-    with serving(rs), use(request(rs, "acme")), pytest.raises(TaskFailedError, match=r"customers\[acme\]"):
-        step.send(1).result(timeout=10)
+    busy, failures = request(rs, "busy"), []
+    with serving(rs), busy.budget("customers", reserve=10):
+        for run in (request(rs, "acme"), rs.child("untagged"), busy):
+            with use(run), pytest.raises(TaskFailedError, match="budget 'customers") as caught:
+                step.send(1).result(timeout=10)
+            failures.append((str(caught.value).partition(":")[0], caught.value.attempts))
+    assert failures == [("BudgetExceededError", 1), ("ValidationError", 1), ("BudgetExceededError", 2)]

@@ -5,6 +5,7 @@
  * error is final or the result cannot be stored. The budget is charged whether or not the result is recorded.
  */
 
+import { capError } from '../../codes.js';
 import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
@@ -125,7 +126,7 @@ export class Attempt {
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    const failing = received.fail(error, await this.#nextStep(error));
+    const failing = received.fail(capError(error) ?? error, await this.#nextStep(error));
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
     const job = `${received.description} of queue '${this.#queue.name}'`;

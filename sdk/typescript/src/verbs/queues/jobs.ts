@@ -100,7 +100,8 @@ export class Job<R = unknown> {
       if (!isUnfinished(task)) return task;
       throw new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
-          'Check that a worker serves its queue in its run or an ancestor, then wait again or raise timeout.',
+          `Check that a worker serves its queue in its run or an ancestor; \`runstate explain ${this.id}\` shows ` +
+          'what else it waits for. Then wait again or raise timeout.',
       );
     };
     const mailboxId = await retryTransient(this.#space, () => this.#mailboxId(signal), wait);

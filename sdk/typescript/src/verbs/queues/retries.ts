@@ -1,6 +1,7 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
 import { checkOptions, show } from '../../arguments.js';
+import { capError } from '../../codes.js';
 import { delayMs, type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, DeadlockError, NonRetryableError, OnceFailedError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
@@ -45,6 +46,8 @@ export class RetryPolicy {
   /** Returns whether an error fails its job without a retry. Throws what the user's predicate throws. */
   isFinal(error: unknown): boolean {
     if (error instanceof OnceFailedError && error.cause !== undefined && this.isFinal(error.cause)) return true;
+    // Retries would keep the job's callers, and their worker slots, from serving other customers.
+    if (capError(error) !== undefined) return true;
     return error instanceof NonRetryableError || error instanceof DeadlockError || this.#matches(error);
   }
 
