@@ -18,6 +18,7 @@ from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 _PLAIN = r"\A(?!\.\.?\Z)[^\x00]+\Z"  # excludes U+0000, and "." and "..", which HTTP clients remove from URLs
 
 Name: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256, pattern=_PLAIN)]
+ShortName: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=_PLAIN)]
 Key: TypeAlias = Annotated[str, Meta(min_length=1, max_length=512, pattern=_PLAIN)]
 LimitKey: TypeAlias = Annotated[
     Key, Meta(description="Use a separate limit of the same size for this key, such as a tenant, host or model.")
@@ -144,6 +145,7 @@ __all__ = [
     "Record",
     "Request",
     "Response",
+    "ShortName",
     "Text",
     "Time",
     "Token",

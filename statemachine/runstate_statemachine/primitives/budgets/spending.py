@@ -267,7 +267,7 @@ def _has_totals(run: Run) -> bool:
 
 
 def _weight(one: Spending) -> int:
-    return 512 + len(one.model) + len(one.path) + 2 * sum(map(len, one.overall.price_lists or ()))
+    return 512 + len(one.model) + len(one.path)  # without the price lists, because USAGE needs a fixed weight
 
 
 MODELS: Ordered[Spending] = Ordered(group=lambda s: s.budget_id, order=lambda s: s.model, fixed=True)

@@ -41,6 +41,7 @@ from runstate_statemachine.schema.types import (
     Name,
     Request,
     Response,
+    ShortName,
     Token,
 )
 
@@ -89,7 +90,7 @@ class SettleHold(Request, frozen=True):
     output_tokens: Count = 0
     transient: Transient = False
     estimated: bool = False
-    price_list: Name | None = None
+    price_list: ShortName | None = None
 
 
 class ReleaseHold(Request, frozen=True):
