@@ -55,7 +55,6 @@ SILENT = {
     "scopes.forget": BOOKKEEPING,
     "spending.idle": BOOKKEEPING,
     "budget-keys.clean-up": BOOKKEEPING,
-    "budgets.restore-key": "an import assigns spending that the budget has already reported",
     "tasks.admit": "a task starts to wait for the key of a budget",
     "waits.report": BOOKKEEPING,
     "holds.take": "a client fetches its token; the resources emitted events when the hold took them",

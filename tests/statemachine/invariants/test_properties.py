@@ -55,6 +55,7 @@ NEEDED: dict[str, dict[str, Any]] = {  # resources that tasks may require, by cr
     "allowances.create": {"units_limit": 3, "window_seconds": 10},
     "budgets.create": {"currency": "USD", "scale": 2, "limit_minor": "100"},
 }
+SPLITS = [{}, {}, {}, {"per_run": True}, {"per_run": True}, {"by_tag": "customer"}]
 TAKES = {declared.wait.take for declared in OPERATIONS.values() if declared.wait is not None}
 RARE = {"scopes.cancel", "scopes.complete", "spaces.delete", "spaces.change", "spaces.revoke-key", "keys.revoke"}
 
@@ -93,7 +94,8 @@ class Chaos:
             group = {"mailbox_id": mailbox["id"], "condition": "FIRST_ACCEPTED", "parent_scope_id": run["id"]}
             self._remember({}, driver.do("groups.create", **group))
         for name, made in NEEDED.items():
-            self._remember({}, driver.do(name, name="nightly", **made))
+            split = name == "budgets.create" and driver.first.feature_level >= 3 and random.choice(SPLITS)
+            self._remember({}, driver.do(name, name="nightly", **made, **split or {}))
         if self._theme is THEMES[-1] and driver.first.feature_level >= 2:  # random holds rarely contend
             for needs in random.choices(OWN["holds.acquire"]["requirements"], k=6):
                 said = {"scopeId": run["id"], "holder": "ann", "holderSession": "s1", "requirements": needs}
