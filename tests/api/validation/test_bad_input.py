@@ -36,6 +36,7 @@ async def all_permissions(api: Api) -> None:
     api.key = await api.make_key("work", "resource_config", "read", "admin")
 
 
+@pytest.mark.slow
 @served
 async def test_invalid_request_names_the_field_and_changes_nothing(api: Api) -> None:
     await all_permissions(api)

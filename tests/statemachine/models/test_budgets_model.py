@@ -170,6 +170,7 @@ class BudgetsModel(RuleBasedStateMachine):
         elif amount > book.available():
             assert result.code == "INSUFFICIENT_BUDGET"
             expected = {"availableMinor": str(floor(book.available())), "available": dollars(book.available())}
+            expected["name"] = "ab"[which]
             if book.ends_ms is not None:
                 expected["resetsAt"] = time_text(book.ends_ms)
             assert result.details == expected

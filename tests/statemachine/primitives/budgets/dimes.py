@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any
 
 from runstate_statemachine.machine import Machine
-from runstate_statemachine.primitives.budgets.handlers import OneBudget
+from runstate_statemachine.primitives.budgets.handlers import GetBudget
 from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
 
 DIME = 10  # minor units
@@ -60,7 +60,7 @@ class Bank:
 
     def require(self, spent: int, reserved: int, limit: int) -> None:
         """Check the spent, reserved and available amounts, and that overspending is rejected. Raises Wrong."""
-        request = OneBudget(budget_id=self._budget["budgetId"])
+        request = GetBudget(budget_id=self._budget["budgetId"])
         view = self.machine.query("budgets.get", request, self._space, self._key)
         sums = tuple(int(sum_) for sum_ in (view.spent_minor, view.reserved_minor, view.available_minor))
         if sums != (spent, reserved, limit - spent - reserved):

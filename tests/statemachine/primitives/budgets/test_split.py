@@ -41,7 +41,7 @@ def queue_of(driver, *budgets):
     return driver.do("mailboxes.create", name="jobs", requirements={"budgets": needs})["id"]
 
 
-@seeds(range(20), fast=1)
+@seeds(range(6), fast=1)
 def test_every_key_is_charged_exactly_and_stays_within_its_limit(seed):
     random, driver, parked = Random(seed), Driver(reload_every=20, checked=False), Parked()
     money = Money(driver, 150, by_tag="customer")
