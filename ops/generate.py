@@ -32,13 +32,13 @@ def wire_types() -> str:
 
 
 FILES: Mapping[str, Callable[[], str]] = {
-    "ops/docs/node-options.md": node_options,
-    "ops/docs/commands.md": commands,
-    "ops/docs/client.md": client_reference.reference,
-    "ops/docs/error-codes.md": catalogs.error_codes,
-    "ops/docs/event-types.md": catalogs.event_types,
-    "ops/docs/http-reference.md": http_reference.reference,
-    "ops/docs/limits.md": lambda: replace_block(ROOT / "ops/docs/limits.md", catalogs.limits()),
+    "ops/docs/reference/node-options.md": node_options,
+    "ops/docs/reference/commands.md": commands,
+    "ops/docs/reference/client.md": client_reference.reference,
+    "ops/docs/reference/error-codes.md": catalogs.error_codes,
+    "ops/docs/reference/event-types.md": catalogs.event_types,
+    "ops/docs/reference/http-reference.md": http_reference.reference,
+    "ops/docs/reference/limits.md": lambda: replace_block(ROOT / "ops/docs/reference/limits.md", catalogs.limits()),
     "ops/docs/speed.md": lambda: benchmarks.page("speed"),
     "ops/docs/capacity.md": lambda: benchmarks.page("capacity"),
     "ops/docs/pictures/speed.svg": benchmarks.chart,

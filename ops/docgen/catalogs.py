@@ -82,7 +82,7 @@ def event_types() -> str:
         GENERATED_NOTE,
         "# Event types",
         "",
-        "This page lists every type of event. [Events](primitives/events.md) explains how to read them.",
+        "This page lists every type of event. [Events](../events.md) explains how to read them.",
     ]
     by_section = sorted(EVENT_TYPES, key=lambda type_: (_event_section(type_), type_))
     for title, members in groupby(by_section, key=_event_section):

@@ -56,7 +56,7 @@ INTRODUCTION = """\
 # HTTP reference
 
 This page lists every endpoint with its fields. It is generated from the declarations that validate requests.
-The [HTTP guide](http.md) covers the conventions that apply to all endpoints.
+The [HTTP guide](../http.md) covers the conventions that apply to all endpoints.
 
 - Paths under `/v1/spaces/{spaceId}` require an API key of that space. Paths under `/admin/v1` require the operator key.
 - Request fields are optional unless marked as required. A response field marked with `?` may be absent.

@@ -40,7 +40,7 @@ https:
 # IPv4 or IPv6: the addresses on which the nodes listen. In a dual-stack cluster, use the primary family.
 ipFamily: IPv4
 
-# Additional node options, as listed in ops/docs/node-options.md. Example: {log_level: debug}
+# Additional node options, as listed in ops/docs/reference/node-options.md. Example: {log_level: debug}
 options: {}
 
 storage:

@@ -16,7 +16,7 @@ from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 
-PAGE = Path(__file__).parents[2] / "ops/docs/proxies.md"
+PAGE = Path(__file__).parents[2] / "ops/docs/reference/proxies.md"
 NOBODY = 65_534
 
 _MAIN = """

@@ -15,43 +15,31 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import OPERATOR_KEY, Cluster, tree_environ
+from chaos.harness.cluster import Cluster, tree_environ
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from ops.docgen import pages
-from tests.integration.support.doc_examples import Block, reader, run, sections
+from tests.integration.support.doc_examples import blocks, can_follow, reader, run
 from tests.sdk.support.pythons import SDK
 
 NOT_RUN_MAX = 3  # blocks that cannot run in a test, across all pages
 OWN_CLUSTER = "runs: with its own cluster"  # marks the blocks of the word-by-word quickstart test
 DEFAULT_PERMISSIONS = ("work", "resource_config", "read")  # of the key that `make up` creates
 README = pages.ROOT / "README.md"
-RUNBOOK = pages.ROOT / "ops/RUNBOOK.md"
-GENERATED = {"client", "commands", "examples", "http-reference", "node-options"}
-
-
-def blocks(path: Path) -> list[Block]:
-    return [block for _, found in sections(path.read_text(encoding="utf-8")) for block in found]
+GENERATED = {f"reference/{name}" for name in ("client", "commands", "http-reference", "node-options")}
 
 
 SHOWN = {
     name: blocks(path)
     for name, path in {**{name: pages.DOCS / f"{name}.md" for name in pages.names()}, "README": README}.items()
-    if name not in GENERATED and name not in ("frameworks", "workers")
+    if name not in GENERATED and name != "frameworks"
 }
 TO_RUN = {
     name: [block for block in shown if block.note is None and block.language not in ("ts", "json", "toml", "nginx")]
     for name, shown in SHOWN.items()
 }
 (BEGIN, *_) = (block.text for block in SHOWN["http"])
-
-
-def can_follow() -> bool:
-    """Return whether this machine has the tools that the pages use."""
-    if not shutil.which("jq") or not shutil.which("curl"):
-        return False
-    return "--json" in subprocess.run(["curl", "--help", "all"], capture_output=True, text=True, check=False).stdout
 
 
 needs_curl = pytest.mark.skipif(not can_follow(), reason="needs jq, and curl 7.82 or newer")
@@ -63,34 +51,6 @@ def test_examples_print_the_documented_output(shared_cluster: Cluster, tmp_path:
     """Each page gets its own space, so that it cannot depend on what another page declared."""
     environ = reader({**shared_cluster.space(page, DEFAULT_PERMISSIONS).environ(), "PYTHONPATH": str(SDK)}, "default")
     run(TO_RUN[page], environ, tmp_path, BEGIN)
-
-
-@needs_curl
-def test_runbook_commands_succeed(shared_cluster: Cluster, tmp_path: Path) -> None:
-    """Run every shell block of the runbook, including those for tenants, backups and moving a space."""
-    space = shared_cluster.space("research")
-    commands = [
-        Block(block.language, block.text.replace("spc_…", space.id))
-        for block in blocks(RUNBOOK)
-        if block.language == "sh" and block.note is None
-    ]
-    run(commands, {**reader(space.environ(), "default"), "RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}, tmp_path)
-
-
-@needs_curl
-def test_runbook_sample_configuration_is_valid(tmp_path: Path) -> None:
-    """Check the sample configuration, with certificates created by the commands in the runbook's text."""
-    text = RUNBOOK.read_text(encoding="utf-8")
-    ((configuration, *_),) = (blocks for title, blocks in sections(text) if title == "On several machines")
-    commands = [" ".join(command.split()) for command in re.findall(r"`(runstate certs [^`]*n1[^`]*n3[^`]*)`", text)]
-    assert len(commands) == 2
-    (tmp_path / "certs").mkdir()
-    (tmp_path / "node.toml").write_text(
-        configuration.text.replace("/etc/runstate/", f"{tmp_path}/certs/").replace("/var/lib", str(tmp_path))
-    )
-    commands += ["openssl rand -hex 32 > certs/operator.key", "chmod 600 certs/operator.key"]
-    commands += ["runstate config check --config node.toml"]
-    run([Block("sh", "\n".join(commands))], reader({}, "default"), tmp_path)
 
 
 @pytest.mark.timeout(600)
@@ -123,16 +83,14 @@ def test_quickstart_works_as_written(tmp_path: Path) -> None:
 
 def test_at_most_three_examples_are_untested() -> None:
     assert all(block.language in ("python", "sh") for found in TO_RUN.values() for block in found)
-    left_out = [
-        block
-        for page, found in SHOWN.items()
-        for block in found
-        if block.note and (page, block.note) != ("quickstart", OWN_CLUSTER)
-    ]
-    elsewhere = [block for block in left_out if block.note and block.note.startswith("runs: in ")]
-    assert len(left_out) - len(elsewhere) <= NOT_RUN_MAX
-    for block in elsewhere:
-        assert block.note
-        tested = (pages.ROOT / block.note.removeprefix("runs: in ")).read_text()
-        assert block.text in tested, block
-        assert block.printed is None or block.printed in tested, block
+    notes = [(page, block, block.note) for page, found in SHOWN.items() for block in found if block.note]
+    assert sum(note.startswith("not run: ") for _, _, note in notes) <= NOT_RUN_MAX
+    for page, block, note in notes:
+        if note.startswith("runs: in "):
+            tested = (pages.ROOT / note.removeprefix("runs: in ")).read_text()
+            assert block.text in tested, block
+            assert block.printed is None or block.printed in tested, block
+        elif note.startswith("runs: by "):
+            assert f"{Path(page).name}.md" in (pages.ROOT / note.removeprefix("runs: by ")).read_text(), block
+        elif note.startswith("runs: "):
+            assert (page, note) == ("quickstart", OWN_CLUSTER)

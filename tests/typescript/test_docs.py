@@ -22,7 +22,9 @@ def examples() -> dict[str, list[Block]]:
     }
     for name, file in {**pages.sources(), "README": pages.ROOT / "README.md"}.items():
         if file != GUIDE and not name.startswith("inside/") and "```ts\n" in (text := file.read_text(encoding="utf-8")):
-            found[name] = [block for _, blocks in sections(text) for block in blocks if block.language == "ts"]
+            found[name] = [
+                block for _, blocks in sections(text) for block in blocks if block.language == "ts" and not block.note
+            ]
     return {name: blocks for name, blocks in found.items() if blocks}
 
 

@@ -2,10 +2,12 @@
 
 A `python` or `ts` block is a program. If its first line names a file, the other blocks can use it under that name. A
 named program that serves a queue runs in the background and must exit by itself. An `sh` block holds commands. A `text`
-block is the expected output of the preceding block, with `…` for parts that vary. A comment before a block says where
-else it is tested, or why it cannot run:
+block is the expected output of the preceding block, with `…` for parts that vary. If that is a `ts` block directly
+below a `python` block, it is the output of both. A comment before a block says where else it is tested, or why it
+cannot run. `in` names a tested file that contains the same text, and `by` a test that reads the block from the page:
 
     <!-- runs: in sdk/README.md -->
+    <!-- runs: by tests/frameworks/test_worker_recipes.py -->
     <!-- not run: needs three machines -->
 """
 
@@ -64,16 +66,31 @@ class Block:
 
 def sections(text: str) -> Iterator[tuple[str, list[Block]]]:
     """Return each heading with the blocks below it."""
-    title, blocks = "", list[Block]()
+    title, blocks, side_by_side = "", list[Block](), False
     for part in _PARTS.finditer(text):
         if part["title"]:
             yield title, blocks
             title, blocks = part["title"], []
         elif part["language"] == "text":
-            blocks[-1].printed = part["text"]
+            for block in blocks[-2:] if side_by_side else [blocks[-1]]:
+                block.printed = part["text"]
         elif not part["language"].startswith("{"):  # skip the site generator's directives
+            adjacent = bool(blocks) and text.endswith(f"{blocks[-1].text}```\n\n", 0, part.start())
+            side_by_side = adjacent and (blocks[-1].language, part["language"]) == ("python", "ts")
             blocks.append(Block(part["language"], part["text"], note=part["note"]))
     yield title, blocks
+
+
+def blocks(path: Path) -> list[Block]:
+    """Return all blocks of a page."""
+    return [block for _, found in sections(path.read_text(encoding="utf-8")) for block in found]
+
+
+def can_follow() -> bool:
+    """Return whether this machine has the tools that the pages use."""
+    if not shutil.which("jq") or not shutil.which("curl"):
+        return False
+    return "--json" in subprocess.run(["curl", "--help", "all"], capture_output=True, text=True, check=False).stdout
 
 
 def compile_typescript(folders: Mapping[str, Sequence[Block]], project: Path) -> None:

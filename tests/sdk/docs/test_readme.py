@@ -41,7 +41,9 @@ def test_guide_tests_pass(tmp_path: Path) -> None:
 
 
 def test_the_reference_has_every_name() -> None:
-    headings = re.findall(r"^#+ (?:runstate\.)?([\w.]+)", (SDK / "../ops/docs/client.md").read_text(), re.MULTILINE)
+    headings = re.findall(
+        r"^#+ (?:runstate\.)?([\w.]+)", (SDK / "../ops/docs/reference/client.md").read_text(), re.MULTILINE
+    )
     told = set(headings) | {f"a{name}" for name in headings} | {f"Blocking{name}" for name in headings}
     aliases = {"Amount", "AuthenticationError", "BudgetsAdminAPI", "Duration", "Per", "Runstate", "WaitTimeoutError"}
     assert set(runstate.__all__) - told - aliases == {"__version__"}
