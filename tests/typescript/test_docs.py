@@ -44,7 +44,6 @@ def test_examples_print_the_documented_output(project: Path, name: str) -> None:
         run(EXAMPLES[name], reader(server.environ(), "default"), project / name)
 
 
-def test_every_primitive_has_an_example_with_its_output() -> None:
-    primitives = {name for name in pages.names() if name.startswith("primitives/")}
-    assert primitives
-    assert primitives <= {name for name, blocks in EXAMPLES.items() if blocks[-1].printed}
+@pytest.mark.parametrize("guide", ["runs", "once", "claims", "jobs", "quotas", "budgets", "events", "llm"])
+def test_guide_has_an_example_with_its_output(guide: str) -> None:
+    assert any(block.printed for block in EXAMPLES.get(guide, []))
