@@ -1,4 +1,4 @@
-"""Decide what a call is charged, for every way in which it can end. ops/docs/primitives/budgets.md has the table.
+"""Decide what a call is charged, for every way in which it can end. ops/docs/reference/budgets.md has the table.
 
 Quota units under `limit(cost=)` follow the same rules as money, except for a call that raises.
 """

@@ -1,4 +1,4 @@
-/** Decides what a call is charged, for every way in which it can end. ops/docs/primitives/budgets.md has the table. */
+/** Decides what a call is charged, for every way in which it can end. ops/docs/reference/budgets.md has the table. */
 
 import { checkCount, checkOptions } from '../arguments.js';
 import { ConfigError } from '../errors.js';

@@ -1,4 +1,4 @@
-"""The table of charges in ops/docs/primitives/budgets.md. Outages and killed processes are in test_budget.py."""
+"""The table of charges in ops/docs/reference/budgets.md. Outages and killed processes are in test_budget.py."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""`limit(cost=)` corrects its estimate, as in the table in ops/docs/primitives/quotas.md."""
+"""`limit(cost=)` corrects its estimate, as in the table in ops/docs/reference/quotas.md."""
 
 import asyncio
 import pickle  # noqa: TID251
