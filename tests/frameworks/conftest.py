@@ -1,4 +1,4 @@
-"""A loopback provider, an in-memory server, and the code of `ops/docs/frameworks.md`.
+"""A loopback provider, an in-memory server, and the recipes of `frameworks.md` and `reference/llm.md`.
 
 The tests import the frameworks inside their bodies: that takes seconds, which every worker would spend on collection.
 """
@@ -15,7 +15,12 @@ from runstate.llm import Meter
 from runstate.testing import server
 from tests.integration.support.doc_examples import sections
 
-BLOCKS = dict(sections((DOCS / "frameworks.md").read_text(encoding="utf-8")))
+BLOCKS = {
+    title: blocks
+    for page in ("frameworks.md", "reference/llm.md")
+    for title, blocks in sections((DOCS / page).read_text(encoding="utf-8"))
+    if blocks
+}
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +52,7 @@ def loop(provider):
 
 @pytest.fixture
 def load(loop, monkeypatch):
-    """Return a function that runs the first blocks of a section as a module. Its HTTP clients are closed afterwards."""
+    """Return a function that runs the blocks of some sections as one module. Its HTTP clients are closed afterwards."""
     clients = []
 
     def recording(make):
@@ -56,10 +61,11 @@ def load(loop, monkeypatch):
     monkeypatch.setattr(Meter, "client", recording(Meter.client))
     monkeypatch.setattr(Meter, "async_client", recording(Meter.async_client))
 
-    def run(title, blocks=1):
+    def run(*titles):
         module = ModuleType("recipe")
         monkeypatch.setitem(sys.modules, "recipe", module)
-        for block in BLOCKS[title][:blocks]:
+        for title in titles:
+            (block,) = BLOCKS[title]
             exec(block.text, vars(module))
         return module
 

@@ -1,4 +1,4 @@
-"""Run the recipes for provider clients in `ops/docs/frameworks.md` with the real packages."""
+"""Run the recipes for provider clients in `ops/docs/reference/llm.md` with the real packages."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Run the recipes of `ops/docs/frameworks.md` with the real frameworks."""
+"""Run the recipes of `ops/docs/frameworks.md`, and their variants in `reference/llm.md`, with the real frameworks."""
 
 import inspect
 from concurrent.futures import ThreadPoolExecutor
@@ -73,7 +73,7 @@ MODELS = [(framework, api) for framework in CALLS for api in PATHS if (framework
 @pytest.fixture
 def recipe(load, framework, api):
     """The recipe, with its model replaced if the page shows OpenAI's other API."""
-    made = load(framework, blocks=2 if api == "anthropic" else 1)
+    made = load(framework, f"{framework} with Anthropic") if api == "anthropic" else load(framework)
     if (framework, api) == (AGENTS, "chat"):
         from agents import OpenAIChatCompletionsModel
 
@@ -106,10 +106,12 @@ def spend_the_rest(budget):
         pass
 
 
-def test_every_block_of_the_page_is_run() -> None:
-    counts = {title: len(blocks) for title, blocks in BLOCKS.items() if blocks}
-    clients = dict.fromkeys(("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM"), 1)  # in test_clients.py
-    assert counts == {AGENTS: 1, PYDANTIC: 2, LANGGRAPH: 2, "Tenants": 1, **clients}
+def test_every_block_of_the_pages_is_run() -> None:
+    counts = {title: len(blocks) for title, blocks in BLOCKS.items()}
+    agents = (*CALLS, f"{PYDANTIC} with Anthropic", f"{LANGGRAPH} with Anthropic")
+    clients = ("Gemini", "Claude on Bedrock and Vertex", "boto3", "LiteLLM")  # in test_clients.py
+    others = ("Tenants", "AI SDK")  # in test_tools.py, and in tests/typescript/test_provider_examples.py
+    assert counts == dict.fromkeys((*agents, *clients, *others), 1)
 
 
 @pytest.mark.parametrize(("framework", "api"), MODELS)

@@ -139,7 +139,8 @@ async def test_the_documented_hook_stops_a_commit_unless_it_is_the_holders(proje
 
 
 def documented():
-    return re.findall(r"^```(\w+)\n(.*?)^```$", (pages.DOCS / "mcp.md").read_text(), re.MULTILINE | re.DOTALL)
+    text = "".join((pages.DOCS / page).read_text() for page in ("mcp.md", "reference/mcp.md"))
+    return re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
 @in_loop

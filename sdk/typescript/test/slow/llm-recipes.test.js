@@ -1,4 +1,4 @@
-// The recipes of the README, with the real packages against a loopback server.
+// The recipes of ops/docs/reference/llm.md, with the real packages against a loopback server.
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
