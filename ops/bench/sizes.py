@@ -1,9 +1,9 @@
-"""Measure the memory and disk use of each kind of record and the CPU time of each write, for ops/DEPLOYING.md.
+"""Measure the memory and disk use of each kind of record and the CPU time of each write.
 
     python -m ops.bench.sizes [--records 10000]
 
-The figures include a record's events and its idempotency record. They are measured per process, so other load on the
-machine barely affects them.
+The figures are those of ops/docs/reference/deployment.md. They include a record's events and its idempotency record.
+They are measured per process, so other load on the machine barely affects them.
 """
 
 import argparse

@@ -14,6 +14,7 @@ from chaos.harness.http import read_text
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
+from tests.integration.support.doc_examples import blocks
 from tests.ops.booted import Booted
 from tests.ops.built import DOCKERFILE, Image, can_build
 from tests.ops.test_systemd import FOLDER, NODE, needs_systemd
@@ -59,11 +60,12 @@ def test_node_runs_unprivileged_on_a_read_only_root(image: Image, tmp_path: Path
 def machine(image: Image) -> Iterator[Booted]:
     with PortBlock() as block:
         # Follow the deployment guide, starting after the package installation.
-        _, script = (FOLDER.parent / "DEPLOYING.md").read_text(encoding="utf-8").split("install --no-deps .\n", 1)
+        guide = blocks(FOLDER.parent / "DEPLOYING.md")
+        (script,) = (shown.text for shown in guide if shown.note == "runs: by tests/ops/test_dockerfile.py")
         options = f'id = "n1"\nlisten = "127.0.0.1:{block.ports[0]}"\ndata = "/var/lib/runstate/data"\n'
         marks = "disk_low_mib = 64\ndisk_ballast_mib = 32\ndisk_stop_mib = 16\nballast_size_mib = 8\n"
         image.as_root("rm", "-rf", "/var/lib/runstate")  # the container's data, owned by another user
-        with closing(Booted(image, "runstate", FOLDER, script.partition("```")[0])) as booted:
+        with closing(Booted(image, "runstate", FOLDER, script)) as booted:
             image.write("/etc/runstate/node.toml", f'{options}{marks}[peers]\nn1 = "127.0.0.1:{block.ports[1]}"\n')
             image.as_root("chgrp", "runstate", "/etc/runstate/node.toml")
             image.as_root("chmod", "640", "/etc/runstate/node.toml")
