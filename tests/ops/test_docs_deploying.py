@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import SMALL_DISK, tree_environ
+from chaos.harness.builds import tree_environ
+from chaos.harness.cluster import SMALL_DISK
 from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
