@@ -1,4 +1,4 @@
-# The "Alerts" section of ops/RUNBOOK.md explains each alert and how to respond to it.
+# ops/docs/reference/alerts.md explains each alert and how to respond to it.
 # The leader exports the metrics of queues, budgets and other resources.
 #
 # The `job` label identifies a cluster. Where one job scrapes all annotated pods, such as `kubernetes-pods`, the labels

@@ -1,4 +1,4 @@
-"""The alert rules are valid, fire only when they should, and each have an entry in the runbook."""
+"""The alert rules are valid, fire only when they should, and each have an entry in the reference."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def test_alerts_fire_only_in_their_conditions(tmp_path: Path) -> None:
     promtool("test", "rules", tests)
 
 
-def test_runbook_documents_exactly_the_defined_alerts() -> None:
+def test_reference_documents_exactly_the_defined_alerts() -> None:
     alerts = re.findall(r"- alert: (\w+)", (PROMETHEUS / "alerts.yml").read_text())
-    runbook = (ROOT / "ops/RUNBOOK.md").read_text()
+    page = (ROOT / "ops/docs/reference/alerts.md").read_text()
     assert alerts
-    assert re.findall(r"^\*\*(Runstate\w+)\*\*", runbook, re.MULTILINE) == alerts
+    assert re.findall(r"^### (Runstate\w+)$", page, re.MULTILINE) == alerts

@@ -1,23 +1,18 @@
-"""Move a space between two clusters as ops/docs/capacity.md says, and check the effects that the page lists."""
+"""Move a space between two clusters with the commands of the manual, and check the effects that it lists."""
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from chaos.harness.cluster import OPERATOR_KEY, Cluster
+from ops.docgen import pages
 from runstate import AuthenticationError, AuthError, LeaseLostError, Runstate
-from tests.integration.support.doc_examples import Block, reader, run
+from tests.integration.support.doc_examples import blocks, reader, run
 from tests.sdk.support.settings import options
 
-COMMANDS = """\
-old=(--endpoints "$OLD_ENDPOINTS" --operator-key-file old.key)
-new=(--endpoints "$NEW_ENDPOINTS" --operator-key-file new.key)
-runstate space suspend "$SPACE_ID" "${old[@]}"
-runstate space export "$SPACE_ID" space.jsonl "${old[@]}"
-moved=$(runstate space import space.jsonl "${new[@]}")
-runstate key create --space "$moved" --json "${new[@]}" > key.json
-"""
+PAGE = pages.DOCS / "reference/moving-a-space.md"
 
 
 def research(client: Runstate, executed: list[str], company: str) -> str:
@@ -31,6 +26,7 @@ def research(client: Runstate, executed: list[str], company: str) -> str:
     return call(company)
 
 
+@pytest.mark.skipif(shutil.which("jq") is None, reason="needs jq")
 def test_finished_work_moves_and_leases_do_not(tmp_path: Path) -> None:
     with Cluster(tmp_path / "old", 1) as old, Cluster(tmp_path / "new", 1) as new:
         space, executed = old.start().space("research"), list[str]()
@@ -48,7 +44,7 @@ def test_finished_work_moves_and_leases_do_not(tmp_path: Path) -> None:
             for name in ("old.key", "new.key"):
                 (tmp_path / name).write_text(OPERATOR_KEY)
             variables = {"OLD_ENDPOINTS": old.urls[0], "NEW_ENDPOINTS": new.urls[0], "SPACE_ID": space.id}
-            run([Block("sh", COMMANDS)], reader(variables, "default"), tmp_path)
+            run(blocks(PAGE), reader(variables, "default"), tmp_path)
 
             with pytest.raises(LeaseLostError, match="suspended"):
                 lease.renew()
