@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import math
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Literal, Union
@@ -65,6 +66,7 @@ class GatherCall:
         self._in_order = group.name is not None and need != "all"  # so that all its callers choose the same results
         self._accept = accept
         self._progress = _draw_progress_bar if progress is True else progress or None
+        self._unreported: deque[int] = deque()  # the values of `done` that `progress` has yet to get
         self._input_indexes: dict[str, list[int]] = {}  # by task key, which a retry keeps
         self._results: dict[int, Any] = {}  # accepted results by input index, in order of acceptance
         self._verdicts: dict[str, bool] = {}
@@ -137,6 +139,7 @@ class GatherCall:
                 while evaluated:
                     evaluating.discard(evaluated[-1])
                     evaluated.pop().result()
+                await self._report_progress()
         finally:
             for task in (*polling, *evaluating):
                 task.cancel()
@@ -178,7 +181,7 @@ class GatherCall:
         return self._accept is None and job["state"] == "SUCCEEDED" and not payloads.is_reference(job["outcome"])
 
     async def _evaluate(self, job: Mapping[str, Any]) -> None:
-        """Record the result or failure of a job that has ended, and report progress."""
+        """Record the result or failure of a job that has ended."""
         space, indexes = self._group.space, self._input_indexes[job["taskKey"]]
         input = self._inputs[indexes[0]]
         if job["state"] == "SUCCEEDED":
@@ -204,8 +207,13 @@ class GatherCall:
         if self._need is not None and indexes[0] not in self._results:
             self._min_ended = min(self._min_ended + 1, len(self._input_indexes))
         self._finished_count += len(indexes)
-        if self._progress is not None:
-            self._progress(self._finished_count, len(self._tasks))
+        self._unreported.append(self._finished_count)
+
+    async def _report_progress(self) -> None:
+        """Call `progress` for each job that has ended, one call at a time."""
+        while self._progress is not None and self._unreported:
+            if inspect.isawaitable(reporting := self._progress(self._unreported.popleft(), len(self._tasks))):
+                await reporting
 
 
 def _fewest_jobs(input_indexes: Iterable[Sequence[int]], need: int) -> int:

@@ -267,8 +267,8 @@ class Queue(Generic[I, R]):
             accept: Called as `accept(result, input)` to decide whether a result counts. May be async. By default, every
                 result counts.
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
-            progress: Called as `progress(done, total)` after each job ends. Pass `True` to show a progress bar if
-                stderr is a terminal.
+            progress: Called as `progress(done, total)` after each job ends. May be async. Pass `True` to show a
+                progress bar if stderr is a terminal.
             return_exceptions: Return one item for each input, with a `TaskFailedError` in place of each failed job or
                 rejected result. Requires `need="all"`.
             name: Lets a later call in the same run continue this one, for example after a crash, without repeating a

@@ -236,6 +236,17 @@ def test_gather_works_inside_a_running_loop(worker: Runstate, name: str) -> None
     assert asyncio.run(main()) == [1, 2]
 
 
+def test_async_progress_is_awaited_in_order_before_gather_returns(worker: Runstate, name: str) -> None:
+    reported = []
+
+    async def report(done: int, total: int) -> None:
+        await asyncio.sleep(0.01 * (total - done))
+        reported.append(done)
+
+    asyncio.run(worker.queue(name).agather(jobs(1, 2, 3), accept=lambda *_: asyncio.sleep(0, True), progress=report))
+    assert reported == [1, 2, 3]
+
+
 def test_progress_on_a_terminal(worker: Runstate, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = io.StringIO()
     monkeypatch.setattr(sys, "stderr", terminal)
