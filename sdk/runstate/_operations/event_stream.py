@@ -82,7 +82,7 @@ async def next_page(
 
 
 async def oldest_page(space: Space, query: Mapping[str, Any], stop: Event | None) -> Page | None:
-    """Like `next_page`, but start at the oldest retained event and do not wait."""
+    """Like `next_page`, but do not wait. Start after the `cursor` of `query`, or else at the oldest retained event."""
     reply = await _run_until_set(stop, retry_transient(lambda: space.request("GET", "/events", query=query)))
     return None if reply is None else reply.body
 

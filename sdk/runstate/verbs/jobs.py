@@ -15,6 +15,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 from runstate._operations import deadlocks
 from runstate._operations.consuming.intake import waiting_for_queue
+from runstate._operations.event_stream import WAIT_SECONDS, AsyncEvents, BlockingEvents, Page, next_page, oldest_page
 from runstate._operations.long_poll import poll_while, retry_transient
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread
@@ -27,7 +28,7 @@ from runstate.errors import NotFoundError, RecordedFailure, RunstateError, Stopp
 from runstate.signals import Signal
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunInfo
-from runstate.verbs.events import RunEvent, last_event
+from runstate.verbs.events import RunEvent, last_event, run_event
 
 R = TypeVar("R")
 
@@ -185,6 +186,29 @@ class Job(Generic[R]):
         """Async version of `status`."""
         return await run_async(self._status())
 
+    def events(self, *, after: str | None = None) -> BlockingEvents[RunEvent]:
+        """Iterate over the events that the job's handler emits, from the oldest retained one until the job has ended.
+
+        They are those of all attempts of the latest generation. Afterwards, `result` returns or raises at once.
+
+        Args:
+            after: The `cursor` of an event to resume after.
+
+        Raises:
+            CursorExpiredError: The events that follow `after` are no longer retained. Call `events()` without it.
+            NotFoundError: The job was deleted, after its queue's `ttl` or with its run.
+
+        Example:
+            for event in job.events():
+                print(event.data)
+            print(job.result())
+        """
+        return BlockingEvents(self._event_page, run_event, after or "start")
+
+    def aevents(self, *, after: str | None = None) -> AsyncEvents[RunEvent]:
+        """Async version of `events`, for `async for`."""
+        return AsyncEvents(self._event_page, run_event, after or "start")
+
     def wake(self) -> JobStatus:
         """End the job's delay, and return its status. Requires feature level 3.
 
@@ -212,9 +236,25 @@ class Job(Generic[R]):
         """Async version of `cancel`."""
         return await run_async(self._change("cancel", reason=reason), shield=True)
 
-    async def _status(self) -> JobStatus:
+    async def _latest(self) -> Task:
         await self._check_queue()
-        return _job_status(await self._follow(self._read))
+        return await self._follow(self._read)
+
+    async def _status(self) -> JobStatus:
+        return _job_status(await self._latest())
+
+    async def _event_page(self, cursor: str | None) -> Page | None:
+        """Return the handler's events after `cursor`, or None if the job has ended and has no more."""
+        # The state is read first. If the job ends later, the cluster's event for that ends the long poll.
+        unfinished = _is_unfinished(await retry_transient(self._latest))
+        query, cursor = {"aggregate": f"task:{self.id}"}, None if cursor == "start" else cursor
+        if unfinished and cursor:
+            page = await next_page(self._space, query, cursor, WAIT_SECONDS, None)
+        else:
+            page = await oldest_page(self._space, drop_none(**query, cursor=cursor), None)
+        if page is None or not (unfinished or page["events"] or page.get("more")):
+            return None
+        return {**page, "events": [event for event in page["events"] if "." not in event["type"]]}
 
     async def _change(self, action: str, **body: Any) -> JobStatus:
         """Wake or cancel the latest generation. Earlier ones have ended, so the request does not affect them."""
@@ -284,8 +324,7 @@ class Job(Generic[R]):
 
     async def _retry(self) -> None:
         await self._space.require_feature_level(2, "retrying a job")
-        await self._check_queue()
-        if not _is_unfinished(await self._follow(self._read)):
+        if not _is_unfinished(await self._latest()):
             self.id = (await self._space.request("POST", f"/tasks/{self.id}/retry")).body["taskId"]
 
     def __repr__(self) -> str:

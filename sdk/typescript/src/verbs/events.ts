@@ -67,16 +67,18 @@ export function runEvents(home: Run): RunEvents {
   return Object.assign((options = {}) => events(currentRun(home), options), eventsApi(home.space));
 }
 
+export function checkAfter(after: unknown): string | undefined {
+  if (after === undefined || (typeof after === 'string' && after !== '')) return after;
+  throw new ConfigError(`after: must be the cursor of an event, or 'start', not ${show(after)}`);
+}
+
 async function* events(run: Run, options: EventsOptions): AsyncGenerator<RunEvent, void> {
   const { after, types, signal } = checkOptions(options, ['types', 'after', 'signal'], 'events');
-  if (after !== undefined && (typeof after !== 'string' || after === '')) {
-    throw new ConfigError(`after: must be the cursor of an event, or 'start', not ${show(after)}`);
-  }
+  const fromOldest = checkAfter(after) === 'start';
   const info = await run.info(signal).catch((error: unknown) => {
     if (!signal?.aborted) throw error;
   });
   if (!info) return;
-  const fromOldest = after === 'start';
   const watching = { types, signal, scopeId: info.id, cursor: fromOldest ? undefined : after };
   for await (const event of watch(run.space, watching, fromOldest)) yield runEvent(event);
 }

@@ -124,6 +124,32 @@ describe('job control', { concurrency: true }, () => {
     }
   });
 
+  it('job.events yields the events of its handler until the job ends, also to a late reader', async (t) => {
+    const [{ rs, serve }, resume] = [await start(t), deferred()];
+    const read = rs.queue('read', async (page) => {
+      await rs.emit('progress', { page, step: 1 });
+      await resume.promise;
+      await rs.emit('progress', { page, step: 2 });
+    });
+    const [job, queued] = [await read.send(1), await read.send(2)];
+    serve();
+    const rest = async (events) => {
+      const steps = [];
+      for await (const { data } of events) steps.push(data.step);
+      return steps;
+    };
+    const live = job.events();
+    const { cursor, data } = await first(live);
+    assert.deepEqual(data, { page: 1, step: 1 });
+    assert.deepEqual(await rest(job.events({ after: cursor, signal: AbortSignal.timeout(20) })), []);
+    const [ofLive, ofQueued] = [rest(live), rest(queued.events())];
+    await queued.cancel();
+    assert.deepEqual(await ofQueued, []);
+    resume.resolve();
+    assert.deepEqual(await ofLive, [2]);
+    assert.deepEqual([await rest(read.job(job.id).events()), await rest(job.events({ after: cursor }))], [[1, 2], [2]]);
+  });
+
   it('emit fails in a cancelled job, but not in another space or when the result overtakes it', async (t) => {
     const [{ proxied, serve }, elsewhere] = [await start(t), await start(t)];
     const [{ proxy, client }, late, lost] = [await proxied(), deferred(), deferred()];

@@ -114,3 +114,37 @@ def test_older_cluster_gets_no_request_that_needs_level_3(polls):
         ):
             with pytest.raises(ConfigError, match="needs feature level 3"):
                 call()
+
+
+def test_events_are_those_of_the_handler_until_the_job_ends(client, name):
+    resume = threading.Event()
+
+    @client.queue(name)
+    def read(pages):
+        client.emit("progress", {"page": 0})
+        resume.wait(30)
+        for page in range(1, pages):
+            client.emit("progress", {"page": page})
+
+    job = read.send(120)  # more than a page of events
+    with serving(client):
+        live = job.events()
+        first = next(live)
+        client.emit("progress", {"page": "not of this job"})
+        resume.set()
+        assert [event.data["page"] for event in (first, *live)] == list(range(120))
+    assert job.status().state == "succeeded"
+    assert [event.data["page"] for event in read.job(job.id).events()] == list(range(120))
+    assert [event.data["page"] for event in job.events(after=first.cursor)] == list(range(1, 120))
+
+
+def test_events_end_when_the_run_of_a_waiting_job_is_stopped(client, name):
+    async def main():
+        request = client.child("request")
+        job = await request.queue(name).asend(1)
+        reading = asyncio.ensure_future(anext(job.aevents(), "ended"))
+        assert not (await asyncio.wait([reading], timeout=0.05))[0]
+        await request.astop()
+        assert await asyncio.wait_for(reading, 10) == "ended"
+
+    asyncio.run(main())

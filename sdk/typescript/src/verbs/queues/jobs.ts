@@ -14,10 +14,11 @@ import {
   StoppedError,
   TimeoutError,
 } from '../../errors.js';
+import type { EventPage } from '../../handles/events.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { waitingForQueue } from '../../operations/queues/deliveries.js';
-import { retryTransient, type Wait } from '../../operations/long-poll.js';
+import { HOLD_MS, retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
@@ -25,6 +26,7 @@ import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
 import { isOwnSignal } from '../context.js';
+import { checkAfter, type EventsOptions, runEvent, type RunEvent } from '../events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import type { PartitionFields } from './partitions.js';
 
@@ -137,6 +139,38 @@ export class Job<R = unknown> {
   /** Returns the job's current state, without waiting. */
   async status(options: Abortable = {}): Promise<JobStatus> {
     return jobStatus(await this.#current(checkOptions(options, ['signal'], 'status').signal));
+  }
+
+  /**
+   * Iterates over the events that the job's handler emits, from the oldest retained one until the job has ended.
+   *
+   * They are those of all attempts of the latest generation. Afterwards, `result` settles at once.
+   *
+   * @throws CursorExpiredError The events that follow `after` are no longer retained.
+   */
+  async *events(options: Omit<EventsOptions, 'types'> = {}): AsyncGenerator<RunEvent, void> {
+    const [space, { after, signal }] = [this.#space, checkOptions(options, ['after', 'signal'], 'events')];
+    const fetch = async (cursor: string | undefined): Promise<EventPage> => {
+      // The state is read first. If the job ends later, the cluster's event for that ends the long poll.
+      const unfinished = isUnfinished(await this.#current(signal));
+      const query = { aggregate: `task:${this.id}`, cursor };
+      const page = await (unfinished && cursor !== undefined
+        ? space.call('GET /watch', { query: { ...query, waitSeconds: HOLD_MS / 1000 }, holdMs: HOLD_MS, signal })
+        : space.call('GET /events', { query, signal }));
+      return { ...page, more: unfinished || page.more === true };
+    };
+    try {
+      for (let [cursor, more] = [checkAfter(after) === 'start' ? undefined : after, true]; more;) {
+        const page = await retryTransient(space, () => fetch(cursor), { signal });
+        for (const event of page.events.filter(({ type }) => !type.includes('.'))) {
+          signal?.throwIfAborted();
+          yield runEvent({ ...event, payload: event.payload as Record<string, unknown> });
+        }
+        [cursor, more] = [page.nextCursor, page.more === true];
+      }
+    } catch (error) {
+      if (!signal?.aborted) throw error;
+    }
   }
 
   /** Ends the job's delay. If it is running, the delay that follows this attempt is skipped. Needs feature level 3. */
