@@ -11,6 +11,8 @@ SLOW_JOBS ?= 6
 TEST_BUDGET_SECONDS ?= 300
 # Flags of `runstate up`, for example: make up UP="--nodes 1 --port 8080"
 UP ?=
+# Port of `make service`.
+PORT ?= 8000
 # Arguments of pytest, for example: make test TESTS=tests/cluster
 TESTS ?=
 # Arguments of the benchmarks, for example: make bench BENCH="claims tasks"
@@ -35,12 +37,13 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install demo up test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install demo up service test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo      run workers on a temporary cluster, kill a worker and the leader, and check the outcome"
 	@echo "make up        start a cluster of three nodes on this machine (flags: UP=\"--nodes 1\")"
+	@echo "make service   run the example service on a temporary cluster, with a mock provider (PORT=8000)"
 	@echo "make install   create the virtual environment, with the command .venv/bin/runstate"
 	@echo "make test      make check, then the fast tests (some: TESTS=tests/cluster)"
 	@echo "make test-slow the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
@@ -67,6 +70,9 @@ demo: $(VENV)/.installed
 
 up: $(VENV)/.installed
 	@exec $(BIN)/runstate up $(UP)
+
+service: $(VENV)/.installed-service
+	@exec $(BIN)/python -m chaos.testbed.service --port $(PORT)
 
 test: $(VENV)/.installed-dev
 	@$(TYPESCRIPT) install

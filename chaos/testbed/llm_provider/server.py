@@ -84,6 +84,14 @@ class Provider:
             "peak_open": self._peak_open_responses,
         }
 
+    def behavior_for(self, body: Json, behavior: Behavior) -> Behavior:
+        """Return the behavior for a request. Override this to reply according to the prompt."""
+        return behavior
+
+    async def generate(self, body: Json, behavior: Behavior) -> None:
+        """Wait between billing a call and responding. It is cancelled if the client disconnects."""
+        await asyncio.sleep(behavior.delay_seconds)
+
     async def _start(self) -> web.AppRunner:
         app = web.Application(client_max_size=32 * 2**20)
         app.add_routes([web.post(path, self._handle_call) for path in FORMATS])
@@ -113,6 +121,7 @@ class Provider:
             self.requests.append({"path": request.path, "headers": headers, "body": body})
             fields = json.loads(request.headers.get(BEHAVIOR_HEADER, "{}"))
             behavior = replace(self._default, **fields | (self._enqueued.popleft() if self._enqueued else {}))
+            behavior = self.behavior_for(body, behavior)
             reply = compose_reply(body, behavior, has_output=render is not embeddings)
         except (KeyError, TypeError, ValueError) as error:
             return _error(400, f"invalid request: {error!r}")
@@ -139,7 +148,7 @@ class Provider:
         self._open_responses += 1
         self._peak_open_responses = max(self._peak_open_responses, self._open_responses)
         try:
-            await asyncio.sleep(behavior.delay_seconds)
+            await self.generate(body, behavior)
             whole, events = render(body, reply)
             if body.get("stream"):
                 return await _send_stream(request, [encode_event(event) for event in events], behavior)

@@ -1,0 +1,122 @@
+"""Run the example service of sdk/examples/service on a temporary cluster, with a mock provider.
+
+`make service` runs this module, and tests/ops/test_service.py injects faults into the same deployment.
+"""
+
+import argparse
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from chaos.harness.builds import ROOT, tree_environ
+from chaos.harness.local_cluster import LocalCluster, local_cluster
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from chaos.testbed.background_loop import HOST
+from chaos.testbed.llm_provider import Behavior, Provider
+from chaos.testbed.llm_provider.replies import Json
+
+_START_SECONDS = 60
+_TOPICS = ("history", "causes", "measurements", "models", "disputes", "open questions")
+
+
+class ResearchProvider(Provider):
+    """A provider whose replies fit the example's three prompts."""
+
+    def behavior_for(self, body: Json, behavior: Behavior) -> Behavior:
+        task, _, question = body["input"].rpartition("\nQuestion: ")
+        if task.startswith("List"):
+            text = "\n".join(_TOPICS)
+        elif task.startswith("Write"):
+            text = f"A mock report on “{question}”, from {len(_TOPICS)} sources."
+        else:
+            text = f"Notes on “{task.partition(': ')[2]}”"
+        return replace(behavior, text=text, output_tokens=400)
+
+
+class Service:
+    """The processes of the example, which log to `directory`."""
+
+    def __init__(self, cluster: LocalCluster, provider: Provider, port: int, cleanup: ExitStack) -> None:
+        self.cluster = cluster
+        self.directory: Path = cluster.data.parent
+        self.url = f"http://{HOST}:{port}"
+        self._port = port
+        self._cleanup = cleanup
+        self._environ = {
+            **tree_environ(),
+            **{name: value for name, value in cluster.environment.items() if name != "RUNSTATE_OPERATOR_KEY"},
+            "RUNSTATE_RUN": "research-service",
+            "OPENAI_BASE_URL": f"{provider.url}/v1",
+            "OPENAI_API_KEY": "mock",
+            "SERVICE_DATABASE": str(self.directory / "service.db"),
+            "PYTHONUNBUFFERED": "1",
+        }
+
+    def start_worker(self, name: str) -> Program:
+        return self._start(name, "service.jobs")
+
+    def start_web(self, name: str = "web") -> Program:
+        """Start the front end, and wait until it accepts connections."""
+        address = (f"--host={HOST}", f"--port={self._port}")
+        web = self._start(name, "uvicorn", "service.web:app", *address, "--timeout-graceful-shutdown=2")
+        eventually(lambda: "Uvicorn running" in web.output() or not web.alive, within_seconds=_START_SECONDS, what=name)
+        if not web.alive:
+            raise RuntimeError(f"the front end failed to start:\n{web.log_tail()}")
+        return web
+
+    def _start(self, name: str, *arguments: str) -> Program:
+        command, log = [sys.executable, "-m", *arguments], self.directory / f"{name}.log"
+        program = Program(name, command, log, environ=self._environ, directory=ROOT / "sdk/examples", group=True)
+        self._cleanup.callback(program.close)
+        return program
+
+
+@contextmanager
+def service(provider: Provider, port: int) -> Iterator[Service]:
+    """Start the provider and a cluster. On exit, stop them and all processes of the service."""
+    with provider, local_cluster(3) as cluster, ExitStack() as cleanup:
+        yield Service(cluster, provider, port, cleanup)
+
+
+def _supervise(running: Service) -> None:
+    """Start the processes, and restart each one that exits, as systemd or Kubernetes would."""
+    starters = {"worker-1": running.start_worker, "worker-2": running.start_worker, "web": running.start_web}
+    programs = {name: start(name) for name, start in starters.items()}
+    cluster = running.cluster
+    print(f"Service:    {running.url}")
+    print(f"Console:    {cluster.nodes[0].url}/console, with the key {cluster.api_key}")
+    print(f"Commands:   . {cluster.data / 'env'}; export PATH={Path(sys.executable).parent}:$PATH")
+    print(f"Logs:       {running.directory}")
+    print("Processes: ", *(f"{name} {one.pid}," for name, one in programs.items()), f"leader {cluster.leader_pid()}")
+    print("A process that you kill is restarted. Ctrl-C stops everything and deletes the data.", flush=True)
+    while True:
+        time.sleep(1)
+        for name, program in programs.items():
+            if not program.alive:
+                programs[name] = starters[name](name)
+                print(f"{name} exited with status {program.status}, and is now {programs[name].pid}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m chaos.testbed.service", description=__doc__)
+    parser.add_argument("--port", type=int, default=8000, help="the port of the front end (default: 8000)")
+    port = parser.parse_args().port
+    try:
+        socket.create_server((HOST, port)).close()
+    except OSError as error:
+        sys.exit(f"cannot listen on port {port}: {error.strerror}. Choose another, as in `make service PORT=8001`.")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    provider = ResearchProvider()
+    provider.configure(delay_seconds=2)
+    with suppress(KeyboardInterrupt), service(provider, port) as running:
+        _supervise(running)
+
+
+if __name__ == "__main__":
+    main()

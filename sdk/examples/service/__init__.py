@@ -1,0 +1,1 @@
+"""A research service for many customers. `make service` runs it, and ops/docs/service.md explains it."""

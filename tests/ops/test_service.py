@@ -1,0 +1,238 @@
+"""Drive the example service of sdk/examples/service as its customers do, through kills and a redeploy."""
+
+import asyncio
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from decimal import Decimal
+
+import httpx
+import pytest
+
+import runstate.testing
+from chaos.harness.builds import ROOT, tree_environ
+from chaos.harness.ports import PortBlock
+from chaos.harness.processes import Program
+from chaos.harness.waiting import eventually
+from chaos.testbed.llm_provider import Provider
+from chaos.testbed.service import ResearchProvider, service
+from tests.console.screen import browser_path, launch
+from tests.integration.support.doc_examples import Block, blocks, reader, run
+
+PER_PARTITION = 4  # of the queue "steps"
+REQUEST_CAP = Decimal("0.50")
+CUSTOMER_CAP = Decimal("0.05")  # less than two reports
+RESERVATION_MAX = Decimal("0.01")
+
+
+class RecordingProvider(ResearchProvider):
+    """Records each prompt's outcome, and delays the responses that `holds` selects. A question is `CUSTOMER/ID`."""
+
+    def __init__(self):
+        super().__init__()
+        self.holds = lambda prompt: False
+        self.held, self.answered, self.abandoned = set(), Counter(), Counter()
+
+    def behavior_for(self, body, behavior):
+        question = body["input"].rpartition("Question: ")[2]
+        behavior = replace(super().behavior_for(body, behavior), payers=(question, question.partition("/")[0]))
+        if body["input"].startswith("List") and question.endswith("/endless"):
+            return replace(behavior, text="\n".join(f"topic {number}" for number in range(150)))
+        return behavior
+
+    async def generate(self, body, behavior):
+        prompt = body["input"]
+        try:
+            while self.holds(prompt):
+                self.held.add(prompt)
+                await asyncio.sleep(0.02)
+        except asyncio.CancelledError:
+            self.abandoned[prompt] += 1
+            raise
+        finally:
+            self.held.discard(prompt)
+        self.answered[prompt] += 1
+
+
+class Customers:
+    """Does what the page does: retry each request, and reconnect a stream that ends early."""
+
+    def __init__(self, url):
+        self.http = httpx.Client(base_url=url, timeout=120, trust_env=False)
+        self.threads = ThreadPoolExecutor(32)
+        self.outcomes, self.progress = {}, {}
+
+    def send(self, method, question, suffix="", **options):
+        def accepted():
+            response = self.http.request(method, self.path(question) + suffix, **options)
+            assert response.status_code in (202, 503), response.text
+            return response.status_code == 202
+
+        eventually(accepted, within_seconds=60, what=f"{method} {question}")
+
+    def ask(self, question):
+        self.send("PUT", question, json={"text": question})
+        self.outcomes[question] = self.threads.submit(self.follow, question)
+
+    def approve(self, question):
+        self.send("POST", question, "/approval")
+
+    def path(self, question):
+        return "/customers/{}/requests/{}".format(*question.split("/"))
+
+    def follow(self, question):
+        while not self.http.is_closed:
+            try:
+                with self.http.stream("GET", self.path(question) + "/events") as response:
+                    for line in response.iter_lines():
+                        if line.startswith("data: "):
+                            update = json.loads(line.removeprefix("data: "))
+                            if "text" not in update:
+                                return update
+                            self.progress[question] = update["text"]
+            except httpx.TransportError:
+                pass
+            time.sleep(0.5)
+        return None
+
+
+def wait(condition, what):
+    return eventually(condition, within_seconds=120, what=what)
+
+
+def command(running, *arguments):
+    line = [sys.executable, "-m", "runstate_api.cli", *arguments, "--json"]
+    done = subprocess.run(line, env=tree_environ() | running.cluster.environment, capture_output=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+@pytest.mark.timeout(600)
+def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
+    provider = RecordingProvider()
+    large = [f"large/{number}" for number in range(12)]
+    capped = [f"capped/{number}" for number in range(3)]
+
+    def count(task):
+        return sum(prompt.startswith(task) for prompt in list(provider.answered))
+
+    with PortBlock() as block, service(provider, block.ports[0]) as running:
+        worker, web = running.start_worker("first"), running.start_web()
+        customers = Customers(running.url)
+        with customers.http:
+            # The large customer's backlog is stuck after three steps, and the small customer still gets a report.
+            provider.holds = lambda prompt: re.match("(?s)Take.*large/", prompt) and count("Take") >= 3
+            for question in large:
+                customers.ask(question)
+            wait(lambda: len(provider.held) == PER_PARTITION and count("List") == 10, "the backlog is stuck")
+            customers.ask("small/early")
+            wait(lambda: customers.progress.get("small/early") == "Waiting for approval", "the notes are taken")
+            customers.approve("small/early")
+            assert "small/early" in customers.outcomes["small/early"].result(120)["report"]
+
+            # The worker is killed with ten plans and some steps finished, and four paid calls in progress.
+            interrupted = set(provider.held)
+            assert len(interrupted) == PER_PARTITION
+            worker.kill()
+            wait(lambda: not provider.held, "the provider notices")
+            worker = running.start_worker("second")
+            command(running, "limits", "set", "per-customer", "--key", "capped", "--limit", str(CUSTOMER_CAP))
+            for question in (*capped, "large/endless", large[0]):  # the last is a retried web request
+                customers.ask(question)
+
+            # The redeploy replaces the worker while it has calls in progress, and the front end with its streams open.
+            wait(lambda: len(provider.held) == PER_PARTITION, "the leases expire")
+            replacement = running.start_worker("third")
+            worker.send(signal.SIGTERM)
+            wait(lambda: "is stopping" in worker.output(), worker.log_tail)
+            provider.holds = lambda prompt: prompt.startswith("Write")
+            web.terminate()
+            running.start_web("new web")
+            assert worker.wait(60) == 0, worker.log_tail()
+
+            # The leader is killed while reports are being written.
+            customers.ask("small/late")
+            for question in (*large, *capped, "small/late"):
+                customers.approve(question)
+            wait(lambda: len(provider.held) >= 3, "reports are being written")
+            running.cluster.kill_leader()
+            provider.holds = lambda prompt: False
+            outcomes = {question: outcome.result(180) for question, outcome in customers.outcomes.items()}
+
+            assert customers.http.get("/customers/small/requests/0/events").status_code == 404
+            assert replacement.terminate() == 0, replacement.log_tail()
+
+        def settled_keys():
+            keys = command(running, "limits", "keys", "per-customer")
+            return all(Decimal(key["reserved"]) == 0 for key in keys) and keys
+
+        charged = {key["key"]: Decimal(key["spent"]) for key in wait(settled_keys, "all calls are settled")}
+
+    for question in (*large, "small/late"):
+        assert question in outcomes[question].get("report", ""), outcomes[question]
+
+    # Only calls that were still in progress are repeated.
+    assert set(provider.answered.values()) == {1}
+    assert interrupted <= set(provider.abandoned) & set(provider.answered)
+    assert not [prompt for prompt in set(provider.abandoned) - interrupted if not re.search("capped|endless", prompt)]
+
+    # Each cap was reached, and held.
+    assert "per-request" in outcomes["large/endless"]["error"]
+    assert REQUEST_CAP - 10 * RESERVATION_MAX < provider.bills["large/endless"] <= REQUEST_CAP
+    assert sum("per-customer[capped]" in outcomes[question].get("error", "") for question in capped) >= 2
+    assert 0 < provider.bills["capped"] <= charged["capped"] <= CUSTOMER_CAP
+
+    # A call that ended without a response is charged its reservation, and every other call its price.
+    assert charged["small"] == provider.bills["small"]
+    assert 0 < charged["large"] - provider.bills["large"] < provider.abandoned.total() * RESERVATION_MAX
+
+
+def test_readme_service_repeats_no_call_for_a_retried_request(tmp_path):
+    (shown,) = (block for block in blocks(ROOT / "README.md") if "def handle(" in block.text)
+    main = """
+async def main():
+    worker = asyncio.create_task(runstate.aserve())
+    for _ in range(2):
+        print(await handle("acme", "1", ["tides", "moon"]))
+    await runstate.afinish()
+    await worker
+    await llm.close()
+
+asyncio.run(main())
+"""
+    with runstate.testing.server() as server, Provider() as provider:
+        provider.configure(text="notes")
+        environ = reader({**server.environ(), "OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
+        run([Block("python", f"import asyncio\n{shown.text}{main}", "['notes', 'notes']\n" * 2)], environ, tmp_path)
+    assert len(provider.requests) == 2
+
+
+@pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
+def test_page_of_make_service_follows_approves_and_cancels_requests(tmp_path):
+    from playwright.sync_api import sync_playwright
+
+    with PortBlock() as block, sync_playwright() as playwright:
+        line = [sys.executable, "-m", "chaos.testbed.service", f"--port={block.ports[0]}"]
+        launcher = Program("service", line, tmp_path / "log", environ=tree_environ())
+        try:
+            url = wait(lambda: re.search(r"(?s)Service: +(\S+).*Ctrl-C", launcher.output()), launcher.log_tail)[1]
+            page = launch(playwright).new_page()
+            page.set_default_timeout(60_000)
+            page.goto(url)
+            page.click("text=Ask")
+            page.wait_for_selector("text=Waiting for approval")
+            page.reload()
+            page.click("#approve")
+            page.wait_for_selector("text=A mock report on “What causes tides?”")
+            page.click("text=Ask")
+            page.click("#cancel")
+            page.wait_for_selector("text=was cancelled because its run ended")
+        finally:
+            status = launcher.terminate()
+    assert status == 0, launcher.log_tail()
