@@ -16,7 +16,7 @@ import psutil
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from chaos.harness.builds import ROOT, cli_module, tree_environ
+from chaos.harness.builds import cli_module, tree_environ
 from chaos.harness.http import read_readiness, read_text
 from chaos.harness.ports import HOST, PortBlock
 from chaos.harness.scratch import scratch_directory
@@ -122,12 +122,11 @@ def deployed_election_timeout_ms() -> tuple[int, int]:
 
 @contextmanager
 def local_cluster(
-    nodes: int, tree: Path = ROOT, options: Mapping[str, str] | None = None, environ: Mapping[str, str] | None = None
+    nodes: int, options: Mapping[str, str] | None = None, environ: Mapping[str, str] | None = None
 ) -> Iterator[LocalCluster]:
     """Start a cluster in a new directory, and remove both on exit.
 
     Args:
-        tree: The source tree to run.
         options: Node options that override those of `runstate up`.
         environ: Additional environment variables.
     """
@@ -135,14 +134,14 @@ def local_cluster(
     with PortBlock() as block, scratch_directory("cluster") as directory:
         assert 2 * nodes <= len(block.ports)
         data, port = directory / "data", block.ports[0]
-        command = [sys.executable, "-P", "-m", cli_module(tree), "up", f"--data={data}", f"--port={port}"]
+        command = [sys.executable, "-P", "-m", cli_module(), "up", f"--data={data}", f"--port={port}"]
         with (directory / "up.log").open("wb") as log:
             process = subprocess.Popen(
                 [*command, f"--nodes={nodes}"],
                 stdout=log,
                 stderr=log,
                 cwd=directory,
-                env=tree_environ(tree) | overrides | dict(environ or {}),
+                env=tree_environ() | overrides | dict(environ or {}),
             )
         try:
             yield LocalCluster(process, data, [Node(HOST, port + number) for number in range(nodes)])

@@ -1,4 +1,4 @@
-"""Run benchmark parts, and print each figure next to its target (`make bench`, `make bench-publish`).
+"""Run benchmark parts, and print their figures (`make bench`, `make bench-publish`).
 
     python -m ops.bench [--quick | --publish] [PART ...]
 

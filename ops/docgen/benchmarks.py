@@ -1,4 +1,4 @@
-"""Generate the tables of speed.md and capacity.md, the chart and the README's summary from ops/docs/figures.
+"""Generate the tables of benchmarks.md and capacity.md, the chart and the README's summary from ops/docs/figures.
 
 `make bench-publish` and `make bench-llm` write its files. A part without a file is shown as not measured.
 """
@@ -25,18 +25,18 @@ _PART_BLOCK = re.compile(
 _NOT_MEASURED = "No figures are published yet."
 _CAVEATS = (
     "All servers and clients shared the machine. runstate and etcd replicate each write to three nodes; Redis and "
-    "PostgreSQL ran without replicas. Memory and restart time are those of a single node."
+    "PostgreSQL ran without replicas."
 )
 
 
 def page(name: str) -> str:
-    """Return a page of ops/docs with each part's figures between its markers."""
+    """Return a page of the reference with each part's figures between its markers."""
 
     def fill_block(block: re.Match[str]) -> str:
         begin, part, end = block.groups()
         return "\n".join([begin.rstrip(), *(_llm_section() if part == "llm" else _part_section(part)), "", end])
 
-    return _PART_BLOCK.sub(fill_block, (DOCS / f"{name}.md").read_text(encoding="utf-8"))
+    return _PART_BLOCK.sub(fill_block, (DOCS / f"reference/{name}.md").read_text(encoding="utf-8"))
 
 
 def readme() -> str:
@@ -45,12 +45,12 @@ def readme() -> str:
     if not results:
         return markdown.replace_block(README, _NOT_MEASURED, _README_MARKERS)
     rows = [
-        (figure.label, tables.amount(figure.value, figure.unit), _peer_values(figure), result.about.date[:10])
+        (figure.label, tables.amount(figure.value, figure.unit), _peer_values(figure))
         for result in results
         for figure in result.figures
         if figure.headline
     ]
-    table = markdown.table(("Measurement", "runstate", "Compared with", "Measured on"), rows)
+    table = markdown.table(("Measurement", "runstate", "Compared with"), rows)
     machines = " or ".join(dict.fromkeys(_machine(result.about) for result in results))
     return markdown.replace_block(
         README, "\n".join([*table, "", _wrap(f"Measured on {machines}. {_CAVEATS}")]), _README_MARKERS
@@ -76,7 +76,7 @@ def _part_section(part: str) -> list[str]:
     notes = [_circumstances(result.about), control]
     notes += [f"Versions: {versions}."] if versions else []
     lines = [line for header, rows in tables.build(result.figures) for line in (*markdown.table(header, rows), "")]
-    return [*lines, _wrap(" ".join([*notes, f"[Data](figures/{part}.json)."]))]
+    return [*lines, _wrap(" ".join([*notes, f"[Data](../figures/{part}.json)."]))]
 
 
 def _llm_section() -> list[str]:
@@ -93,8 +93,9 @@ def _llm_section() -> list[str]:
         f"{workload.output_tokens[0]}-{workload.output_tokens[1]} tokens and arrive at {workload.tokens_per_second} "
         f"tokens per second, with `max_tokens={workload.max_tokens}`."
     )
-    notes = f"{_circumstances(recorded.about)} [Data](figures/{llm.FILE_NAME})."
-    return [_wrap(setup), "", *markdown.table(*recorded.table()), "", _wrap(notes)]
+    header, rows = recorded.table()  # the last column has the checks of `make bench-llm`
+    notes = f"{_circumstances(recorded.about)} [Data](../figures/{llm.FILE_NAME})."
+    return [_wrap(setup), "", *markdown.table(header[:3], [row[:3] for row in rows]), "", _wrap(notes)]
 
 
 def _circumstances(about: About) -> str:
@@ -108,7 +109,7 @@ def _machine(about: About) -> str:
 
 def _peer_values(figure: Figure) -> str:
     return "; ".join(
-        f"{tables.amount(statistics.median(peer.values), figure.unit)} ({peer.name})" for peer in figure.peers
+        f"{peer.name}: {tables.amount(statistics.median(peer.values), figure.unit)}" for peer in figure.peers
     )
 
 

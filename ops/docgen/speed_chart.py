@@ -41,7 +41,7 @@ def draw(figures: Sequence[Figure]) -> str:
 
 
 def _bar(figure: Figure, peer: Peer, y: int) -> list[str]:
-    speed = figure.ratio(peer) if figure.higher_is_better else 1 / figure.ratio(peer)
+    speed = figure.speedup(peer)
     length = max(_MIN_LOG2, min(math.log2(speed), _MAX_LOG2)) * _DOUBLING
     left, kind = (_AXIS, "more") if length >= 0 else (_AXIS + length, "less")
     return [

@@ -123,7 +123,6 @@ def test_recovery_begins_with_the_first_two_seconds_without_a_slow_call() -> Non
 
 @pytest.mark.slow
 def test_the_rate_rises_until_a_step_misses_and_then_the_leader_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(part, "P99_MS", 0)
     monkeypatch.setattr(part, "P99_MAX_MS", 0)
     monkeypatch.setattr(part, "QUICK", replace(part.QUICK, agents=6, failover_seconds=1))
     with ExitStack() as stack:
@@ -139,6 +138,6 @@ def test_the_rate_rises_until_a_step_misses_and_then_the_leader_is_killed(monkey
         figures = part.measure(Bench(quick=True, control=lambda: 1.0))
     values = {(figure.step, figure.label): figure.value for figure in figures}
     assert {step for step, _ in values} <= {"", "Idle", "3 calls/s (30/min per agent)"}
-    assert values["", "Decorated calls with 6 agents, p99 within 0 ms"] == 0
+    assert not [figure for figure in figures if figure.headline]  # no rate was sustained
     assert values["Idle", "Leader CPU"] > 0
     assert values["", "Leader kill: elections"] >= 1

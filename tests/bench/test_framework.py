@@ -36,7 +36,7 @@ def test_sides_alternate_with_the_control_between_them() -> None:
 
 def test_a_ratio_divides_values_of_the_same_round() -> None:
     rounds = Bench(control=lambda: 1.0).alternate({OURS: rates(400, 200, 100), "etcd": rates(200, 400, 50)}, rounds=3)
-    figure = rounds.figure("Claims", "rate", "/s", peers={"etcd": None})
+    figure = rounds.figure("Claims", "rate", "/s", peers=["etcd"])
     (etcd,) = figure.peers
     assert figure.ratios(etcd) == [2, 0.5, 2]
     assert figure.ratio(etcd) == 2  # the quotient of the medians is 1

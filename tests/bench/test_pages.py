@@ -1,6 +1,5 @@
 """The published tables, the chart and the README's summary match the measured figures."""
 
-import re
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -15,9 +14,9 @@ from ops.docgen import benchmarks
 from tests.bench.support import result
 
 CLAIMS = [
-    Figure("Claims", "/s", [8_000, 9_000, 9_900], [Peer("etcd", [4_000, 3_000, 3_000], 1.2)], headline=True),
-    Figure("Latency", "ms", [2.0], [Peer("etcd", [1.6], 0.7), Peer("Redis", [0.5])], headline=True),
-    Figure("CPU", "µs", [400], [Peer("etcd", [500])], target=350),
+    Figure("Claims", "/s", [8_000, 9_000, 9_900], [Peer("etcd", [4_000, 3_000, 3_000])], headline=True),
+    Figure("Latency", "ms", [2.0], [Peer("etcd", [1.6]), Peer("Redis", [0.5])], headline=True),
+    Figure("CPU", "µs", [400, 400, 400], [Peer("etcd", [380, 800, 900])]),
 ]
 FAILOVER = [Figure("Failover", "s", [0.6, 0.7, 1.1], headline=True)]
 
@@ -31,30 +30,29 @@ def figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def section(title: str) -> str:
-    return benchmarks.page("speed").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    return benchmarks.page("benchmarks").partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def test_a_table_shows_ranges_and_marks_missed_targets() -> None:
+def test_a_table_shows_ranges_and_calls_a_small_or_inconsistent_difference_a_tie() -> None:
     assert [line for line in section("Claims").splitlines() if line.startswith("|")][2:] == [
-        "| Claims | 9,000/s (8,000–9,900) | etcd | 3,000/s (3,000–4,000) | 3 (2–3.3) | ≥ 1.2 |",
-        "| Latency | 2 ms | etcd | 1.6 ms | 1.25 | ≤ 0.7, missed |",
-        "|  |  | Redis | 0.5 ms | 4 |  |",
-        "| CPU | 400 µs |  |  |  | ≤ 350 µs, missed |",
-        "|  |  | etcd | 500 µs | 0.8 |  |",
+        "| Claims | 9,000/s (8,000–9,900) | etcd | 3,000/s (3,000–4,000) | 3 (2–3.3) | better |",
+        "| Latency | 2 ms | etcd | 1.6 ms | 1.25 | tie |",
+        "|  |  | Redis | 0.5 ms | 4 | worse |",
+        "| CPU | 400 µs | etcd | 800 µs (380–900) | 0.5 (0.444–1.05) | tie |",
     ]
 
 
 def test_steps_have_their_own_table_with_a_row_each(figures: Path) -> None:
     steps = [
         Figure("CPU", "%", [30], step="Idle"),
-        *(Figure("CPU", "%", [60], step="80/s"), Figure("p99", "ms", [250], target=250, step="80/s")),
-        *(Figure("CPU", "%", [95], step="160/s"), Figure("p99", "ms", [900], target=250, step="160/s")),
+        *(Figure("CPU", "%", [60], step="80/s"), Figure("p99", "ms", [250], step="80/s")),
+        *(Figure("CPU", "%", [95], step="160/s"), Figure("p99", "ms", [900], step="160/s")),
     ]
     result("agents", [Figure("Calls", "/s", [80]), *steps]).publish(figures)
     assert (
         "| Measurement | runstate |\n| --- | --- |\n| Calls | 80/s |\n\n"
         "| Load | CPU | p99 |\n| --- | --- | --- |\n"
-        "| Idle | 30% |  |\n| 80/s | 60% | 250 ms |\n| 160/s | 95% | 900 ms, missed |\n"
+        "| Idle | 30% |  |\n| 80/s | 60% | 250 ms |\n| 160/s | 95% | 900 ms |\n"
     ) in benchmarks.page("capacity")
 
 
@@ -68,7 +66,7 @@ def test_each_part_states_its_own_date_commit_drift_and_versions() -> None:
 def test_the_pages_are_generated_before_anything_is_published(figures: Path) -> None:
     for file in figures.iterdir():
         file.unlink()
-    pages = benchmarks.page("speed") + benchmarks.page("capacity")
+    pages = benchmarks.page("benchmarks") + benchmarks.page("capacity")
     assert pages.count("No figures are published yet.") == len([*PARTS, "llm"])
     assert "No figures are published yet." in benchmarks.readme()
     assert ElementTree.fromstring(benchmarks.chart()).findall("{*}rect") == []
@@ -79,18 +77,18 @@ def test_the_chart_points_right_where_runstate_is_faster() -> None:
     assert [(bar.get("class"), int(bar.get("width", ""))) for bar in bars] == [("more", 73), ("less", 15), ("less", 92)]
 
 
-def test_the_readme_shows_the_headlines_with_their_dates() -> None:
+def test_the_readme_shows_the_headlines() -> None:
     text = benchmarks.readme()
-    assert "| Latency | 2 ms | 1.6 ms (etcd); 0.5 ms (Redis) | 2026-12-01 |" in text
-    assert "| Failover | 0.7 s |  | 2026-12-09 |" in text
+    assert "| Latency | 2 ms | etcd: 1.6 ms; Redis: 0.5 ms |" in text
+    assert "| Failover | 0.7 s |  |" in text
     assert "| CPU |" not in text
     assert text.count("## ") == benchmarks.README.read_text().count("## ")
 
 
-def test_the_llm_table_has_its_own_date_and_marks_a_missed_target(figures: Path) -> None:
+def test_the_llm_table_has_its_own_date_and_no_targets(figures: Path) -> None:
     recorded = llm.Results.read(PUBLISHED / llm.FILE_NAME)
     metered = replace(recorded.metered, traffic=replace(recorded.metered.traffic, completed=7))
     about = replace(recorded.about, date="2026-11-05T10:00:00Z")
     replace(recorded, about=about, metered=metered).write(figures / llm.FILE_NAME)
     assert "Measured on 2026-11-05" in section("LLM metering")
-    assert re.search(r"\| Calls completed \| 7 of .* \| all, missed \|", section("LLM metering"))
+    assert f"| Calls completed | 7 of 800 | {recorded.uncoordinated.completed} of 800 |\n" in section("LLM metering")

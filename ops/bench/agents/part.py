@@ -6,8 +6,6 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
-from operator import methodcaller
 from typing import Any
 
 import psutil
@@ -21,8 +19,8 @@ from ops.bench.framework.cpu import cpu_seconds
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.rounds import Bench
 
-P99_MS = 250
-P99_MAX_MS = 1000  # the rate keeps rising until the p99 exceeds this too
+SLOW_MS = 250  # after the leader kill
+P99_MAX_MS = 1000  # the rate keeps rising until the p99 exceeds this
 _CONTROL_SAMPLES = 3
 _RECOVERED_SECONDS = 2.0  # without a slow call
 
@@ -87,20 +85,17 @@ class Step:
 
     def figures(self) -> list[Figure]:
         step = f"{self.rate:,.0f} calls/s ({self.calls_per_minute:g}/min per agent)" if self.calls else "Idle"
-        latencies = [("Median", 0.5, None), ("p99", 0.99, P99_MS)] if self.calls else []
+        latencies = [("Median", 0.5), ("p99", 0.99)] if self.calls else []
         return [
             _figure("Leader CPU", "%", 100 * self.leader_cpu, step=step),
             _figure("CPU per follower", "%", 100 * self.follower_cpu, step=step),
             _figure("Generator CPU", "%", 100 * self.generator_cpu, step=step),
             _figure("Leader memory", "MB", self.leader_memory / 1e6, step=step),
             _figure("Leader connections", "", self.connections, step=step),
-            _figure("Errors", "", self.errors, step=step, target=0),
-            _figure("Lost leases", "", self.lost_leases, step=step, target=0),
-            _figure("Elections", "", self.elections, step=step, target=0),
-            *(
-                _figure(label, "ms", _percentile_ms(self.calls, share), step=step, target=target)
-                for label, share, target in latencies
-            ),
+            _figure("Errors", "", self.errors, step=step),
+            _figure("Lost leases", "", self.lost_leases, step=step),
+            _figure("Elections", "", self.elections, step=step),
+            *(_figure(label, "ms", _percentile_ms(self.calls, share), step=step) for label, share in latencies),
         ]
 
 
@@ -116,20 +111,13 @@ async def _raise_rate(cluster: LocalCluster, plan: Plan) -> list[Figure]:
             steps.append(await _run_step(cluster, swarm, plan, calls_per_minute))
     best = next((step for step in reversed(steps) if step.meets(P99_MAX_MS)), idle)
     figures = [
-        *(
-            _figure(
-                f"Decorated calls with {plan.agents:,} agents, p99 within {p99_ms:,} ms",
-                "/s",
-                max((step.rate for step in takewhile(methodcaller("meets", p99_ms), steps)), default=0),
-                headline=True,
-            )
-            for p99_ms in (P99_MS, P99_MAX_MS)
-        ),
         _figure("Leader CPU per idle agent and second", "µs", 1e6 * idle.leader_cpu / plan.agents),
         _figure("Leader memory per idle agent", "kB", (idle.leader_memory - empty_memory) / plan.agents / 1000),
     ]
     if best.calls:
+        label = f"Decorated calls with {plan.agents:,} agents, at a p99 of {_percentile_ms(best.calls, 0.99):,.0f} ms"
         figures += [
+            _figure(label, "/s", best.rate, headline=True),
             _figure("Further leader CPU per call", "ms", 1000 * (best.leader_cpu - idle.leader_cpu) / best.rate),
             _figure("Further follower CPU per call", "ms", 1000 * (best.follower_cpu - idle.follower_cpu) / best.rate),
             _figure("Records stored per call", "", round((records[-1] - records[-2]) / len(best.calls), 1)),
@@ -179,11 +167,11 @@ async def _kill_leader(cluster: LocalCluster, plan: Plan) -> list[Figure]:
     elections = _term(cluster) - term
     print(f"  leader kill: {swarm.tally}", file=sys.stderr)
     served_at = min((one.scheduled_at + one.seconds for one in calls if one.succeeded), default=None)
-    moments = {"first call served": served_at, f"calls back within {P99_MS} ms": recovered_at(calls)}
+    moments = {"first call served": served_at, f"calls back within {SLOW_MS} ms": recovered_at(calls)}
     return [
         *(_figure(f"Leader kill: {what} after", "s", at - killed_at) for what, at in moments.items() if at is not None),
         _figure("Leader kill: slowest call", "s", max(one.seconds for one in calls)),
-        _figure(f"Leader kill: calls slower than {P99_MS} ms", "%", 100 * sum(map(_is_slow, calls)) / len(calls)),
+        _figure(f"Leader kill: calls slower than {SLOW_MS} ms", "%", 100 * sum(map(_is_slow, calls)) / len(calls)),
         _figure("Leader kill: errors", "", swarm.tally.errors.total()),
         _figure("Leader kill: lost leases", "", swarm.tally.lost_leases),
         _figure("Leader kill: elections", "", elections),
@@ -204,7 +192,7 @@ def recovered_at(calls: Sequence[Call]) -> float | None:
 
 
 def _is_slow(one: Call) -> bool:
-    return not one.succeeded or 1000 * one.seconds > P99_MS
+    return not one.succeeded or 1000 * one.seconds > SLOW_MS
 
 
 def _percentile_ms(calls: Sequence[Call], share: float) -> float:

@@ -9,13 +9,14 @@ import msgspec
 from ops.bench.framework import control
 from ops.bench.framework.machine import About
 
+MACHINE_VARIATION = 1.25  # the factor by which ratios have moved between runs on different machines
+
 
 class Peer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a figure is compared with. `values` has one value for each round, and `target` applies to the ratio."""
+    """What a figure is compared with. `values` has one value for each round."""
 
     name: str
     values: Sequence[float]
-    target: float | None = None
 
 
 class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
@@ -23,8 +24,7 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
 
     Attributes:
         unit: A rate, which ends with `/s`, is better when higher. Everything else is a cost.
-        peers: Other systems or builds, measured in the same rounds.
-        target: Applies to runstate's own value.
+        peers: Other systems, measured in the same rounds.
         headline: Whether the README and the chart show the figure.
         step: The level of load, if the part measures the same labels at several. Such figures have their own table.
     """
@@ -33,7 +33,6 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     unit: str
     values: Sequence[float]
     peers: Sequence[Peer] = ()
-    target: float | None = None
     headline: bool = False
     step: str = ""
 
@@ -52,8 +51,16 @@ class Figure(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     def ratio(self, peer: Peer) -> float:
         return statistics.median(self.ratios(peer))
 
-    def meets(self, value: float, target: float) -> bool:
-        return value >= target if self.higher_is_better else value <= target
+    def speedup(self, peer: Peer) -> float:
+        """Return the ratio in the direction in which more than 1 is better for runstate."""
+        return self.ratio(peer) if self.higher_is_better else 1 / self.ratio(peer)
+
+    def verdict(self, peer: Peer) -> str:
+        """Return "tie" unless the difference exceeds the variation between machines, and every round agrees."""
+        ratios, speedup = self.ratios(peer), self.speedup(peer)
+        if min(ratios) <= 1 <= max(ratios) or 1 / MACHINE_VARIATION <= speedup <= MACHINE_VARIATION:
+            return "tie"
+        return "better" if speedup > 1 else "worse"
 
 
 class RejectedRun(Exception):

@@ -26,19 +26,17 @@ class Rounds:
         unit: str,
         *,
         ours: str = OURS,
-        peers: Mapping[str, float | None] | None = None,
-        target: float | None = None,
+        peers: Sequence[str] = (),
         headline: bool = False,
     ) -> Figure:
         """Build a figure from one metric. All its values come from these rounds, so its ratios never mix rounds.
 
         Args:
             ours: The side that the figure reports.
-            peers: The sides to compare it with, each with a target for the ratio or None.
-            target: A target for the value itself.
+            peers: The sides to compare it with.
         """
-        compared = [Peer(name, self._values(name, metric), ratio) for name, ratio in (peers or {}).items()]
-        return Figure(label, unit, self._values(ours, metric), compared, target, headline)
+        compared = [Peer(name, self._values(name, metric)) for name in peers]
+        return Figure(label, unit, self._values(ours, metric), compared, headline)
 
     def _values(self, side: str, metric: str) -> list[float]:
         return [float(f"{values[metric]:.5g}") for values in self.sides[side]]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from ops.bench.framework.figures import Figure
 
-HEADER = ("Measurement", "runstate", "Compared with", "Its result", "Ratio", "Target")
+HEADER = ("Measurement", "runstate", "Compared with", "Its result", "Ratio", "runstate is")
 
 Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # a header and rows
 
@@ -13,13 +13,12 @@ Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # a header and rows
 def build(figures: Sequence[Figure]) -> list[Table]:
     """Return the table of a part's figures, and a table with a row for each step if the part has steps."""
     single = [figure for figure in figures if not figure.step]
-    width = len(HEADER) if any(figure.peers or figure.target is not None for figure in single) else 2
+    width = len(HEADER) if any(figure.peers for figure in single) else 2
     header, *body = (row[:width] for row in (HEADER, *_rows(single)))
     steps: dict[str, dict[str, str]] = {}
     for figure in figures:
         if figure.step:
-            missed = figure.target is not None and not figure.meets(figure.value, figure.target)
-            steps.setdefault(figure.step, {})[figure.label] = amount(figure.value, figure.unit) + ", missed" * missed
+            steps.setdefault(figure.step, {})[figure.label] = amount(figure.value, figure.unit)
     if not steps:
         return [(header, body)]
     labels = list(dict.fromkeys(label for cells in steps.values() for label in cells))
@@ -28,16 +27,15 @@ def build(figures: Sequence[Figure]) -> list[Table]:
 
 
 def _rows(figures: Sequence[Figure]) -> list[tuple[str, ...]]:
-    """Return a row for each comparison, and one for each figure that has its own target or no comparison."""
+    """Return a row for each comparison, and one for each figure that has none."""
     found: list[tuple[str, ...]] = []
     for figure in figures:
         ours = (figure.label, _with_range(figure.values, figure.unit))
-        if figure.target is not None or not figure.peers:
-            found.append((*ours, "", "", "", _target(figure, figure.value, figure.target, figure.unit)))
-            ours = ("", "")
+        if not figure.peers:
+            found.append((*ours, "", "", "", ""))
         for peer in figure.peers:
             theirs, ratio = _with_range(peer.values, figure.unit), _with_range(figure.ratios(peer), "")
-            found.append((*ours, peer.name, theirs, ratio, _target(figure, figure.ratio(peer), peer.target, "")))
+            found.append((*ours, peer.name, theirs, ratio, figure.verdict(peer)))
             ours = ("", "")
     return found
 
@@ -51,10 +49,3 @@ def amount(value: float, unit: str) -> str:
 def _with_range(values: Sequence[float], unit: str) -> str:
     median, low, high = amount(statistics.median(values), unit), amount(min(values), ""), amount(max(values), "")
     return median if low == high else f"{median} ({low}–{high})"
-
-
-def _target(figure: Figure, value: float, target: float | None, unit: str) -> str:
-    if target is None:
-        return ""
-    bound = f"{'≥' if figure.higher_is_better else '≤'} {amount(target, unit)}"
-    return bound if figure.meets(value, target) else f"{bound}, missed"

@@ -68,27 +68,26 @@ def _comparisons(rounds: Rounds) -> list[Figure]:
     cheapest = min(_CELERY_POOLS, key=partial(_median, rounds, "gather.cpu_ms"))
     quickest = min(_CELERY_POOLS, key=partial(_median, rounds, "latency_ms"))
     others = [_PROCRASTINATE, _DBOS]
-    ahead, untargeted = dict.fromkeys(others, 1.0), dict.fromkeys(others)
     return [
-        rounds.figure("Jobs per second", "gather.rate", "/s", peers={fastest: 1.0, **ahead}, headline=True),
-        rounds.figure("Jobs per second, async handler", "gather_async.rate", "/s", peers=ahead),
+        rounds.figure("Jobs per second", "gather.rate", "/s", peers=[fastest, *others], headline=True),
+        rounds.figure("Jobs per second, async handler", "gather_async.rate", "/s", peers=others),
         _serial_rate(rounds),
-        rounds.figure("Total CPU per job", "gather.cpu_ms", "ms", peers={cheapest: 0.7, **untargeted}),
-        rounds.figure("Total CPU per job, async handler", "gather_async.cpu_ms", "ms", peers=untargeted),
-        rounds.figure("Latency of one job on an idle queue", "latency_ms", "ms", peers={quickest: None, **untargeted}),
+        rounds.figure("Total CPU per job", "gather.cpu_ms", "ms", peers=[cheapest, *others]),
+        rounds.figure("Total CPU per job, async handler", "gather_async.cpu_ms", "ms", peers=others),
+        rounds.figure("Latency of one job on an idle queue", "latency_ms", "ms", peers=[quickest, *others]),
     ]
 
 
 def _serial_rate(rounds: Rounds) -> Figure:
     """Compare a worker that has the default concurrency with Celery's solo pool, which also runs one job at a time."""
-    solo = rounds.figure("", "gather.rate", "/s", peers={_CELERY_SOLO: None})
+    solo = rounds.figure("", "gather.rate", "/s", peers=[_CELERY_SOLO])
     figure = rounds.figure("Jobs per second, default concurrency of 1", "gather_serial.rate", "/s")
     return replace(figure, peers=solo.peers)
 
 
 def _scaling(rounds: Rounds, sizes: Sizes) -> Figure:
     label = f"Total CPU per job in a gather of {sizes.large_gather:,}"
-    figure = rounds.figure(label, "gather.cpu_ms", "ms", ours=_LARGE_GATHER, peers={OURS: 1.2})
+    figure = rounds.figure(label, "gather.cpu_ms", "ms", ours=_LARGE_GATHER, peers=[OURS])
     return replace(figure, peers=[replace(figure.peers[0], name=f"a gather of {sizes.gather:,}")])
 
 
@@ -96,7 +95,7 @@ def _counts(rounds: Rounds) -> list[Figure]:
     counters = {"requests": "HTTP requests", "entries": "Log entries", "operations": "Log operations"}
     commands = {"gather": "", "gather_with_progress": ", with `progress`"}
     return [
-        rounds.figure(f"{noun} per job{condition}", f"{command}.{counter}", "", target=0.3)
+        rounds.figure(f"{noun} per job{condition}", f"{command}.{counter}", "")
         for counter, noun in counters.items()
         for command, condition in commands.items()
     ]

@@ -112,6 +112,7 @@ class Results(msgspec.Struct, frozen=True, rename="camel"):
             ),
             Row("Duration", f"{traffic.seconds:.0f} s", f"{self.uncoordinated.seconds:.0f} s"),
             Row("Provider's bill", _dollars(traffic.bill), _dollars(self.uncoordinated.bill)),
+            Row("Budget", _dollars(ledger.limit)),
             Row("Charged to the budget", _dollars(ledger.spent), "", "the bill", ledger.spent == traffic.bill),
             *_key_rows("customer", self.metered.customers, len(CUSTOMERS)),
             *_key_rows("request", self.metered.requests, self.workload.agents),
@@ -143,6 +144,7 @@ def _key_rows(noun: str, keys: Keys, count: int) -> list[Row]:
     cap = f"≤ {_dollars(keys.limit)}, its cap"
     return [
         Row(f"{noun.title()}s charged exactly their bill", f"{keys.exact} of {count}", "", "all", keys.exact == count),
+        Row(f"Cap per {noun}", _dollars(keys.limit)),
         Row(f"Most charged to one {noun}", _dollars(keys.most_spent), "", cap, keys.most_spent <= keys.limit),
     ]
 

@@ -1,4 +1,4 @@
-"""Time calls of decorated functions that do nothing. `calls` runs this file with the SDK of each build.
+"""Time calls of decorated functions that do nothing. `calls` runs this file.
 
 For each input line `CASE COUNT`, it makes that many calls and prints their median latency in milliseconds.
 """

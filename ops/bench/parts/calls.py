@@ -1,4 +1,4 @@
-"""Measure the latency that the Python SDK's decorators add to a call, and compare their stack with the baseline."""
+"""Measure the latency that the Python SDK's decorators add to a call, alone and stacked."""
 
 import os
 import subprocess
@@ -10,50 +10,41 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from chaos.harness.builds import ROOT, baseline_commit, tree_environ, unpack_baseline
+from chaos.harness.builds import ROOT, tree_environ
 from chaos.harness.local_cluster import LocalCluster, local_cluster
-from chaos.harness.scratch import scratch_directory
 from ops.bench.framework.figures import Figure
-from ops.bench.framework.rounds import OURS, Bench
+from ops.bench.framework.rounds import Bench
 
 # Labels by the case's name in `caller.py`.
-SINGLE_CASES = {
+CASES = {
     "once": "`@once`",
     "known": "`@once` with a known result",
     "limit": "`@limit`",
     "slots": "`@slots`",
     "budget": "`@budget`",
+    "stack": "all four, stacked",
 }
+_ROUNDS = 9
 _WARM_UP_CALLS = 10
 _SETTLE_SECONDS = 0.05  # for requests that the SDK sends after a call has returned
 
 
 def measure(bench: Bench) -> list[Figure]:
-    calls, baseline = 10 if bench.quick else 200, f"runstate at `{baseline_commit()[:7]}`"
-    with scratch_directory("baseline") as tree, _caller(ROOT) as current, _caller(unpack_baseline(tree)) as earlier:
-        stack = bench.alternate(
-            {OURS: partial(current.turn, "stack", calls), baseline: partial(earlier.turn, "stack", calls)}
-        )
-        singles = bench.alternate({case: partial(current.turn, case, calls) for case in SINGLE_CASES})
+    calls = 10 if bench.quick else 200
+    with _caller() as caller:
+        rounds = bench.alternate({case: partial(caller.turn, case, calls) for case in CASES}, _ROUNDS)
     return [
-        stack.figure(
-            "Latency added by four stacked decorators", "median_ms", "ms", peers={baseline: 0.4}, headline=True
-        ),
         *(
-            singles.figure(f"Latency added by {label}", "median_ms", "ms", ours=case, headline=case == "once")
-            for case, label in SINGLE_CASES.items()
+            rounds.figure(f"Latency added by {label}", "median_ms", "ms", ours=case, headline=case == "once")
+            for case, label in CASES.items()
         ),
-        stack.figure("Log operations of four stacked decorators", "operations", "", peers={baseline: None}, target=2),
-        *(
-            singles.figure(f"Log operations of {label}", "operations", "", ours=case)
-            for case, label in SINGLE_CASES.items()
-        ),
+        *(rounds.figure(f"Log operations of {label}", "operations", "", ours=case) for case, label in CASES.items()),
     ]
 
 
 @dataclass(frozen=True)
 class _Caller:
-    """A cluster and a running `caller.py` of the same build."""
+    """A cluster and a running `caller.py`."""
 
     cluster: LocalCluster
     process: "subprocess.Popen[str]"
@@ -78,13 +69,13 @@ class _Caller:
 
 
 @contextmanager
-def _caller(tree: Path) -> Iterator[_Caller]:
-    with local_cluster(3, tree) as cluster:
-        # Both builds call their leader. Otherwise chance would decide which of them pays for forwarding.
+def _caller() -> Iterator[_Caller]:
+    with local_cluster(3) as cluster:
+        # Otherwise chance would decide whether the first calls pay for forwarding.
         leader = cluster.leader().url
-        environ = tree_environ(tree) | cluster.environment
+        environ = tree_environ() | cluster.environment
         environ |= {"RUNSTATE_BASE_URL": leader, "RUNSTATE_ENDPOINTS": leader, "RUNSTATE_RUN": "bench"}
-        environ["PYTHONPATH"] = os.fspath(tree / "sdk")
+        environ["PYTHONPATH"] = os.fspath(ROOT / "sdk")
         command = [sys.executable, "-P", str(Path(__file__).with_name("caller.py"))]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environ, text=True

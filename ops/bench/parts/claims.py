@@ -41,15 +41,15 @@ def measure(bench: Bench) -> list[Figure]:
                 ETCD: Load(peer.client(etcd.read), CLIENTS, peer.pids, seconds / 2),
             }
         )
-    both = dict.fromkeys((ETCD, REDIS))
+    both = [ETCD, REDIS]
     return [
-        many.figure(f"Claims, {CLIENTS} clients", "rate", "/s", peers={ETCD: 1.2, REDIS: None}, headline=True),
+        many.figure(f"Claims, {CLIENTS} clients", "rate", "/s", peers=both, headline=True),
         many.figure("Server CPU per claim", "server_us", "µs", peers=both),
         many.figure("Load generator CPU per claim", "client_us", "µs", peers=both),
-        alone.figure("Claim latency, one client", "median_ms", "ms", peers=both, headline=True),
-        spread.figure(f"Claims, {CLIENTS} clients spread over the nodes", "rate", "/s", peers={ETCD: None}),
+        alone.figure("Claim latency, one client", "median_ms", "ms", peers=both),
+        spread.figure(f"Claims, {CLIENTS} clients spread over the nodes", "rate", "/s", peers=[ETCD]),
         many.figure(
-            f"Claims, {BATCH_CLIENTS} clients with batches of {BATCH}", "rate", "/s", ours=BATCHED, peers={REDIS: None}
+            f"Claims, {BATCH_CLIENTS} clients with batches of {BATCH}", "rate", "/s", ours=BATCHED, peers=[REDIS]
         ),
-        reads.figure(f"Linearizable reads, {CLIENTS} clients", "rate", "/s", peers={ETCD: None}),
+        reads.figure(f"Linearizable reads, {CLIENTS} clients", "rate", "/s", peers=[ETCD]),
     ]

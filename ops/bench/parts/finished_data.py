@@ -25,7 +25,14 @@ from runstate_cluster.wal.log import Wal
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message, id_of
-from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation, genesis_entry
+from runstate_statemachine.schema.log_entry import (
+    FEATURE_LEVEL,
+    OPERATOR,
+    decode_entry,
+    encode_entry,
+    encode_operation,
+    genesis_entry,
+)
 
 API_KEY = "rs_benchmark-of-finished-tasks"
 _TASKS_PER_RUN = 1_000
@@ -41,11 +48,11 @@ class Written:
     list_path: str
 
 
-def write_finished_tasks(path: Path, node_id: str, tasks: int, feature_level: int) -> Written:
+def write_finished_tasks(path: Path, node_id: str, tasks: int) -> Written:
     """Create the directory. This disables garbage collection, so call it in a process of its own."""
     gc.disable()
     directory = open_data_directory(path, node_id)
-    genesis = genesis_entry("cls_bench", {node_id: directory.incarnation}, _wall_ms(), bytes(16), feature_level)
+    genesis = genesis_entry("cls_bench", {node_id: directory.incarnation}, _wall_ms(), bytes(16), FEATURE_LEVEL)
     directory.write_genesis(genesis)
     wal, snapshots = directory.open_wal(), SnapshotDirectory(path / "image")
     snapshot = Snapshot(_SNAPSHOT, snapshots.open(_SNAPSHOT), wal.identity)

@@ -45,14 +45,10 @@ def measure(bench: Bench) -> list[Figure]:
                 REDIS: Load(redis_workloads.client(redis, redis_workloads.task), MANY, [redis.pid], seconds / 2),
             }
         )
-    bulk_peers = {POSTGRES_FEW: 1.2, POSTGRES_MANY: 1.2, POSTGRES_BATCHED: None}
-    many_peers = dict.fromkeys((POSTGRES_MANY, REPLICATED, REDIS))
+    unbatched, batched = [POSTGRES_MANY, REPLICATED, REDIS], [POSTGRES_BATCHED, POSTGRES_FEW, POSTGRES_MANY]
+    single = "Jobs over HTTP, one per request"
     return [
-        rounds.figure(f"Tasks over HTTP, {BATCH} per request", "rate", "/s", peers=bulk_peers, headline=True),
-        rounds.figure(
-            f"Tasks over HTTP, one per request, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=many_peers
-        ),
-        rounds.figure(
-            f"Tasks over HTTP, one per request, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers={POSTGRES_FEW: None}
-        ),
+        rounds.figure(f"{single}, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=unbatched, headline=True),
+        rounds.figure(f"{single}, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers=[POSTGRES_FEW]),
+        rounds.figure(f"Jobs over HTTP, {BATCH} per request", "rate", "/s", peers=batched),
     ]

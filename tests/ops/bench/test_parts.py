@@ -9,7 +9,6 @@ from ops.bench.framework.load import Load, UnexpectedResponse
 from ops.bench.peers import etcd
 from ops.bench.peers.grpc_client import encode
 from ops.bench.peers.programs import MissingProgram, program
-from tests.earlier_build import baseline_tree
 
 
 def require(*names: str) -> None:
@@ -34,18 +33,14 @@ def test_a_quick_run_measures_every_system_but_cannot_be_published(part, program
         result.publish(tmp_path)
 
 
-def test_calls_runs_the_server_and_sdk_of_each_build():
-    baseline_tree(1)  # skips the test without the git history
-    figures = {figure.label: figure for figure in run_part("calls", quick=True).figures}
-    stack = figures["Log operations of four stacked decorators"]
-    assert (round(stack.value), round(stack.peers[0].values[0])) == (2, 8)
+def test_calls_counts_the_log_operations_of_single_and_stacked_decorators():
+    values = {figure.label: round(figure.value) for figure in run_part("calls", quick=True).figures}
+    assert [values[f"Log operations of {case}"] for case in ("`@limit`", "all four, stacked")] == [1, 2]
 
 
-def test_finished_restarts_both_builds_on_the_same_tasks():
-    baseline_tree(1)  # skips the test without the git history
+def test_finished_restarts_a_node_with_stored_results():
     figures = {figure.label: figure for figure in run_part("finished", quick=True).figures}
-    disk = figures["Disk per finished task"]
-    assert min(disk.value, *disk.peers[0].values) > 100  # the size of a result
+    assert figures["Disk per finished job"].value > 100  # the size of a result
 
 
 def test_sizes_reports_each_kind_of_record(capsys):
