@@ -29,13 +29,16 @@ GUIDES = {
     "operating": "ops/RUNBOOK.md",
     "proofs": "tests/PROOFS.md",
     "python": "sdk/README.md",
+    "recovery": "ops/RECOVERY.md",
+    "releasing": "ops/RELEASING.md",
     "security": "SECURITY.md",
     "typescript": "sdk/typescript/README.md",
+    "upgrading": "ops/UPGRADING.md",
 }
 # Each DESIGN.md in or below these folders becomes the page `inside/<its folder>`.
 DESIGN_FOLDERS = ("statemachine", "cluster", "api", "sdk", "chaos")
 # Paths that are not on the site, with the page that replaces them in links.
-SUBSTITUTES = {"README.md": "index", "ops/docs": "index", "sdk/examples": "examples"}
+SUBSTITUTES = {"README.md": "index", "ops/docs": "index", "sdk/examples": "quickstart"}
 
 _FENCED = re.compile(r"(^```.*?^```$)", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\[((?:[^\[\]]|\[[^\[\]]*\])*)\]\(([^()\s]+)\)")

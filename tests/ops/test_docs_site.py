@@ -32,9 +32,9 @@ def test_search_index_and_llms_txt_list_every_page(site: Path) -> None:
 
 def test_site_includes_guides_from_outside_the_docs_folder(site: Path) -> None:
     """Guides outside ops/docs become pages, and their links stay within the site."""
-    assert "Replace a failed node" in (site / "operating.html").read_text()
-    assert 'href="node-options.html"' in (site / "operating.html").read_text()
-    assert "claims.acquire" in (site / "http-reference.html").read_text()
+    assert "Replace a failed node" in (site / "recovery.html").read_text()
+    assert 'href="reference/alerts.html"' in (site / "operating.html").read_text()
+    assert "claims.acquire" in (site / "reference/http-reference.html").read_text()
 
 
 def test_relative_links_resolve_in_the_repository() -> None:
@@ -58,7 +58,7 @@ def test_pages_use_no_directive_that_hides_content_in_the_repository() -> None:
 
 
 def test_every_example_is_listed() -> None:
-    links = LINK.findall((pages.DOCS / "examples.md").read_text(encoding="utf-8"))
+    links = LINK.findall((pages.DOCS / "quickstart.md").read_text(encoding="utf-8"))
     listed = {Path(link).name for link in links if link.endswith(".py")}
     assert listed == {file.name for file in (pages.ROOT / "sdk/examples").glob("*.py")}
 
