@@ -63,8 +63,8 @@ MAX_SIGNATURE_WIDTH = 100
 INTRODUCTION = """\
 # Python client reference
 
-This page lists the functions, classes and errors of the Python client. The [SDK guide](../../../sdk/README.md) shows how
-to use them.
+This page lists the functions, classes and errors of the Python client. The [SDK guide](../../../sdk/README.md) shows
+how to use them.
 
 Handles are shown in their async form. Synchronous code uses the same methods without `await`, on classes whose names
 start with `Blocking`.
