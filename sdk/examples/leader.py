@@ -37,7 +37,7 @@ def open_ledger(path: Path) -> sqlite3.Connection:
 
 
 def write(ledger: sqlite3.Connection, fence: int) -> int:
-    """Check the fencing number and append a line in one transaction. Return the line number."""
+    """Check the generation and append a line in one transaction. Return the line number."""
     with ledger:
         if ledger.execute("UPDATE leader SET fence = ? WHERE fence <= ?", [fence, fence]).rowcount == 0:
             raise Deposed(f"term {fence} is over")

@@ -45,10 +45,11 @@ def measure(bench: Bench) -> list[Figure]:
                 REDIS: Load(redis_workloads.client(redis, redis_workloads.task), MANY, [redis.pid], seconds / 2),
             }
         )
-    unbatched, batched = [POSTGRES_MANY, REPLICATED, REDIS], [POSTGRES_BATCHED, POSTGRES_FEW, POSTGRES_MANY]
-    single = "Jobs over HTTP, one per request"
+    many_peers = [POSTGRES_MANY, REPLICATED, REDIS]
+    bulk_peers = [POSTGRES_BATCHED, POSTGRES_FEW, POSTGRES_MANY]
+    label = "Jobs over HTTP, one per request"
     return [
-        rounds.figure(f"{single}, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=unbatched, headline=True),
-        rounds.figure(f"{single}, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers=[POSTGRES_FEW]),
-        rounds.figure(f"Jobs over HTTP, {BATCH} per request", "rate", "/s", peers=batched),
+        rounds.figure(f"{label}, {MANY} clients", "rate", "/s", ours=OURS_MANY, peers=many_peers, headline=True),
+        rounds.figure(f"{label}, {FEW} clients", "rate", "/s", ours=OURS_FEW, peers=[POSTGRES_FEW]),
+        rounds.figure(f"Jobs over HTTP, {BATCH} per request", "rate", "/s", peers=bulk_peers),
     ]

@@ -345,7 +345,7 @@ class LeaseView(HoldView):
     """The state of a lease on a claim or on pool slots. It can be read from any thread.
 
     Attributes:
-        generation: A fencing number that increases with each new owner.
+        generation: A number for fencing, which increases with each new owner.
     """
 
     def __init__(self, acquisition: Acquisition) -> None:

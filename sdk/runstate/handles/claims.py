@@ -1,6 +1,6 @@
 """A claim is a distributed lock: exclusive ownership of a key within a run, under a lease that the client renews.
 
-A lease's `generation` is a fencing number that increases by one with each new owner of the key. To protect an external
+A lease's `generation` is a number that increases by one with each new owner of the key. To protect an external
 system from an owner that has lost its lease, send the generation with each write, and reject any that is lower than the
 highest seen.
 

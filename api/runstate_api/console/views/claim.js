@@ -78,7 +78,7 @@ ${head(h`<span class="kind">Claim</span> ${key}`, sub, force)}
       held && ['Lease expires', h`in ${left(claim.leaseExpiresAt)}`],
       claim && ['ID', id(claim.claimId)],
     ]),
-  )}<p class="note">Use the generation as a fencing token: an external system should store the highest generation it
+  )}<p class="note">Use the generation for fencing: an external system should store the highest generation it
 has seen and reject writes with a lower one.</p></div></div>`;
 }
 

@@ -35,7 +35,7 @@ class Grant(TypedDict):
         holder: The worker's name.
         holderSession: The ID of the worker's client.
         units: The number of slots.
-        generation: The fencing number.
+        generation: A number for fencing.
         acquiredAt, leaseExpiresAt: Timestamps in RFC 3339 format.
     """
 

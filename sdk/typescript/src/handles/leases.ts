@@ -56,7 +56,7 @@ export abstract class LeaseView {
 
 /** A lease on a claim or on pool slots. The client renews it in the background until it is released. */
 export abstract class HeldLease extends LeaseView implements AsyncDisposable {
-  /** A fencing number that increases with each new owner. */
+  /** A number for fencing, which increases with each new owner. */
   readonly generation: number;
   readonly #acquisition: Acquisition;
 
