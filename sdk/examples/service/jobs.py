@@ -59,7 +59,7 @@ async def write_report(question: Question, notes: list[str]) -> str:
 
 
 async def show_progress(done: int, total: int) -> None:
-    await runstate.aemit("progress", {"text": f"Read {done} of {total} sources"})
+    await runstate.aemit("progress", {"text": f"Step {done} of {total}"})
 
 
 @runstate.queue(

@@ -15,7 +15,12 @@ from .jobs import Question, research
 
 app = FastAPI()
 REQUEST = "/customers/{customer}/requests/{id}"  # a real service takes the customer from its login
-STATUSES = {runstate.ConfigError: 400, runstate.ValidationError: 400, runstate.NotFoundError: 404}
+STATUSES = {  # after any other error of the SDK, the client should retry
+    runstate.ConfigError: 400,
+    runstate.ValidationError: 400,
+    runstate.NotFoundError: 404,
+    runstate.ResultTooLargeError: 413,
+}
 
 
 async def find(customer: str, id: str) -> tuple[runstate.Runstate, runstate.Job[str]]:
