@@ -24,8 +24,8 @@ _PART_BLOCK = re.compile(
 )
 _NOT_MEASURED = "No figures are published yet."
 _CAVEATS = (
-    "All servers and clients shared the machine. runstate and etcd replicate each write to three nodes; Redis and "
-    "PostgreSQL ran without replicas."
+    "All servers and clients shared the machine. runstate and etcd replicate each write to three nodes, and the "
+    "others had no replica unless stated."
 )
 
 
