@@ -32,7 +32,13 @@ _env_file.PATH = Path(os.devnull, "env")
 
 @pytest.fixture(scope="module", autouse=True)
 def _collect_garbage() -> Iterator[None]:
-    """Report an unclosed socket or file in the module that leaked it, and not in an unrelated later test."""
+    """Report an unclosed socket or file in the module that leaked it, and not in an unrelated later test.
+
+    Objects that outlive a module, such as imports, caches and pytest's reports, are exempt from later collections.
+    Otherwise each collection would visit all of them again.
+    """
+    gc.collect()
+    gc.freeze()
     yield
     gc.collect()
 
@@ -55,12 +61,6 @@ def pytest_configure() -> None:
     """Restore SIGINT. A shell starts background jobs with it ignored, and the tests' children would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
-def pytest_collection_finish() -> None:
-    """Exempt the imported modules and the collected tests from garbage collection: they live until the end."""
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
