@@ -142,8 +142,9 @@ class Chaos:
     def check(self) -> None:
         """Check that indexes, due items and sums match the records, and that no event contains a token."""
         store = self.driver.first.store
-        assert not (found := differences(derived(store), rebuilt(store))), found
-        assert counted(store) == derived(store)["usage"]
+        kept = derived(store)
+        assert not (found := differences(kept, rebuilt(store))), found
+        assert counted(store) == kept["usage"]
         assert not underestimated(store)
         assert not any(TOKEN.search(event.payload.decode()) for event in all_events(store))
 

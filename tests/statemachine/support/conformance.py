@@ -89,6 +89,7 @@ def in_line(declared: Operation | Query) -> type:
 
 
 def _decode_strictly(body: bytes, type_: type) -> None:
-    decoded = msgspec.json.decode(body, type=type_)
-    sent, read = json.loads(body), json.loads(msgspec.json.encode(decoded))  # json reads integers of any size
-    assert sent == read, f"fields that {type_.__name__} does not have: {sent} {read}"
+    encoded = msgspec.json.encode(msgspec.json.decode(body, type=type_))
+    if encoded != body:
+        sent, read = json.loads(body), json.loads(encoded)  # json reads integers of any size
+        assert sent == read, f"fields that {type_.__name__} does not have: {sent} {read}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Mapping
 from dataclasses import astuple
 from typing import Any
@@ -30,7 +31,7 @@ class SparseStore(Store):
 
 class _RowsOnDemand(dict[Table[Any], Rows[Any]]):
     def __init__(self, store: Store) -> None:
-        self._store = store
+        self._store = weakref.proxy(store)  # a cycle would leave every discarded store to the garbage collector
 
     def __missing__(self, table: Table[Any]) -> Rows[Any]:
         self[table] = rows = Rows(table, self._store)
@@ -144,16 +145,16 @@ def _count(rows: Rows[Any], sums: dict[str, Usage]) -> None:
 
 
 def _index(index: Any) -> dict[Any, Any]:
+    if isinstance(index, OrderedIndex):
+        return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
     if isinstance(index, DispatchIndex):
         parts = {"lines": index._lanes, "shelves": index._buckets, "racks": index._bucket_order}
         found = {(name, group): list(members) for name, part in parts.items() for group, members in part.items()}
         found |= {("count", group): count for group, count in index._counts.items()}
         return found | {("kinds", place): dict(kinds) for place, kinds in index._kinds.items()}
-    if isinstance(index, OrderedIndex):
-        return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
     if isinstance(index, BreakdownIndex):
         return {(group, part): astuple(one) for group, parts in index.groups.items() for part, one in parts.items()}
-    if isinstance(index, AgentLeasesIndex | SpaceOwnerIndex):  # their counters belong to the store
+    if isinstance(index, (AgentLeasesIndex, SpaceOwnerIndex)):  # their counters belong to the store
         return {}
     found = index.keys if isinstance(index, UniqueIndex) else index.sums
     # Some sums have several parts, which are updated in place.
