@@ -8,8 +8,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SOURCE_ROOTS = ("statemachine", "cluster", "api")
-# aiohttp and httpx parse the public CA bundle at startup, which takes 0.1 s in every process. No test needs it.
-NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull}
+# aiohttp and httpx parse the public CA bundle at startup, and so does Node if it has extra CAs. That takes 0.1 s in
+# every process, and no test needs it.
+NO_PUBLIC_CAS = {"SSL_CERT_FILE": "", "SSL_CERT_DIR": os.devnull, "NODE_EXTRA_CA_CERTS": ""}
 
 
 def baseline_commits() -> dict[int, str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.builds import NO_PUBLIC_CAS
 from chaos.harness.node_sdk import PACKAGE
 
 SLOW = sorted(PACKAGE.glob("test/slow/**/*.test.js"))
@@ -39,7 +40,7 @@ def test_slow_files(tmp_path: Path) -> None:
 
 def run(files: list[Path], log: Path) -> None:
     environ = {name: value for name, value in os.environ.items() if not name.startswith("RUNSTATE_")}
-    environ["RUNSTATE_TEST_PYTHON"] = sys.executable
+    environ |= NO_PUBLIC_CAS | {"RUNSTATE_TEST_PYTHON": sys.executable}
     command = ["node", "--test", "--test-reporter=spec", f"--test-concurrency={PROCESSES}", *files]
     # The output goes to a file, because a leaked child process would keep a pipe open.
     with log.open("wb") as output:
