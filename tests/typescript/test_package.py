@@ -164,13 +164,15 @@ def test_every_module_format_renews_leases_while_the_event_loop_is_blocked(progr
 
 
 @pytest.mark.parametrize(
-    ("file", "module", "resolution"),
-    [("main.mts", "nodenext", "nodenext"), ("main.cts", "nodenext", "nodenext"), ("main.ts", "esnext", "bundler")],
+    ("files", "module", "resolution"),
+    [(["main.mts", "main.cts"], "nodenext", "nodenext"), (["main.ts"], "esnext", "bundler")],
+    ids=["nodenext", "bundler"],
 )
-def test_a_strict_consumer_compiles(project: Path, file: str, module: str, resolution: str) -> None:
+def test_a_strict_consumer_compiles(project: Path, files: list[str], module: str, resolution: str) -> None:
     options = {
         "strict": True,
         "skipLibCheck": False,
+        "skipDefaultLibCheck": True,  # TypeScript's own declarations
         "noEmit": True,
         "target": "ES2022",
         "lib": ["ES2022"],
@@ -179,6 +181,7 @@ def test_a_strict_consumer_compiles(project: Path, file: str, module: str, resol
         "types": ["node"],
         "typeRoots": [str(PACKAGE / "node_modules" / "@types")],
     }
-    (project / file).write_text(CONSUMER)
-    (project / "tsconfig.json").write_text(json.dumps({"compilerOptions": options, "files": [file]}))
+    for file in files:
+        (project / file).write_text(CONSUMER)
+    (project / "tsconfig.json").write_text(json.dumps({"compilerOptions": options, "files": files}))
     run(TOOLS / "tsc", cwd=project)
