@@ -84,7 +84,8 @@ $(VENV)/.collected: $(VENV)/.installed-dev
 	@$(BIN)/python -m pytest --collect-only --tier fast >/dev/null || true  # the test run reports any error
 	@touch $@
 
-# Files run in alphabetical order here. By default those with the fewest tests run last, and they take the longest.
+# Files run in alphabetical order here, after the LONG_FILES of tests/tiers.py. By default those with the fewest tests
+# run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
 	$(BIN)/mypy ops/docgen/conf.py ops/release.py
 	$(TYPESCRIPT) build

@@ -9,6 +9,8 @@ from hypothesis import settings
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
 SLOW_FOLDERS = {TESTS / "clients", TESTS / "console", TESTS / "frameworks", TESTS / "nginx", TESTS / "ops"}
+# These slow files use one core for minutes. They run first, because the other core would be idle if they ran last.
+LONG_FILES = {TESTS / "statemachine/test_two_builds.py", TESTS / "typescript/test_package.py"}
 
 # `seeded` draws the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.
 settings.register_profile(
@@ -43,6 +45,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if tier := config.getoption("--tier"):
         config.hook.pytest_deselected(items=[item for item in items if _tier_of(item) != tier])
         items[:] = [item for item in items if _tier_of(item) == tier]
+        items.sort(key=lambda item: item.path not in LONG_FILES)
 
 
 def _tier_of(item: pytest.Item) -> str:
