@@ -37,7 +37,7 @@ PYTEST = $(BIN)/python -m pytest --dist loadfile
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install demo up service test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install install-typescript demo up service test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -65,6 +65,9 @@ help:
 
 install: $(VENV)/.installed
 
+install-typescript: $(VENV)/.made
+	@$(TYPESCRIPT) install
+
 demo: $(VENV)/.installed
 	@exec $(BIN)/runstate demo
 
@@ -74,8 +77,8 @@ up: $(VENV)/.installed
 service: $(VENV)/.installed-service
 	@exec $(BIN)/python -m chaos.testbed.service --port $(PORT)
 
-test: $(VENV)/.installed-dev
-	@$(TYPESCRIPT) install
+test: $(VENV)/.made
+	@$(MAKE) --no-print-directory --silent -j 2 $(VENV)/.installed-dev install-typescript
 	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python check-typescript $(VENV)/.collected && \
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
@@ -179,7 +182,9 @@ $(VENV)/.installed: $(VENV)/.made pyproject.toml sdk/runstate/version.py ops/pin
 	@touch $@
 
 # One extra of pyproject.toml. Python compiles the modules that it imports, which is a small part of these packages.
+# The pip that comes with Python 3.11 needs twice as long for them.
 $(VENV)/.installed-%: $(VENV)/.installed
 	@echo "installing the $* extra"
+	@$(PIP) --no-compile 'pip>=26'
 	@$(PIP) --no-compile --editable '.[$*]'
 	@touch $@
