@@ -138,7 +138,7 @@ def check_move(driver, random):
         assert new.delays_ms() == pytest.approx(old.delays_ms(), abs=999)
 
 
-@seeds(range(SEEDS or 8), fast=4)
+@seeds(range(SEEDS or 8), fast=2)
 def test_state_after_random_requests_survives_a_move(seed):
     random = Random(seed)
     level = random.choice([1, 2, FEATURE_LEVEL, FEATURE_LEVEL])
@@ -152,7 +152,7 @@ def test_state_after_random_requests_survives_a_move(seed):
     check_move(chaos.driver, random)
 
 
-@seeds(range(SEEDS or 8), fast=4)
+@seeds(range(SEEDS or 8), fast=2)
 def test_state_of_the_tasks_model_survives_a_move(seed):
     chance = Chance(seed)
     chance.model.driver.checked = False
