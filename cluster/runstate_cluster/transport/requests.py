@@ -32,13 +32,13 @@ async def request(
         raise RequestRefused(f"{address!r} is not host:port")
     try:
         async with asyncio.timeout(timeout_seconds):
-            reader, writer = await asyncio.open_connection(
-                *parsed, ssl=context, server_hostname=None if context is None else node_id
-            )
+            # TLS starts separately, because uvloop leaks a handshake if it is cancelled just as it connects.
+            reader, writer = await asyncio.open_connection(*parsed)
             try:
-                encrypted = writer.get_extra_info("ssl_object")
-                if encrypted is not None and node_id not in peer_certificate(encrypted).names:
-                    raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
+                if context is not None:
+                    await writer.start_tls(context, server_hostname=node_id)
+                    if node_id not in peer_certificate(writer.get_extra_info("ssl_object")).names:
+                        raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
                 writer.write(encode_frame(frame))
                 length = body_length(await reader.readexactly(LENGTH_BYTES), FRAME_MAX_BYTES)
                 response = decode_body(await reader.readexactly(length))
