@@ -15,6 +15,8 @@ from chaos.harness.waiting import eventually
 from tests.typescript.peers import WAIT_SECONDS
 from tests.typescript.peers import peers as peers
 
+pytestmark = pytest.mark.slow
+
 both_orders = pytest.mark.parametrize("first", ["python", "node"])
 
 

@@ -18,6 +18,8 @@ from runstate_statemachine.schema.errors import ERRORS
 from tests.api.support.server import OPERATOR_KEY, Api, Reply, served
 from tests.api.support.specimens import Bad, Specimen, example
 
+pytestmark = pytest.mark.slow
+
 assert registry.PRIMITIVES
 
 DECLARED = [declared for declared in (*OPERATIONS.values(), *QUERIES.values()) if declared.path]

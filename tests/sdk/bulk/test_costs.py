@@ -14,6 +14,8 @@ from tests.sdk.bulk.conftest import Traffic
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
+pytestmark = pytest.mark.slow
+
 
 def plain(number: int) -> int:
     return number

@@ -19,6 +19,8 @@ from tests.cluster.support.certificates import Authority
 from tests.forward_proxy import AUTHORIZATION, PASSWORD, SILENT, closed_port, forward_proxy, tls_front
 from tests.sdk.support.fixtures import cases
 
+pytestmark = pytest.mark.slow
+
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 
 

@@ -12,6 +12,8 @@ from runstate._runtime.loop import run_sync
 from runstate.verbs import wrapper
 from tests.sdk.verbs.stacks.support import FOUR, World, record_writes, world
 
+pytestmark = pytest.mark.slow
+
 VARYING = re.compile(r"[a-z]{3}_[0-9a-f]{20}|\d{4}-\d\d-\d\dT[\d:.]+Z|0x[0-9a-f]+")
 SCENARIOS = {}
 
