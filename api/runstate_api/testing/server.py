@@ -34,13 +34,27 @@ from runstate_api.testing.replica import Clocks, MemoryReplica
 from runstate_statemachine.schema.log_entry import OPERATOR, encode_operation
 
 SECRET_BYTES = 32
+_PORT_TRIES = 100
+_used_ports: set[int] = set()
+
+
+def _listen_on_new_port() -> socket.socket:
+    """Avoid the ports of earlier servers. All have the same space ID, so a client would reuse what it cached there."""
+    for _ in range(_PORT_TRIES):
+        listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        if (port := listening.getsockname()[1]) not in _used_ports:
+            _used_ports.add(port)
+            return listening
+        listening.close()
+    _used_ports.clear()  # thousands of servers have used almost all ports
+    return _listen_on_new_port()
 
 
 class MemoryServer:
     """One server on a free port, with a space and an API key that has all permissions."""
 
     def __init__(self, feature_level: int | None = None) -> None:
-        self._listening = socket.create_server(("127.0.0.1", 0), backlog=1024)
+        self._listening = _listen_on_new_port()
         self.url = f"http://127.0.0.1:{self._listening.getsockname()[1]}"
         self.replica = MemoryReplica(self.url, Clocks(), feature_level=feature_level)
         self.space_id = self._operate("spaces.create", {"name": "tests"})["id"]
