@@ -23,7 +23,7 @@ from runstate_statemachine.store.columns import load_columns
 from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, SumIndex, UniqueIndex
 from runstate_statemachine.store.tables import TABLES, Dirty, Store, Table, encode_record
 
-FORMATS = {1: 1, 2: 2, 3: 2}  # feature level to the snapshot format written; all of them are readable
+FORMATS = {1: 1, 2: 2, 3: 2, 4: 2}  # feature level to the snapshot format written; all of them are readable
 HASH_BYTES = 16
 LOADED_AT_ONCE = 256
 DROPPED_AT_ONCE = 4096
