@@ -38,6 +38,7 @@ _MODULES = {
         "lifecycle",
         "message_handlers",
         "receive_handlers",
+        "unparking",
     ),
     "primitives.tasks": ("admission", "application_events", "failure_handlers", "handlers", "subscriptions"),
     "primitives.groups": ("state", "handlers", "members", "notifications"),

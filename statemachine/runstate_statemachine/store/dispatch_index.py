@@ -4,6 +4,8 @@
 - A *bucket* holds the lanes whose heads have the same requirements. If one is blocked, all are.
 - A *place* is where a worker looks for work. Its buckets are ordered by their first heads. A lane is listed at several
   places: its run and each ancestor.
+- A *section* is a set of a place's buckets that a search can skip together. A bucket is in the section of its first
+  head, so one record can move a whole bucket out of the way.
 
 A search therefore examines one lane per bucket, however many records and lanes there are. Like every index, this one is
 derived from records alone.
@@ -12,8 +14,10 @@ derived from records alone.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from heapq import merge
+from operator import itemgetter
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from runstate_statemachine.schema.types import Record
@@ -24,7 +28,8 @@ R = TypeVar("R", bound=Record)
 Place: TypeAlias = Hashable
 Requirements: TypeAlias = Hashable
 Placement: TypeAlias = tuple[tuple[Place, ...], Requirements]  # the places, and the bucket at each of them
-Member: TypeAlias = tuple[Any, Any, Placement | None]  # a record in a lane: order, key, placement
+Section: TypeAlias = Any
+Member: TypeAlias = tuple[Any, Any, Placement | None, Section]  # a record in a lane: order, key, placement, section
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,6 +43,7 @@ class Dispatch(Generic[R]):
             delivered now, which blocks its lane. All placements within a lane must have the same places.
         kind: Returns where to count the record's requirements, or None if it can never have a placement. The number of
             distinct requirements at a place bounds the number of its buckets.
+        section: Returns the section of a bucket that has this record as its first head.
         states: See `indexes.Unique`.
         fixed: See `indexes.Unique`.
     """
@@ -46,6 +52,7 @@ class Dispatch(Generic[R]):
     order: Callable[[R], Any]
     placement: Callable[[R], Placement | None]
     kind: Callable[[R], Placement | None] = lambda _: None
+    section: Callable[[R], Section] = lambda _: None
     states: States = ()
     fixed: bool = False
 
@@ -55,10 +62,10 @@ class DispatchIndex(TableObserver):
 
     def __init__(self, declared: Dispatch[Any]) -> None:
         self._declared = declared
-        self._lanes: dict[Hashable, SortedSet] = {}  # lane to its sorted (order, key, placement)
-        self._buckets: dict[tuple[Place, Requirements], SortedSet] = {}  # bucket to its heads: (order, key)
-        # Place to its sorted buckets: (order of the first head, requirements).
-        self._bucket_order: dict[Place, list[tuple[Any, Requirements]]] = {}
+        self._lanes: dict[Hashable, SortedSet] = {}  # lane to its sorted members
+        self._buckets: dict[tuple[Place, Requirements], SortedSet] = {}  # bucket to the sorted heads of its lanes
+        # Place and section to the sorted buckets: (order of the first head, requirements).
+        self._bucket_order: dict[Place, dict[Section, list[tuple[Any, Requirements]]]] = {}
         self._counts: dict[tuple[Place, Requirements], int] = {}  # records that have a placement
         self._kinds: dict[Place, dict[Requirements, int]] = {}  # record counts per place and requirements
 
@@ -91,18 +98,23 @@ class DispatchIndex(TableObserver):
         """Return a record's lane and its item in that lane, or None if it is in no lane."""
         declared = self._declared
         lane = declared.lane(record)
-        return None if lane is None else (lane, (declared.order(record), key, declared.placement(record)))
+        if lane is None:
+            return None
+        return lane, (declared.order(record), key, declared.placement(record), declared.section(record))
 
     # ------------------------------------------------------------------ reads
 
     def buckets(self, place: Place) -> Iterator[tuple[Any, Requirements]]:
         """Iterate over a place's buckets in order, as (order of the first head, requirements)."""
-        return iter(self._bucket_order.get(place, ()))
+        return merge(*self.sections(place).values(), key=_by_order)
+
+    def sections(self, place: Place) -> Mapping[Section, Sequence[tuple[Any, Requirements]]]:
+        """Return the `buckets` of each section at a place. The sections are in no defined order."""
+        return self._bucket_order.get(place, {})
 
     def heads(self, place: Place, requirements: Requirements) -> Iterator[tuple[Any, Any]]:
         """Iterate over the lane heads of a bucket in order, as (order, key)."""
-        heads: Iterator[tuple[Any, Any]] = iter(self._buckets.get((place, requirements), ()))
-        return heads
+        return map(_order_and_key, self._buckets.get((place, requirements), ()))
 
     def lane_count(self, place: Place, requirements: Requirements) -> int:
         """Return the number of lanes in a bucket."""
@@ -145,31 +157,29 @@ class DispatchIndex(TableObserver):
             self._replace_head(member, first)
         self._count_placement(member[2], -1)
 
-    def _add_head(self, first: Member) -> None:
-        order, key, placement = first
-        if placement is None:
+    def _add_head(self, head: Member) -> None:
+        if head[2] is None:
             return
-        places, requirements = placement
+        places, requirements = head[2]
         for place in places:
             bucket = self._buckets.get((place, requirements))
             if bucket is None:
-                self._buckets[place, requirements] = SortedSet(((order, key),))
-                self._reorder_bucket(place, requirements, None, order)
+                self._buckets[place, requirements] = SortedSet((head,))
+                self._reorder_bucket(place, requirements, None, head)
             else:
-                before = bucket.first()[0]
-                bucket.add((order, key))
-                self._reorder_bucket(place, requirements, before, bucket.first()[0])
+                before = bucket.first()
+                bucket.add(head)
+                self._reorder_bucket(place, requirements, before, bucket.first())
 
-    def _remove_head(self, first: Member) -> None:
-        order, key, placement = first
-        if placement is None:
+    def _remove_head(self, head: Member) -> None:
+        if head[2] is None:
             return
-        places, requirements = placement
+        places, requirements = head[2]
         for place in places:
             bucket = self._buckets[place, requirements]
-            before = bucket.first()[0]
-            bucket.remove((order, key))
-            self._reorder_bucket(place, requirements, before, bucket.first()[0] if bucket.size else None)
+            before = bucket.first()
+            bucket.remove(head)
+            self._reorder_bucket(place, requirements, before, bucket.first() if bucket.size else None)
             if not bucket.size:
                 del self._buckets[place, requirements]
 
@@ -180,37 +190,36 @@ class DispatchIndex(TableObserver):
             self._add_head(first)
         elif first[2] is not None:
             places, requirements = first[2]
-            old_head, new_head = last[:2], first[:2]
             for place in places:
                 bucket = self._buckets[place, requirements]
                 if bucket.size == 1:
-                    bucket.replace_all(new_head)
-                    self._reorder_bucket(place, requirements, last[0], first[0])
+                    bucket.replace_all(first)
+                    self._reorder_bucket(place, requirements, last, first)
                 else:
-                    before = bucket.first()[0]
-                    bucket.add(new_head)
-                    bucket.remove(old_head)
-                    self._reorder_bucket(place, requirements, before, bucket.first()[0])
+                    before = bucket.first()
+                    bucket.add(first)
+                    bucket.remove(last)
+                    self._reorder_bucket(place, requirements, before, bucket.first())
 
-    def _reorder_bucket(self, place: Place, requirements: Requirements, before: Any, after: Any) -> None:
+    def _reorder_bucket(
+        self, place: Place, requirements: Requirements, before: Member | None, after: Member | None
+    ) -> None:
         """Reposition a bucket whose first head changed. `before` or `after` is None for an empty bucket."""
-        if before == after:
+        if before is after:
             return
-        buckets = self._bucket_order.get(place)
-        if buckets is None:
-            self._bucket_order[place] = [(after, requirements)]
-            return
-        if len(buckets) == 1 and before is not None and after is not None:
-            buckets[0] = after, requirements
-            return
+        sections = self._bucket_order.setdefault(place, {})
         if before is not None:
-            at = bisect_left(buckets, before, key=_by_order)
-            while buckets[at][1] != requirements:
-                at += 1
-            del buckets[at]
+            buckets = sections[before[3]]
+            if len(buckets) == 1:
+                del sections[before[3]]
+            else:
+                at = bisect_left(buckets, before[0], key=_by_order)
+                while buckets[at][1] != requirements:
+                    at += 1
+                del buckets[at]
         if after is not None:
-            insort(buckets, (after, requirements), key=_by_order)
-        elif not buckets:
+            insort(sections.setdefault(after[3], []), (after[0], requirements), key=_by_order)
+        elif not sections:
             del self._bucket_order[place]
 
     def _count_kind(self, kind: Placement | None, amount: int) -> None:
@@ -239,5 +248,5 @@ class DispatchIndex(TableObserver):
                 del self._counts[place, requirements]
 
 
-def _by_order(bucket: tuple[Any, Requirements]) -> Any:
-    return bucket[0]
+_by_order = itemgetter(0)
+_order_and_key = itemgetter(0, 1)

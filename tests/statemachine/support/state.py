@@ -148,7 +148,8 @@ def _index(index: Any) -> dict[Any, Any]:
     if isinstance(index, OrderedIndex):
         return {group: list(members) for group, members in index.groups.items()} if index.groups else {}
     if isinstance(index, DispatchIndex):
-        parts = {"lines": index._lanes, "shelves": index._buckets, "racks": index._bucket_order}
+        parts = {"lines": index._lanes, "shelves": index._buckets}
+        parts |= {("sections", place): sections for place, sections in index._bucket_order.items()}
         found = {(name, group): list(members) for name, part in parts.items() for group, members in part.items()}
         found |= {("count", group): count for group, count in index._counts.items()}
         return found | {("kinds", place): dict(kinds) for place, kinds in index._kinds.items()}

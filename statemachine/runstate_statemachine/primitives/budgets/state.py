@@ -14,6 +14,7 @@ Only holds wait for money. Every change to a budget, and the end of every reserv
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 from typing import Any
 
@@ -34,6 +35,7 @@ NEVER = "NEVER"  # `reset_every` of a budget that never resets
 WAIT_QUEUE_KIND = "budgets"  # stored in waiter records
 BUDGETS_MAX = 10_000  # per space, because the list is not paginated
 WOKEN_MAX = 128  # waiters of its keys that a change or reset of a budget wakes; any others wake when a reservation ends
+KEY_OBSERVERS: list[Callable[[Context, str], None]] = []  # see `wake_tasks`
 
 event_types(
     budget_created="a budget was created",
@@ -212,11 +214,20 @@ def wake_waiter(context: Context, account_id: str) -> None:
     first = wait_queue.head(context, WAIT_QUEUE_KIND, account_id)
     if first is not None:
         wait_queue.wake_hold(context, first)
+    if split_id(account_id)[1] is not None:
+        wake_tasks(context, account_id)
+
+
+def wake_tasks(context: Context, account_id: str) -> None:
+    """Let admission check the tasks that await a key again. A budget's ID stands for all its keys."""
+    for observer in KEY_OBSERVERS:
+        observer(context, account_id)
 
 
 def _wake_keys(context: Context, budget: Budget) -> None:
     for waiter in list(islice(context.rows(wait_queue.WAITERS).ordered(wait_queue.OF_KEYS, budget.id), WOKEN_MAX)):
         wake_waiter(context, waiter.line)
+    wake_tasks(context, budget.id)
 
 
 def emit_soft_limit(context: Context, before: Budget, after: Budget, scope_id: str = "") -> None:

@@ -2,7 +2,10 @@
 
 Tasks of many runs share a dispatch bucket, so selection cannot check their keys. Admission does so for the task that it
 has selected. If a key is short, the task is marked with that account, which moves it to a bucket of that key. There it
-waits like any other task that lacks a resource, and holds back no other key. Only keys that are short have a bucket.
+holds back no other key. Only keys that are short have a bucket.
+
+From level 4, the task is also *parked*: selection ignores its bucket until the account changes (see `unparking`). At
+level 3, every selection checks every such bucket, so their number is limited.
 
 A task that waiting cannot help fails instead, and can be retried.
 """
@@ -21,7 +24,7 @@ from runstate_statemachine.primitives.queues.resources import ResourceRequiremen
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.errors import ApiError
 
-AWAITED_MAX = 1_000  # buckets of tasks that await a key, per queue and run tree
+AWAITED_MAX = 1_000  # buckets of tasks that await a key, per queue and run tree, at feature level 3
 REASON = "budget_refused"
 
 
@@ -41,12 +44,19 @@ def resolve(context: Context, task: Message, wanted: ResourceRequirements) -> Re
             return None
         wanted = wanted.with_account(account.id)
         if resources.shortage(context, wanted, "") is not None:
-            task = lifecycle.transition(context, replace(task, awaits=account.id))
-            index = context.rows(MESSAGES).dispatch_index(DISPATCH)
-            if index.kinds(awaiting_place(task.mailbox_id, task.path[0])) > AWAITED_MAX:
-                _fail(context, task, account, "is short, and too many keys have waiting jobs; retry the job later")
+            _await_key(context, task, account)
             return None
     return wanted
+
+
+def _await_key(context: Context, task: Message, account: Budget) -> None:
+    if context.feature_level >= 4:
+        lifecycle.transition(context, replace(task, awaits=account.id, parked=context.number()))
+        return
+    task = lifecycle.transition(context, replace(task, awaits=account.id))
+    index = context.rows(MESSAGES).dispatch_index(DISPATCH)
+    if index.kinds(awaiting_place(task.mailbox_id, task.path[0])) > AWAITED_MAX:
+        _fail(context, task, account, "is short, and too many keys have waiting jobs; retry the job later")
 
 
 def _fail(context: Context, task: Message, account: Budget, cause: str) -> None:

@@ -77,6 +77,7 @@ def deliver(
             postponed=UNSET,
             woken=UNSET,
             awaits=UNSET,
+            parked=UNSET,
         ),
     )
     context.delivered_id = message.id

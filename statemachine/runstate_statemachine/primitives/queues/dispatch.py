@@ -7,6 +7,7 @@ ignores requirements. A paused queue delivers nothing. Of a partition, only the 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
 Suspects have buckets of their own, at most as many again, which a worker skips while it runs a suspect.
+Each awaited budget key has a bucket too (see `budget_keys`), but a selection considers only the first of those.
 
 Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of them, a selection examines only the
 first message of each bucket. Any other deliverable message then waits for the sweep.
@@ -14,6 +15,9 @@ first message of each bucket. Any other deliverable message then waits for the s
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from heapq import merge
+from operator import itemgetter
 from typing import Any, TypeAlias
 
 from runstate_statemachine.core.context import View
@@ -33,6 +37,7 @@ from runstate_statemachine.primitives.queues.records import (
     subtree_place,
     tree_place,
     wants_of,
+    without_key,
 )
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements, Shortage, ShortageCache
 from runstate_statemachine.primitives.queues.state import INBOX, Queue
@@ -40,10 +45,12 @@ from runstate_statemachine.primitives.queues.suspects import Worker
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run, lineage_topics
 from runstate_statemachine.schema.errors import RESOURCE_EXHAUSTED, SCOPE_CANCELLED, ApiError
+from runstate_statemachine.store.dispatch_index import DispatchIndex
 from runstate_statemachine.store.tables import Topic
 
 SKIPPED_MAX = 256
 BUCKETS_MAX = 1_000  # distinct requirements of unsettled tasks, per queue and run tree
+KEY_BUCKETS_MAX = 64  # buckets of budget keys that one selection or offer considers, but at least one per section
 OFFERED_MAX = 1_000  # maximum count of an offer
 
 BucketKey: TypeAlias = Any  # the result of `records.bucket_key`
@@ -78,18 +85,20 @@ def next_message(
     best: tuple[Any, Message] | None = None
     skipped = 0
     known: ShortageCache = {}
-    for order, bucket in index.buckets(at):
+    for order, bucket in _candidates(view, index, at, admission):
         if best is not None and order >= best[0]:
             break
         if isinstance(bucket, SuspectBucket) and suspects.blocking(view, rows, worker) is not None:
             continue
         wants = wants_of(bucket)
-        if admission and (wants == PLAIN or bucket_shortage(view, queue, wants, known) is not None):
+        if admission and (wants == PLAIN or _shortage_for_selection(view, queue, wants, known) is not None):
             continue
         for first_order, key in index.heads(at, bucket):
             if best is not None and first_order >= best[0]:
                 break
             message = rows[key]
+            if admission and message.parked:  # the heads before it have ended
+                break
             if effective_status(view, message).state == READY:
                 best = first_order, message
                 break
@@ -113,13 +122,13 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
     opening: tuple[tuple[Topic, int], ...] = ()
     known: ShortageCache = {}
     blocking: Message | None = None
-    for _, bucket in index.buckets(at):
+    for _, bucket in _candidates(view, index, at, admission):
         wants = wants_of(bucket)
         if admission and wants == PLAIN:
             continue
         if isinstance(bucket, SuspectBucket) and (blocking := suspects.blocking(view, rows, worker)) is not None:
             continue
-        shortage = bucket_shortage(view, queue, wants, known) if admission else None
+        shortage = _shortage_for_selection(view, queue, wants, known) if admission else None
         if shortage is not None:
             topics.update(dict.fromkeys(shortage.topics))
             if shortage.again_at_ms is not None and (again_at_ms is None or shortage.again_at_ms < again_at_ms):
@@ -148,6 +157,23 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
             again_at_ms, opening = free_at_ms, ()
     common = tuple((shared or {}).items()) if count else opening
     return Offer(min(count, OFFERED_MAX), tuple(topics), again_at_ms, common, withheld=blocking is not None)
+
+
+def _candidates(view: View, index: DispatchIndex, at: object, admission: bool) -> Iterable[tuple[Any, Any]]:
+    """Return the buckets to consider at a place, in order. Admission leaves out those that are parked."""
+    sections = index.sections(at)
+    if len(sections) == 1 and None in sections:
+        return sections[None]
+    if view.feature_level < 4:
+        return index.buckets(at)
+    of_keys = [found for section, found in sections.items() if section and not (admission and section.parked)]
+    firsts = [found[: max(KEY_BUCKETS_MAX // len(of_keys), 1)] for found in of_keys]
+    return merge(sections.get(None, ()), *firsts, key=itemgetter(0))
+
+
+def _shortage_for_selection(view: View, queue: Queue, wants: BucketKey, known: ShortageCache) -> Shortage | None:
+    """From feature level 4, a task whose key is short must be selected, so that admission parks it."""
+    return bucket_shortage(view, queue, without_key(wants) if wants[2] and view.feature_level >= 4 else wants, known)
 
 
 def bucket_shortage(view: View, queue: Queue, wants: BucketKey, known: ShortageCache | None = None) -> Shortage | None:

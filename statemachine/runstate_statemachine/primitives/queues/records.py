@@ -19,6 +19,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.primitives.budgets.state import split_id
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import NEVER_MS, RUNS
@@ -114,6 +115,7 @@ class Message(Record, frozen=True):
         woken: Whether the task was woken during its last delivery, which must therefore end without a delay.
         last_event: The latest application event that a worker emitted for the task.
         awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
+        parked: From feature level 4, a sequence number drawn at that time, or 0 once the account has changed since.
     """
 
     id: str
@@ -165,6 +167,7 @@ class Message(Record, frozen=True):
     woken: bool | UnsetType = UNSET
     last_event: LastEvent | UnsetType = UNSET
     awaits: str | UnsetType = UNSET
+    parked: int | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -210,6 +213,19 @@ class SuspectBucket(Record, frozen=True):
     wants: Any
 
 
+class KeySection(Record, frozen=True):
+    """The dispatch section of buckets that differ only in the budget key that their tasks await."""
+
+    wants: Any
+    suspect: bool
+    parked: bool
+
+
+def without_key(wants: Any) -> Any:
+    """Return a task's `bucket_key` as if the task awaited no key."""
+    return wants[0], wants[1], ""
+
+
 def wants_of(bucket: Any) -> Any:
     """Return the `bucket_key` of the messages in a dispatch bucket."""
     return bucket.wants if isinstance(bucket, SuspectBucket) else bucket
@@ -231,7 +247,7 @@ def tree_place(mailbox_id: str, root_id: str) -> tuple[str, str]:
 
 
 def awaiting_place(mailbox_id: str, root_id: str) -> tuple[str, str, bool]:
-    """Return the place in which those of tasks that await the key of a budget are counted instead."""
+    """Return the place in which those of tasks that await the key of a budget are counted at feature level 3."""
     return mailbox_id, root_id, True
 
 
@@ -265,6 +281,12 @@ def _dispatch_bucket(message: Message) -> Hashable:
     return SuspectBucket(bucket_key(message)) if message.suspect else bucket_key(message)
 
 
+def _section(message: Message) -> KeySection | None:
+    if message.awaits is UNSET:
+        return None
+    return KeySection(without_key(bucket_key(message)), bool(message.suspect), bool(message.parked))
+
+
 @lru_cache(maxsize=1_024)
 def _places(mailbox_id: str, path: tuple[str, ...]) -> tuple[tuple[str | None, ...], ...]:
     """Return the places that list a run's ready messages. Cached, so that the messages share one tuple."""
@@ -286,6 +308,8 @@ def _partition_and_state(task: Message) -> tuple[PartitionKey, str] | None:
 def _counted_bucket(message: Message) -> Placement | None:
     if not message.task:
         return None
+    if message.parked is not UNSET:
+        return (tree_place(message.mailbox_id, message.path[0]),), without_key(bucket_key(message))
     place = tree_place if message.awaits is UNSET else awaiting_place
     return (place(message.mailbox_id, message.path[0]),), bucket_key(message)
 
@@ -347,7 +371,13 @@ def weight(message: Message) -> int:
 
 ready_order = _order
 DISPATCH: Dispatch[Message] = Dispatch(
-    lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, states=UNSETTLED
+    lane=_lane, order=_order, placement=_bucket, kind=_counted_bucket, section=_section, states=UNSETTLED
+)
+PARKED_ON_KEY: Ordered[Message] = Ordered(
+    group=lambda m: m.awaits if m.parked else None, order=lambda m: m.parked, states=(READY,)
+)
+PARKED_ON_BUDGET: Ordered[Message] = Ordered(
+    group=lambda m: split_id(m.awaits)[0] if m.parked and m.awaits else None, order=lambda m: m.parked, states=(READY,)
 )
 
 # By partition and state. A delayed task that holds back its partition is listed as READY.
@@ -440,6 +470,8 @@ ENDED_USAGE: Breakdown[Message] = Breakdown(
 
 INDEXES = (
     DISPATCH,
+    PARKED_ON_KEY,
+    PARKED_ON_BUDGET,
     IN_PARTITION,
     BY_KEY,
     BY_SUBMISSION,

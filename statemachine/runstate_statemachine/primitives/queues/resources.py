@@ -233,7 +233,8 @@ def admission_capacity(view: View, requirements: ResourceRequirements, limit_id:
         found[quotas.topics(quota_id)[0]] = left // units
     for account_id, amount in requirements.money():
         if amount and _can_block(view, budget := accounts.get(view, account_id), amount):
-            found[reservations.topics(account_id)[0]] = reservations.available(view, budget) // amount
+            # A key that is short still takes one admission, which parks the task.
+            found[reservations.topics(account_id)[0]] = reservations.available(view, budget) // amount or 1
     return found
 
 

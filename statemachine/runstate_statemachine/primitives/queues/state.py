@@ -17,6 +17,7 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements
 from runstate_statemachine.schema.errors import NOT_FOUND, RESOURCE_EXHAUSTED, ApiError
 from runstate_statemachine.schema.types import Record
@@ -105,6 +106,9 @@ def change(context: Context, queue: Queue, settings: Settings) -> Queue:
     """Replace the settings of a queue."""
     changed = context.rows(QUEUES).put(msgspec.structs.replace(queue, settings=settings))
     context.emit("mailbox.changed", ("mailbox", queue.id), name=queue.name, **event_fields(settings))
+    if changed.needs != queue.needs:
+        for budget_id, _ in queue.needs.budgets:
+            budgets.wake_tasks(context, budget_id)
     return changed
 
 

@@ -120,7 +120,9 @@ def test_the_soft_limit_event_belongs_to_the_run_that_crossed_it(driver):
     assert list(map(len, found)) == [0, 1, 0]
 
 
-def test_admission_bounds_its_work_and_the_keys_that_tasks_await(driver, monkeypatch):
+@pytest.mark.parametrize(("level", "third"), [(3, "FAILED"), (4, "PENDING")])
+def test_admission_bounds_its_work_and_at_level_3_the_keys_that_tasks_await(monkeypatch, level, third):
+    driver = Driver(feature_level=level)
     monkeypatch.setattr(admission, "PASSED_OVER_MAX", 2)
     monkeypatch.setattr(budget_keys, "AWAITED_MAX", 2)
     money = Money(driver, 10, by_tag="customer")
@@ -133,7 +135,7 @@ def test_admission_bounds_its_work_and_the_keys_that_tasks_await(driver, monkeyp
     admit = {"scope_id": money.run, "mailbox_id": queue, "include_descendants": True, **WORKER}
     assert [driver.do("tasks.admit", **admit).status for _ in range(3)] == [204, 200, 204]
     states = [driver.ask("tasks.get", task_id=task["taskId"])["state"] for task in tasks]
-    assert states == ["PENDING", "PENDING", "FAILED", "RUNNING"]
+    assert states == ["PENDING", "PENDING", third, "RUNNING"]
 
 
 @pytest.mark.parametrize(("level", "accepted"), [(2, False), (3, True)])
