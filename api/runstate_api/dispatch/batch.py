@@ -1,6 +1,6 @@
 """Run many operations of a space in one request, each with its own checks and outcome.
 
-The operations are proposed in order and usually land in one log entry, but a batch is not atomic: one may fail and the
+The operations are proposed in order and land in few log entries, but a batch is not atomic: one may fail and the
 next succeed. Batches save round trips, above all for renewing many leases.
 """
 
