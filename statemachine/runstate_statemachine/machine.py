@@ -57,6 +57,8 @@ from runstate_statemachine.tenancy.metering import EntryMeter
 SWEPT_MAX = 256  # due items of one clock that one entry processes
 CHANGED_MAX = 16_384  # a sweep stops early after this many record changes; one item can make 1,000
 CHANGED_BYTES_MAX = 2 << 20  # from feature level 3, also after changing records of this `Table.size`
+SWEEP_WORK_MAX = 512  # from feature level 4, also after this much `Work`
+BUSY_WORK = 1_024  # of an entry's operations; above `steps.ENTRY_WORK_MAX`, so that bulk work alone rarely reaches it
 # Every replica raises these for the same state. Node-local errors (memory, files, stack depth) stop the process.
 DETERMINISTIC_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, TypeError, ValueError)
 
@@ -203,6 +205,7 @@ class Machine:
         chain = blake2b(self.chain, digest_size=32)
         chain.update(b"%d %d %d %d" % (index, self.lease_now_ms, self.wall_now_ms, len(self.store.changes)))
         outcomes: list[Outcome] = []
+        self.store.work.restart()
         for position, data in enumerate(entry.operations):
             outcome = self._run(index, position, data, entry.entropy)
             outcomes.append(outcome)
@@ -229,6 +232,7 @@ class Machine:
     def _run(self, index: int, position: int, data: bytes, entropy: bytes) -> Outcome:
         command = decode_operation(data)
         context = self._context(command.space, command.actor, position, entropy)
+        context.busy = self.store.work.done() >= BUSY_WORK and self.feature_level >= 4
         mark, event_mark = len(self.store.changes), len(self.store.events)
         try:
             outcome = self._execute(context, require_operation(command.name, self.store), command, mark, event_mark)
@@ -320,7 +324,11 @@ class Machine:
         failed: list[tuple[str, Any]] = []
         context = self._context("", SYSTEM, position, entropy)
         begun, size, by_size = len(self.store.changes), 0, self.feature_level >= 3
+        work, by_work = self.store.work, self.feature_level >= 4
+        work.restart()
         for _ in range(SWEPT_MAX):
+            if by_work and work.done() >= SWEEP_WORK_MAX:
+                break
             item = items.first(now_ms)
             if item is None or len(self.store.changes) - begun >= CHANGED_MAX or size >= CHANGED_BYTES_MAX:
                 break

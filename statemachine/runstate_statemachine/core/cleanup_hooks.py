@@ -123,6 +123,7 @@ def purge_results(
     for name, (table, index, purge_if_older) in sorted(RESULT_HOOKS.items()):
         if name >= first:
             found, spent = take(context, table, index, scope_id, left, last_order if name == first else None)
+            context.examine(spent)
             for record in found:
                 purge_if_older(context, record, ended_by_ms)
             if (left := left - spent) <= 0:

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from runstate_statemachine.core.cluster_record import entry_number, level_of, was_lost
-from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, ApiError
 from runstate_statemachine.schema.log_entry import Idempotency
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Rows, Store, Table
@@ -21,6 +21,9 @@ from runstate_statemachine.store.tables import Rows, Store, Table
 R = TypeVar("R", bound=Record)
 _encode = msgspec.json.Encoder().encode
 INDEX_SHIFT = 21  # a number is (entry number << INDEX_SHIFT) | sequence within the entry
+BUSY_SEARCH_MAX = 16  # see `Context.busy`
+BUSY_STEP_MAX = 4
+BUSY_RETRY_MS = 50
 
 
 def last_number(view: View) -> int:
@@ -89,6 +92,16 @@ class View:
         """The cluster's feature level. Responses and changes of a later level must not be produced yet."""
         return level_of(self.store)
 
+    def examine(self, records: int = 1) -> None:
+        """Count records that a loop has read towards the work of the entry. A query has no entry."""
+
+    def search(self, records: int = 1) -> None:
+        """Like `examine`, for a loop that can be long, in an operation that can be refused."""
+
+    def step_size(self, usual: int) -> int:
+        """Return the bound of a loop whose remainder a due item handles. It is constant during an operation."""
+        return usual
+
     def lease_text(self, deadline_ms: int) -> str:
         """Format a lease-time deadline as its expected wall time."""
         return time_text(self.wall_now_ms + deadline_ms - self.lease_now_ms)
@@ -99,10 +112,14 @@ class Context(View):
 
     Attributes:
         sequence: How many numbers the entry has drawn so far.
+        busy: Earlier operations of the entry have done much work, so `search` and `step_size` allow this one little.
+            Never set for a due item, or below feature level 4.
     """
 
     __slots__ = (
         "_entropy",
+        "_searched",
+        "busy",
         "created",
         "delivered_id",
         "error",
@@ -137,6 +154,8 @@ class Context(View):
         self.organization = None
         self.position = position
         self._entropy = entropy
+        self._searched = 0
+        self.busy = False
         self.sequence = drawn
         self.created = False
         self.waiting = False
@@ -148,6 +167,20 @@ class Context(View):
         self.wait_ttl_ms = 0  # extra lease time to retain a response that holds a wait queue position
         self.delivered_id = ""  # the message whose payload is in the response
         self.error: ApiError | None = None
+
+    def examine(self, records: int = 1) -> None:
+        self.store.work.examined += records
+
+    def search(self, records: int = 1) -> None:
+        """Raises SERVICE_RATE_LIMITED if the entry is busy and the operation has searched too many records."""
+        self.store.work.examined += records
+        self._searched += records
+        if self.busy and self._searched > BUSY_SEARCH_MAX:
+            text = "the cluster is busy, and this request has many records to examine; nothing was changed, so retry it"
+            raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=BUSY_RETRY_MS)
+
+    def step_size(self, usual: int) -> int:
+        return min(usual, BUSY_STEP_MAX) if self.busy else usual
 
     def mark_created(self) -> None:
         """Respond with status 201."""

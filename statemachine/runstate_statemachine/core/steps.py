@@ -20,6 +20,7 @@ ResponseT = TypeVar("ResponseT")
 ITEMS_MAX = 256  # in the request of a bulk operation
 CHANGES_MAX = 1_000  # record changes after which a bulk operation stops
 ENTRY_CHANGES_MAX = 8_192  # the same for its log entry, which can hold many bulk operations
+ENTRY_WORK_MAX = 768  # from feature level 4, also after this much `Work` by the operations of its entry
 
 
 def run_step(
@@ -44,10 +45,11 @@ def run_step(
 
 
 def bounded(context: Context, items: Iterable[RequestT]) -> Iterator[RequestT]:
-    """Yield a bulk operation's items until it or its entry has changed too many records. The first always passes."""
+    """Yield a bulk operation's items until it or its entry has done too much work. The first always passes."""
     changes = context.store.changes
     limit = min(len(changes) + CHANGES_MAX, ENTRY_CHANGES_MAX)
+    work, by_work = context.store.work, context.feature_level >= 4
     for item in items:
         yield item
-        if len(changes) >= limit:
+        if len(changes) >= limit or (by_work and work.done() >= ENTRY_WORK_MAX):
             return

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import nlargest
 from operator import attrgetter
-from typing import Literal, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from msgspec import UNSET
 
@@ -24,11 +24,12 @@ from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import Request, Response, time_text
-from runstate_statemachine.store.tables import Usage
+from runstate_statemachine.store.tables import Breakdown, Table, Usage
 from runstate_statemachine.tenancy import spaces, usage_history
 from runstate_statemachine.tenancy.spaces import DAY_MS, SPACES
 
 CONSUMERS_MAX = 5
+COMPARED_MAX = 1_000  # of the largest parts of each kind
 MEASURED_MIN_MS = 60_000  # a forecast needs this much history, and an alert needs `usage_history.INTERVAL_MS`
 FORECAST_MAX_MS = 365 * DAY_MS
 HELD_PERMILLE = range(850, 911)  # where the automatic purge holds the usage; it deletes whole runs
@@ -166,11 +167,12 @@ class _Forecast:
 
     def consumers(self) -> list[Consumer]:
         """Return the largest consumers of the limit that is reached first."""
-        view, unit, parts = self._view, self.limit.unit, list(_parts(self._view))
-        largest = nlargest(CONSUMERS_MAX, parts, lambda part: (getattr(part[3], unit), part[:3]))
+        view, unit = self._view, self.limit.unit
+        totals = [view.rows(table).breakdown(index).totals.get(view.space, Usage()) for _, table, index in _SOURCES]
+        largest = nlargest(CONSUMERS_MAX, _large_parts(view, unit), lambda part: (getattr(part[3], unit), part[:3]))
         found = [one for part in largest if (one := _consumer(view, *part)) is not None]
-        if records := self.records.used - sum(usage.records for *_, usage in parts):
-            size = max(self.bytes.used - sum(usage.bytes for *_, usage in parts), 0)
+        if records := self.records.used - sum(usage.records for usage in totals):
+            size = max(self.bytes.used - sum(usage.bytes for usage in totals), 0)
             found.append(Consumer("OTHER", None, None, True, "", records, size, _OTHER_DESCRIPTION, _OTHER_REMEDY))
         return sorted(found, key=attrgetter(unit), reverse=True)
 
@@ -188,23 +190,22 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
     return Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, description, remedy)
 
 
-def _parts(view: View) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
-    """Yield every consumer's kind, run ID, queue ID or key prefix, and usage."""
-    for (root_id, queue_id), usage in view.rows(MESSAGES).breakdown(ENDED_USAGE, view.space).items():
-        yield "QUEUE", root_id, queue_id, usage
-    for (root_id, queue_id), usage in view.rows(MESSAGES).breakdown(UNSETTLED_USAGE, view.space).items():
-        yield "BACKLOG", root_id, queue_id, usage
-    for (root_id, prefix), usage in view.rows(once.ONCE).breakdown(once.USAGE, view.space).items():
-        yield "FUNCTION", root_id, prefix, usage
-    for root_id, usage in view.rows(spending.BY_RUN).breakdown(spending.USAGE, view.space).items():
-        if root_id != spending.PURGED:
-            yield "SPENDING", root_id, "", usage
-    for parent_id, usage in view.rows(RUNS).breakdown(runs.ACTIVE_USAGE, view.space).items():
-        if parent_id is not None:
-            yield "RUNS", parent_id, "", usage
-    for parent_id, usage in view.rows(RUNS).breakdown(runs.ENDED_USAGE, view.space).items():
-        if parent_id is not None:
-            yield "ENDED_RUNS", parent_id, "", usage
+_SOURCES: tuple[tuple[ConsumerKind, Table[Any], Breakdown[Any]], ...] = (
+    ("QUEUE", MESSAGES, ENDED_USAGE),
+    ("BACKLOG", MESSAGES, UNSETTLED_USAGE),
+    ("FUNCTION", once.ONCE, once.USAGE),
+    ("SPENDING", spending.BY_RUN, spending.USAGE),
+    ("RUNS", RUNS, runs.ACTIVE_USAGE),
+    ("ENDED_RUNS", RUNS, runs.ENDED_USAGE),
+)
+
+
+def _large_parts(view: View, unit: Unit) -> Iterator[tuple[ConsumerKind, str, str, Usage]]:
+    """Yield each large consumer's kind, run ID, queue ID or key prefix, and usage."""
+    for kind, table, index in _SOURCES:
+        for part, usage in view.rows(table).breakdown(index).largest(view.space, unit, COMPARED_MAX):
+            scope_id, name = part if isinstance(part, tuple) else (part, "")
+            yield kind, scope_id, name, usage
 
 
 @query("ops.storage", "GET /ops/storage", permissions=READ)

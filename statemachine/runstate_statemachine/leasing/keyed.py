@@ -105,15 +105,16 @@ def update(context: Context, table: Table[Any], parent: Any, after_id: str, appl
     """Call `apply` with the parent's keys after `after_id`. Store in the parent where to continue if keys remain."""
     rows, begun = context.rows(table), len(context.store.changes)
     progress: KeyUpdate | UnsetType = UNSET
-    for _ in range(CHANGES_MAX):
+    for _ in range(most := context.step_size(CHANGES_MAX)):
         record = next(rows.ordered(OF_PARENT, parent.id, after=after_id), None)
         if record is None:
             progress = UNSET
             break
+        context.examine()
         apply(record)
         after_id = record.id
         progress = KeyUpdate(after_id, context.wall_now_ms + 1)
-        if len(context.store.changes) - begun >= CHANGES_MAX:
+        if len(context.store.changes) - begun >= most:
             break
     if progress != parent.key_update:
         rows.put(replace(rows[parent.id], key_update=progress))

@@ -223,11 +223,12 @@ def select_next(context: Context, kind: str, queue_id: str, *, unsignalled: bool
     """
     rows = context.rows(WAITERS)
     index = UNSIGNALLED if unsignalled else QUEUE
-    for passed in range(PASSED_MAX + 1):
+    most = context.step_size(PASSED_MAX)
+    for passed in range(most + 1):
         first = rows.first(index, (kind, queue_id))
         if first is None or is_waiting(context, first):
             return None if first is None or unconfirmed(first) else first
-        if passed < PASSED_MAX:
+        if passed < most:
             give_up(context, first)
     return None
 
@@ -376,8 +377,9 @@ def head(view: View, kind: str, queue_id: str, *, unsignalled: bool = False) -> 
     """
     index = UNSIGNALLED if unsignalled else QUEUE
     for passed, waiter in enumerate(view.rows(WAITERS).ordered(index, (kind, queue_id))):
-        if passed == PASSED_MAX or is_waiting(view, waiter):
+        if is_waiting(view, waiter) or passed == view.step_size(PASSED_MAX):
             return waiter
+        view.examine()
     return None
 
 

@@ -141,6 +141,7 @@ def _step(context: Context, purge: Purge) -> None:
         elif purge.current is not None:
             purge, spent = _delete(context, purge, purge.current, left)
         elif (run := _next_run(context, purge, space)) is not None:
+            context.examine()
             purge, spent = _take(purge, run), 1
         elif purge.results_path:
             purge, spent = _delete_results(context, purge, list(purge.results_path), left)
@@ -179,7 +180,7 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
             break
         if run is not None and _in_use(context, run, grace_ms):
             return replace(purge, current=None, path=(), skipped=purge.skipped + 1), spent
-        runs.walk_on(rows, path, descend=run is not None)
+        runs.walk_on(context, path, descend=run is not None)
         if not path:
             _mark(context, top, "space_full" if purge.automatic else "requested")
             return replace(purge, path=(), purged=purge.purged + 1), spent
@@ -215,7 +216,7 @@ def _delete_results(context: Context, purge: Purge, path: list[str], budget: int
         position = purge.results_after or None
         after, spent = cleanup_hooks.purge_results(context, run.id, purge.ended_by_ms, position, budget)
     if after is None:
-        runs.walk_on(rows, path, descend=run is not None)
+        runs.walk_on(context, path, descend=run is not None)
     purge = replace(purge, results_path=tuple(path), results_after=after or UNSET)
     return _count_freed(context, purge, before), max(spent, 1)
 

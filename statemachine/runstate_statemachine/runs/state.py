@@ -34,7 +34,7 @@ from runstate_statemachine.schema.errors import (
     ErrorCode,
 )
 from runstate_statemachine.schema.types import Record, time_text
-from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Rows, Table, Topic, Unique
+from runstate_statemachine.store.tables import Breakdown, Due, Ordered, Table, Topic, Unique
 from runstate_statemachine.tenancy.spaces import effective_retention_ms
 
 DEPTH_MAX = 64  # a root has depth 1
@@ -185,7 +185,7 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
             if left <= 0:
                 break
         left -= 1
-        walk_on(rows, path, descend=ours)
+        walk_on(context, path, descend=ours)
     if path:
         at_ms = context.lease_now_ms + 1
         context.rows(TEARDOWNS).put(msgspec.structs.replace(teardown, path=tuple(path), at_ms=at_ms))
@@ -193,8 +193,10 @@ def _tear_down(context: Context, teardown: Teardown) -> None:
         context.rows(TEARDOWNS).delete(teardown.scope_id)
 
 
-def walk_on(rows: Rows[Run], path: list[str], descend: bool) -> None:
+def walk_on(view: View, path: list[str], descend: bool) -> None:
     """Advance `path` to the next run of the subtree in depth-first order, or clear it after the last."""
+    view.examine()
+    rows = view.rows(RUNS)
     child = rows.first(CHILDREN, path[-1]) if descend else None
     while child is None and len(path) > 1:
         last = path.pop()

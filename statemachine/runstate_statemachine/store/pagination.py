@@ -37,6 +37,7 @@ def page(
     reverse: bool = False,
     stop: Callable[[R], bool] = lambda _: False,
     more_groups: Sequence[Hashable] = (),
+    on_row: Callable[[], None] = lambda: None,
 ) -> tuple[list[R], str | None]:
     """Return up to `limit` rows of a group and the cursor of the next page, which is None at the end.
 
@@ -48,6 +49,7 @@ def page(
         reverse: List in descending order.
         stop: Ends the list before the first row for which it returns True.
         more_groups: Groups to merge into the list. The index must declare `key`.
+        on_row: Called for each row that is examined. An operation passes `Context.search`.
     """
     found: list[R] = []
     groups = (group, *more_groups)
@@ -62,6 +64,7 @@ def page(
     for examined, key in enumerate(merge(*[keys_of(index, one, after) for one in groups], reverse=reverse)):
         if len(found) == limit or examined == EXAMINED_MAX or (by_size and size >= PAGE_BYTES_MAX):
             return found, encode_cursor(index.order(rows[last_key]))
+        on_row()
         last_key = key
         if not may_match(key):
             continue

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Generic, TypeAlias, TypeVar
 
 import msgspec
@@ -29,7 +30,8 @@ from runstate_statemachine.store.indexes import (
     build,
 )
 from runstate_statemachine.store.packed_records import PackedRecords, packing
-from runstate_statemachine.store.usage_index import Breakdown, Usage, UsageIndex, Usages
+from runstate_statemachine.store.usage_index import Breakdown, BreakdownIndex, Usage, UsageIndex, Usages
+from runstate_statemachine.store.work import EXAMINED_PER_CHANGE, Work
 
 R = TypeVar("R", bound=Record)
 
@@ -180,10 +182,10 @@ class Rows(Generic[R]):
         keys: Iterator[Any] = self._indexes[index].backwards(group, before)
         return keys
 
-    def breakdown(self, index: Breakdown[R], group: Hashable) -> Mapping[Any, Usage]:
-        """Return the usage of each part of the group, in no defined order."""
-        parts: Mapping[Any, Usage] = self._indexes[index].groups.get(group, {})
-        return parts
+    def breakdown(self, index: Breakdown[R]) -> BreakdownIndex:
+        """Return the index itself."""
+        found: BreakdownIndex = self._indexes[index]
+        return found
 
     def first(self, index: Ordered[R], group: Hashable) -> R | None:
         key = self._indexes[index].first(group)
@@ -328,6 +330,10 @@ class Store:
     def __post_init__(self) -> None:
         self._rows = {table: Rows(table, self) for table in TABLES.values()}
 
+    @cached_property
+    def work(self) -> Work:
+        return Work(self.changes)
+
     def rows(self, table: Table[R]) -> Rows[R]:
         return self._rows[table]
 
@@ -340,6 +346,7 @@ class Store:
         """
         del self.events[event_mark:]
         changes = self.changes
+        self.work.examined += 2 * EXAMINED_PER_CHANGE * (len(changes) - mark)  # each was made, and is now reverted
         while len(changes) > mark:
             rows, key, old, new = changes.pop()
             rows._replace(key, new, old)

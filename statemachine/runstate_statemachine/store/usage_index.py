@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any, Generic, TypeAlias, TypeVar
 
 from runstate_statemachine.schema.types import Record
@@ -77,7 +78,10 @@ class UsageIndex(TableObserver):
 
 @dataclass(frozen=True, eq=False)
 class Breakdown(Generic[R]):
-    """Declares a `Usage` for each part of a group. For `states` and `fixed`, see `indexes.Unique`."""
+    """Declares a `Usage` for each part of a group. A record whose part is None is left out.
+
+    For `states` and `fixed`, see `indexes.Unique`.
+    """
 
     group: Callable[[R], Hashable]
     part: Callable[[R], Hashable]
@@ -87,9 +91,18 @@ class Breakdown(Generic[R]):
 
 
 class BreakdownIndex(TableObserver):
+    """Keeps the parts by the bit length of their usage, which finds the largest and rarely changes."""
+
     def __init__(self, declared: Breakdown[Any]) -> None:
         self.columns = self._group, self._part, self._weight = declared.group, declared.part, declared.weight
         self.groups: dict[Hashable, dict[Hashable, Usage]] = {}
+        self.totals: dict[Hashable, Usage] = {}
+        self._by_bits: dict[tuple[Hashable, str, int], dict[Hashable, Usage]] = {}  # group, unit and bit length
+
+    def largest(self, group: Hashable, unit: str, most: int) -> list[tuple[Any, Usage]]:
+        """Return `most` parts by "records" or "bytes". No other part is twice as large as any of them."""
+        ranked = (self._by_bits.get((group, unit, bits), {}).items() for bits in range(64, 0, -1))
+        return list(islice(chain.from_iterable(ranked), most))
 
     def load_columns(self, keys: Column, *columns: Column) -> None:
         groups, parts, weights = columns
@@ -110,11 +123,29 @@ class BreakdownIndex(TableObserver):
         self.on_delete(key, old, None)
 
     def _add(self, group: Hashable, part: Hashable, records: int, weight: int) -> None:
+        if part is None:
+            return
         parts = self.groups.setdefault(group, {})
         usage = parts.get(part) or parts.setdefault(part, Usage())
-        usage.records += records
-        usage.bytes += weight
+        total = self.totals.get(group) or self.totals.setdefault(group, Usage())
+        self._rank(group, "records", part, usage.records, usage.records + records)
+        self._rank(group, "bytes", part, usage.bytes, usage.bytes + weight)
+        for changed in (usage, total):
+            changed.records += records
+            changed.bytes += weight
         if not usage.records:
             del parts[part]
             if not parts:
-                del self.groups[group]
+                del self.groups[group], self.totals[group]
+
+    def _rank(self, group: Hashable, unit: str, part: Hashable, before: int, after: int) -> None:
+        before, after = before.bit_length(), after.bit_length()
+        if before == after:
+            return
+        if after:
+            self._by_bits.setdefault((group, unit, after), {})[part] = self.groups[group][part]
+        if before:
+            peers = self._by_bits[group, unit, before]
+            del peers[part]
+            if not peers:
+                del self._by_bits[group, unit, before]

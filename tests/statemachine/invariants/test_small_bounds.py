@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from runstate_statemachine import machine
-from runstate_statemachine.core import cleanup_hooks, events
+from runstate_statemachine.core import cleanup_hooks, context, events
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.budgets import keys, reservations
@@ -36,6 +36,9 @@ STEPS = [
     (keyed, "CHANGES_MAX", 1),
     (wait_queue, "PASSED_MAX", 1),
     (machine, "CHANGED_BYTES_MAX", 64),
+    (machine, "BUSY_WORK", 1),
+    (context, "BUSY_SEARCH_MAX", 1),
+    (context, "BUSY_STEP_MAX", 1),
     (machine, "SWEPT_MAX", 16),
     (pools, "EXPIRED_SCAN_MAX", 1),
     (pools, "CHANGES_MAX", 3),

@@ -75,6 +75,7 @@ def clean_up(context: Context, budget_id: str, period: int | None) -> None:
 def _clean_up_step(context: Context, cleanup: Cleanup) -> None:
     rows = context.rows(KEYS)
     found = list(islice(rows.ordered(IN_BUDGET, cleanup.budget_id, after=cleanup.after), STEP_RECORDS))
+    context.examine(len(found))
     for total in found:
         if cleanup.period is None:
             rows.delete(KEYS.key(total))

@@ -541,8 +541,9 @@ def is_exhausted(view: View, budget: Budget, amount: int) -> bool:
 def _overdue(view: View, budget: Budget) -> list[Reservation]:
     found: list[Reservation] = []
     for reservation in view.rows(RESERVATIONS).ordered(BY_SETTLE_BY, budget.id):
-        if state(view, reservation) == ACTIVE or len(found) == OVERDUE_MAX:
+        if state(view, reservation) == ACTIVE or len(found) == view.step_size(OVERDUE_MAX):
             break
+        view.examine()
         found.append(reservation)
     return found
 

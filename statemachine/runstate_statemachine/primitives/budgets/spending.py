@@ -286,7 +286,10 @@ IDLE_FIRST: Ordered[Spending] = Ordered(
 )
 # By top-level run.
 USAGE: Breakdown[Spending] = Breakdown(
-    group=lambda s: s.space, part=lambda s: s.path.partition("/")[0], weight=_weight, fixed=True
+    group=lambda s: s.space,
+    part=lambda s: None if s.scope_id == PURGED else s.path.partition("/")[0],
+    weight=_weight,
+    fixed=True,
 )
 
 BY_MODEL = Table(

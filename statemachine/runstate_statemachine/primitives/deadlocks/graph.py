@@ -48,6 +48,7 @@ _NOTHING: Needs = (0, ())
 
 def expand(view: View, node: Node, *, suspected: bool) -> Needs:
     """Return the weight that a node needs, and its weighted successors. `suspected` includes the suspected waits."""
+    view.search()
     if node.kind == LEASE:
         report = view.rows(reports.REPORTS)[node.id]
         if report.delivery:

@@ -134,6 +134,7 @@ def _waiters(view: View, kind: str, resource_id: str) -> Iterator[tuple[str, str
 
 def _work(view: View, resource_id: str) -> Iterator[tuple[str, str]]:
     """Yield the cause and remedy if queues or unsettled tasks require the resource."""
+    view.search(view.rows(queues.QUEUES).count(queues.IN_SPACE, view.space))
     in_space = view.rows(queues.QUEUES).ordered(queues.IN_SPACE, view.space)
     if names := [queue.name for queue in in_space if resource_id in queue.needs.ids()]:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""

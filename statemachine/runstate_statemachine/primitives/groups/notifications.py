@@ -1,7 +1,7 @@
 """Notify a task's groups when the task ends.
 
 Notification normally happens in the operation that ends the task, so that no later operation can finalize a group
-first. If the log entry has already changed more than CHANGES_MAX records, it is deferred to the next entry. An
+first. If the log entry has already done too much work, it is deferred to the next entry. An
 operation that needs a member's final state before then updates the group itself (`final_state`).
 """
 
@@ -18,6 +18,7 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Table
 
 CHANGES_MAX = 8_192  # record changes in one log entry, above which notifications are deferred
+WORK_MAX = 2_048  # from feature level 4, the same for the `Work` of one sweep or of the entry's operations
 
 
 class PendingNotification(Record, frozen=True):
@@ -37,9 +38,9 @@ class PendingNotification(Record, frozen=True):
 
 
 def _task_ended(context: Context, task: Message) -> None:
-    after = ""
+    store, after = context.store, ""
     for member in list(group_members.awaiting(context, task.task_id)):
-        if len(context.store.changes) > CHANGES_MAX:
+        if len(store.changes) > CHANGES_MAX or (store.work.done() > WORK_MAX and context.feature_level >= 4):
             notification = PendingNotification(task.task_id, task.space, task.state, after, context.lease_now_ms)
             context.rows(NOTIFICATIONS).put(notification)
             return

@@ -174,12 +174,9 @@ def signal_waiters(context: Context, pool_id: str) -> None:
     """
     pool = context.rows(POOLS)[pool_id]
     changes = context.store.changes
-    initial = len(changes)
-    while len(changes) - initial < CHANGES_MAX:
-        if (
-            wait_queue.give_up_above(context, WAIT_QUEUE_KIND, pool_id, pool.units, CANCEL_BATCH_MAX)
-            == CANCEL_BATCH_MAX
-        ):
+    until, batch = len(changes) + context.step_size(CHANGES_MAX), context.step_size(CANCEL_BATCH_MAX)
+    while len(changes) < until:
+        if wait_queue.give_up_above(context, WAIT_QUEUE_KIND, pool_id, pool.units, batch) == batch:
             continue
         left = spare_units(context, pool)
         if left < 0 and wait_queue.reserved_units(context, WAIT_QUEUE_KIND, pool_id):
@@ -498,4 +495,6 @@ def is_held(view: View, grant: Grant) -> bool:
 
 def _expired_grants(view: View, pool: Pool, count_max: int) -> Iterator[Grant]:
     grants = view.rows(GRANTS).ordered(BY_DEADLINE, pool.id)
-    return islice(takewhile(lambda grant: not leases.live(view, grant.lease), grants), count_max)
+    for grant in islice(takewhile(lambda grant: not leases.live(view, grant.lease), grants), view.step_size(count_max)):
+        view.examine()
+        yield grant

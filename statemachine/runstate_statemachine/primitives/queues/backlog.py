@@ -15,7 +15,9 @@ from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import BACKLOG_FULL, VALIDATION_FAILED, ApiError
 
 SWEPT_MAX = 256  # messages of ended runs that one request may sweep to free capacity
-SCAN_MAX = 1_000  # unsettled messages examined to find them
+SCAN_MAX = 1_000  # unsettled messages examined to find them, below feature level 4
+TEARDOWNS_MAX = 4  # from level 4, ended runs in which a request looks for them
+LEASED_MAX = 16  # and leased messages that it passes in each
 NUMBER_MAX = 1 << 64  # greater than every message number
 
 # Events that sweeping can emit.
@@ -50,8 +52,12 @@ def require_capacity(context: Context, queue: Queue, priority: int) -> None:
     if limit is None:
         return
     above = context.rows(MESSAGES).count(UNSETTLED_IN_QUEUE, queue.id) - limit + 1
-    if 0 < above <= SWEPT_MAX:
-        for message in list(islice(_pending_in_ended_runs(context, queue), above)):
+    if 0 < above <= context.step_size(SWEPT_MAX):
+        if context.feature_level >= 4:
+            found = _pending_in_teardowns(context, queue, above)
+        else:
+            found = _pending_in_ended_runs(context, queue)
+        for message in list(islice(found, above)):
             lifecycle.catch_up(context, message)
             above -= 1
     if above > 0:
@@ -61,6 +67,19 @@ def require_capacity(context: Context, queue: Queue, priority: int) -> None:
             "retry later or raise the limit",
             backlogLimit=limit,
         )
+
+
+def _pending_in_teardowns(view: View, queue: Queue, wanted: int) -> Iterator[Message]:
+    """Yield pending messages of the runs that are torn down next. Any others hold their room until the sweep."""
+    teardowns = islice(view.rows(runs.TEARDOWNS).ordered(runs.ENDED_IN_SPACE, view.space), TEARDOWNS_MAX)
+    for scope_id in sorted({teardown.path[-1] for teardown in teardowns}):
+        unsettled = view.rows(MESSAGES).ordered(UNSETTLED_IN_QUEUE, queue.id, after=(scope_id, 0))
+        for message in islice(unsettled, wanted + LEASED_MAX):
+            if message.scope_id != scope_id:
+                break
+            view.examine()
+            if message.state != LEASED:
+                yield message
 
 
 def _pending_in_ended_runs(view: View, queue: Queue) -> Iterator[Message]:

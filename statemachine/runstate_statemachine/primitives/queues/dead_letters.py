@@ -291,6 +291,7 @@ def _apply_batch(context: Context, request: DeadLetterBatch, change: Callable[[M
         request.cursor,
         matches=lambda message: reason in (None, message.reason) and runs.is_visible(context, message),
         by_size=False,  # a batch is small, and dead letters are in memory
+        on_row=context.search,
     )
     changed = skipped = 0
     for position, message in enumerate(found):

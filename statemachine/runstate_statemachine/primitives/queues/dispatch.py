@@ -89,9 +89,11 @@ def next_message(
         if best is not None and order >= best[0]:
             break
         if isinstance(bucket, SuspectBucket) and suspects.blocking(view, rows, worker) is not None:
+            view.search()
             continue
         wants = wants_of(bucket)
         if admission and (wants == PLAIN or _shortage_for_selection(view, queue, wants, known) is not None):
+            view.search()
             continue
         for first_order, key in index.heads(at, bucket):
             if best is not None and first_order >= best[0]:
@@ -102,6 +104,7 @@ def next_message(
             if effective_status(view, message).state == READY:
                 best = first_order, message
                 break
+            view.search()
             skipped += 1
             if skipped > SKIPPED_MAX:
                 break

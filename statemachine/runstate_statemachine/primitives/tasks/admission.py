@@ -27,7 +27,7 @@ from runstate_statemachine.primitives.queues.resources import ResourceRequiremen
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk, retries
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED
+from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, ApiError
 from runstate_statemachine.schema.types import (
     LEASE_SECONDS_DEFAULT,
     Id,
@@ -192,7 +192,11 @@ def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
         size += len(task.payload)
         if size >= INPUT_BYTES_MAX:
             break
-    return TasksAdmitted(tasks, more=_next_task(context, queue, request) is not None or UNSET)
+    try:
+        more = _next_task(context, queue, request) is not None
+    except ApiError:  # the entry is too busy for the search
+        more = True
+    return TasksAdmitted(tasks, more=more or UNSET)
 
 
 def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:

@@ -221,7 +221,16 @@ def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
     selected, store, rows = _select(context, request), context.store, context.rows(MESSAGES)
     after, until = _bounds(context, request.cursor)
     cursor, by_size = encode_cursor(after), context.feature_level >= 3
-    found, more = page(rows, selected.source, selected.group, request.limit, cursor, selected.matches, by_size=by_size)
+    found, more = page(
+        rows,
+        selected.source,
+        selected.group,
+        request.limit,
+        cursor,
+        selected.matches,
+        by_size=by_size,
+        on_row=context.search,
+    )
     begun, changed, skipped = len(store.changes), 0, 0
     for listed in found:
         if listed.number > until:

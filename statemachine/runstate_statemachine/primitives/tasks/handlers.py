@@ -379,7 +379,7 @@ def _descendants(view: View, scope_id: str) -> list[str] | None:
     """Return the IDs of a run's descendants, or None if there are so many that a scan of all tasks is cheaper."""
     found, path = list[str](), [scope_id]
     while len(found) <= MERGED_RUNS_MAX:
-        runs.walk_on(view.rows(runs.RUNS), path, descend=True)
+        runs.walk_on(view, path, descend=True)
         if not path:
             return found
         found.append(path[-1])
