@@ -7,7 +7,7 @@ is deleted, so the model checks those and then follows the cluster.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
@@ -25,6 +25,7 @@ HOUR_MS = 3_600_000  # minimum interval between recorded uses
 DAY_MS = 24 * HOUR_MS
 USUAL_MS = KEPT_DAYS * DAY_MS + HOUR_MS  # retention without a TTL
 EXPIRED_MS = 300_000  # retention after a TTL
+RETRY_MS = 900_000  # lease time for which the report of an expired outcome can be retried
 KEYS = ("a", "b")
 NAMES = st.sampled_from(("a", "a", "a", "b"))
 RUNS = st.sampled_from((0, 0, 0, 1))
@@ -108,6 +109,7 @@ class OnceModel(RuleBasedStateMachine):
             made = self.driver.do("scopes.create", deadline=None if at_ms is None else time_text(at_ms))
             self.runs[made["id"]] = Run(at_ms)
         self.tokens: list[tuple[str, str, str]] = []  # run, key, token
+        self.receipts: dict[tuple[Any, ...], tuple[int, Key]] = {}  # by call: until when, and the key after it
         self.generations: dict[tuple[str, str], int] = {}  # the highest of each key, whatever became of its record
 
     # ------------------------------------------------------------------ effects of time
@@ -131,6 +133,7 @@ class OnceModel(RuleBasedStateMachine):
                     and run.deadline_ms is key.ttl_ms is None
                     and key.kept_until_ms() <= self.driver.wall_ms
                 ):
+                    self.keep_receipt(key)
                     run.delete(name)
 
     def follow_deletions(self) -> None:
@@ -142,6 +145,7 @@ class OnceModel(RuleBasedStateMachine):
                     assert self.driver.wall_ms < max(key.kept_until_ms(), key.at_most_ms), "deleted too late"
                 else:
                     assert self.driver.wall_ms >= max(key.kept_until_ms(), key.redirects_ms), "deleted too early"
+                    self.keep_receipt(key)
                     run.delete(name)
 
     def lapse(self, key: Key) -> None:
@@ -233,7 +237,12 @@ class OnceModel(RuleBasedStateMachine):
         if key.ended and ttl_ms is not None and (key.ttl_ms is None or ttl_ms < key.ttl_ms):
             key.ttl_ms, key.used_ms, key.redirects_ms, key.at_most_ms = ttl_ms, key.ended_ms, 0, 0
         if key.expired(self.driver.wall_ms):
+            self.keep_receipt(key)
             key.clear()
+
+    def keep_receipt(self, key: Key) -> None:
+        if key.ended:
+            self.receipts[key.last] = min(self.now(), key.until_ms) + RETRY_MS, replace(key)
 
     def hold(self, result: Result, run_id: str, name: str, seconds: int, ttl_ms: int | None) -> None:
         run = self.runs[run_id]
@@ -262,7 +271,10 @@ class OnceModel(RuleBasedStateMachine):
         return key if key is not None and key.state == "HELD" and key.token == token else None
 
     def remembered(self, run_id: str, name: str, call: tuple[Any, ...]) -> Key | None:
-        """Return the key if this same call ended its last lease."""
+        """Return the key if this same call ended its last lease, or recently recorded an outcome that has expired."""
+        until_ms, expired = self.receipts.get(call, (0, None))
+        if until_ms > self.now() and not self.runs[run_id].forgotten:
+            return expired
         key = self.runs[run_id].keys.get(name)
         return key if key is not None and key.last == call else None
 

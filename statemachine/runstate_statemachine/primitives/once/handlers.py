@@ -2,7 +2,8 @@
 
 The client that acquires an open key runs the work and reports a result or an error. Other clients see that the key is
 held, or get its outcome. A retried complete, fail or release with the same token and content returns the first
-response, until the key has a new holder. Any other request with a stale token fails with STALE_CLAIM.
+response, until the key is forgotten or has a new holder. One that recorded an outcome can also be retried after its TTL
+(`receipts`). Any other request with a stale token fails with STALE_CLAIM.
 
 After a run ends, its keys cannot be acquired, renewed or forgotten. They can still be completed, failed, released and
 read.
@@ -19,7 +20,9 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.leasing import leases
+from runstate_statemachine.primitives.once import receipts
 from runstate_statemachine.primitives.once import state as once_state
+from runstate_statemachine.primitives.once.receipts import Receipt, Report
 from runstate_statemachine.primitives.once.state import DONE, FAILED, HELD, ONCE, OPEN, Once
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import (
@@ -228,6 +231,7 @@ def acquire(context: Context, request: AcquireOnce) -> OnceAcquired:
     if once is not None and request.ttl_ms is not None and once_state.shortens_ttl(once, request.ttl_ms):
         once = once_state.shorten_ttl(context, once, request.ttl_ms)
     if once is not None and once_state.has_expired(context, once):
+        once_state.leave_receipt(context, once)
         once = once_state.cleared(once)
     if once is not None and once.state != OPEN:
         context.keyed = None  # store no idempotency record: a retry must see the latest state
@@ -264,8 +268,7 @@ def _not_acquired_response(view: View, once: Once) -> OnceAcquired:
 )
 def renew(context: Context, request: RenewOnce) -> OnceRenewed:
     """Renew the lease on a `once` key. Fails once the run has ended."""
-    once = _find(context, request)
-    _require_current(context, once, request.token)
+    once = _require_held(context, request)
     runs.require_active(context, once.scope_id)
     lease = leases.renewed(context, once.lease, request.lease_seconds)
     context.rows(ONCE).put(msgspec.structs.replace(once, lease=lease))
@@ -282,12 +285,9 @@ def renew(context: Context, request: RenewOnce) -> OnceRenewed:
 )
 def complete(context: Context, request: CompleteOnce) -> OnceDone:
     """Store the result of a `once` key. It stays until it expires or the key is forgotten."""
-    once = _find(context, request)
     result = bytes(request.result)
-    if once.state == DONE and once.lease.token == request.token and once.result == result:
-        return OnceDone("DONE")
-    _require_current(context, once, request.token)
-    once_state.complete(context, once, result)
+    if _find_reported(context, request, result) is None:
+        once_state.complete(context, _require_held(context, request), result)
     return OnceDone("DONE")
 
 
@@ -304,12 +304,10 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
 
     The key reopens, or fails permanently after `maxAttempts` failed attempts.
     """
-    once = _find(context, request)
     error = request.error[:ERROR_LENGTH_MAX]
-    repeated = once.handed_back and once.state != DONE and once.lease.token == request.token
-    if not (repeated and once.last_error == error and once.max_attempts == request.max_attempts):
-        _require_current(context, once, request.token)
-        once = once_state.fail(context, once, error, request.max_attempts)
+    once = _find_reported(context, request, (error, request.max_attempts))
+    if once is None:
+        once = once_state.fail(context, _require_held(context, request), error, request.max_attempts)
     return OnceTried("FAILED" if once.state == FAILED else "OPEN", once.attempts)
 
 
@@ -324,11 +322,9 @@ def fail(context: Context, request: FailOnce) -> OnceTried:
 )
 def release(context: Context, request: ReleaseOnce) -> OnceTried:
     """Release a `once` key whose work never started. It reopens immediately, and no attempt is counted."""
-    once = _find(context, request)
-    released = once.state == OPEN and once.handed_back and once.max_attempts == 0
-    if not (released and once.lease.token == request.token):
-        _require_current(context, once, request.token)
-        once = once_state.release(context, once)
+    once = _find_reported(context, request, None)
+    if once is None:
+        once = once_state.release(context, _require_held(context, request))
     return OnceTried("OPEN", once.attempts)
 
 
@@ -371,10 +367,20 @@ def _find(view: View, request: RenewOnce | CompleteOnce | FailOnce | ReleaseOnce
     return once
 
 
-def _require_current(view: View, once: Once, token: str) -> None:
+def _find_reported(view: View, request: CompleteOnce | FailOnce | ReleaseOnce, report: Report) -> Once | Receipt | None:
+    """Return the record which shows that this request was already applied, or None."""
+    once = view.rows(ONCE).get((request.scope_id, request.key))
+    if once is None or once.lease.token != request.token:
+        return receipts.find(view, request.scope_id, request.key, request.token, report)
+    return once if once.handed_back and once.report == report and runs.is_visible(view, once) else None
+
+
+def _require_held(view: View, request: RenewOnce | CompleteOnce | FailOnce | ReleaseOnce) -> Once:
+    once = _find(view, request)
     if once.state != HELD:
         raise leases.stale()
-    leases.require(view, once.lease, token)
+    leases.require(view, once.lease, request.token)
+    return once
 
 
 def _topics(view: View, request: GetOnce) -> Sequence[Topic]:

@@ -12,7 +12,7 @@ A key is OPEN until a worker acquires it, and HELD while the worker runs it. It 
 the next holder gets a higher generation.
 
 A holder can give its outcome a TTL. Once that has passed, the key reads as OPEN and the next caller reopens it. The
-record is purged EXPIRED_RETENTION_MS later, which leaves time for waiting callers and for retries of the holder.
+record is purged EXPIRED_RETENTION_MS later, which leaves time for waiting callers.
 
 Other records live as long as their run. If neither the run nor an ancestor has a deadline, a key that is not held is
 purged once it has been unused for the space's `resultDays`. A purged key raises the run's generation floor. Storage for
@@ -29,8 +29,11 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
+from runstate_statemachine.primitives.once import receipts
+from runstate_statemachine.primitives.once.receipts import RECEIPTS, Receipt, Report
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
@@ -64,7 +67,7 @@ class Once(Record, frozen=True):
         attempts: Number of failed attempts.
         lapses: Number of lease expiries since the last completed or failed attempt.
         handed_back: The last holder ended its hold by completing, failing or releasing the key. A retry of that request
-            must match `result`, or `last_error` and `max_attempts`.
+            must match `report`.
         max_attempts: The value sent with the last failure, or 0 after a release.
         result: The result as JSON.
         used_ms: Wall time of the last recorded use.
@@ -92,6 +95,13 @@ class Once(Record, frozen=True):
     ttl_ms: int | UnsetType = UNSET
     ended_at_ms: int | UnsetType = UNSET
     root_id: str | UnsetType = UNSET
+
+    @property
+    def report(self) -> Report:
+        """What the last holder reported. Only valid if `handed_back` is set."""
+        if self.state == DONE:
+            return self.result
+        return (self.last_error or "", self.max_attempts) if self.max_attempts else None
 
     @property
     def outcome_at_ms(self) -> int:
@@ -183,6 +193,17 @@ def cleared(once: Once) -> Once:
     lease = msgspec.structs.replace(once.lease, token="")  # matches no request, not even a retried one
     fresh = {"attempts": 0, "lapses": 0, "max_attempts": 0, "result": None, "last_error": None}
     return msgspec.structs.replace(once, state=OPEN, lease=lease, handed_back=True, **fresh)
+
+
+def leave_receipt(context: Context, once: Once) -> None:
+    """Let the last holder retry its report of an outcome that is removed because it has expired."""
+    if context.feature_level < 4 or not once.handed_back or once.state == OPEN:
+        return
+    reported_by_ms = min(context.lease_now_ms, once.lease.deadline_ms)
+    expires_at_ms = reported_by_ms + idempotency.RETENTION_MS
+    if expires_at_ms > context.lease_now_ms:
+        id_ = receipts.id_of(once.scope_id, once.key, once.lease.token, once.report)
+        context.rows(RECEIPTS).put(Receipt(id_, once.space, once.scope_id, once.state, once.attempts, expires_at_ms))
 
 
 def shortens_ttl(once: Once, ttl_ms: int | None) -> bool:
@@ -309,6 +330,7 @@ def _purge(context: Context, once: Once) -> None:
         context.rows(ONCE).put(msgspec.structs.replace(once, forget_at_ms=keep_until_ms))
     else:
         _delete(context, once)
+        leave_receipt(context, once)
 
 
 def _delete(context: Context, once: Once) -> None:
