@@ -4,7 +4,8 @@ The endpoint validates, encodes and proposes the operation once. The state machi
 
 - A retry waits for the original request if that is still in flight.
 - A routine renewal waits for others, and shares a log entry with them.
-- A PUT of an object that already exists, and a known `once` result, are served without a log entry.
+- A PUT of an object that already exists, and a known `once` result, are served without a log entry. The exception is a
+  numbered retry, which needs an entry to close its earlier attempts (`idempotency.late_copies`).
 - An operation that must wait keeps its request open, either in a replicated wait queue or parked on this node.
 - An unknown outcome is never reported in a way that a client could mistake for "not applied".
 
@@ -39,7 +40,7 @@ from runstate_statemachine.machine import Outcome
 from runstate_statemachine.membership.feature_level import require_operation
 from runstate_statemachine.primitives.pools.waiter_handlers import ConfirmWaiter
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
-from runstate_statemachine.schema.log_entry import UNNUMBERED
+from runstate_statemachine.schema.log_entry import FIRST_ATTEMPT, UNNUMBERED
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 
 WAITING = 202
@@ -151,11 +152,8 @@ class OperationEndpoint:
         if declared.lookup is not None:
             arguments = accept_earlier(declared, call, decoded.arguments, writes.replica.machine.feature_level)
             decoded = msgspec.structs.replace(decoded, arguments=arguments)
-            found = await writes.look_up(declared, call, self._decode(decoded.arguments))
-            if found is not None:
-                return found
-        if declared.shortcut is not None and not call.ordered:
-            found = await writes.take_shortcut(declared, call, self._decode(decoded.arguments))
+        if (declared.lookup or declared.shortcut) and not self._closes_attempts(call, decoded):
+            found = await self._serve_without_log(call, decoded)
             if found is not None:
                 return found
         if decoded.idempotency is not None and call.attempt == UNNUMBERED:
@@ -170,6 +168,20 @@ class OperationEndpoint:
             writes.reset_deadline(call)
         with InFlightOperation(writes.in_flight, key) as running:
             return await self._run(call, decoded, running)
+
+    def _closes_attempts(self, call: Call, decoded: DecodedOperation) -> bool:
+        """Return whether applying the request would fence earlier attempts, which may still arrive."""
+        is_retry = call.attempt > FIRST_ATTEMPT and decoded.idempotency is not None
+        return is_retry and self._writes.replica.machine.feature_level >= 3
+
+    async def _serve_without_log(self, call: Call, decoded: DecodedOperation) -> Outcome | None:
+        """Return the outcome from the operation's lookup or shortcut, or None if it must be proposed."""
+        writes, declared = self._writes, self.declared
+        if declared.lookup is not None:
+            return await writes.look_up(declared, call, self._decode(decoded.arguments))
+        if declared.shortcut is not None and not call.ordered:
+            return await writes.take_shortcut(declared, call, self._decode(decoded.arguments))
+        return None
 
     async def _validate(self, call: Call) -> DecodedOperation:
         decoded = self._read(call, self._bytes_max(call))
@@ -198,7 +210,9 @@ class OperationEndpoint:
                 return await self._execute(call, decoded, running)
         except DiskExhausted:
             # The operation never reached the state machine. An authorization error or a stored response takes
-            # precedence over this error.
+            # precedence over this error. So does a response that needs no entry, or a worker could not join its run.
+            if self._closes_attempts(call, decoded) and (found := await self._serve_without_log(call, decoded)):
+                return found
             stored = await self._writes.authorizer.admit(call, self.declared)
             if stored is None:
                 raise

@@ -9,6 +9,7 @@ import pytest
 
 from runstate_statemachine.idempotency.late_copies import FENCES
 from tests.api.dispatch.test_operations import eventually
+from tests.api.dispatch.test_shortcuts import finished_key
 from tests.api.support.server import served
 
 
@@ -97,3 +98,40 @@ async def test_an_invalid_attempt_number_is_rejected(api):
     for text in ("0", "-1", "1.0", "first", "", "1" * 10):
         reply = await api.call("POST", "/scopes", {}, idempotency_key="i", headers={"Idempotency-Attempt": text})
         assert reply.error["message"] == "Idempotency-Attempt: must be a whole number from 1 to 999999999"
+
+
+def numbered(attempt):
+    return {"idempotency_key": "i", "headers": {"Idempotency-Attempt": str(attempt)}}
+
+
+@pytest.mark.parametrize("path", ["/once/acquire", "/calls/begin"])
+@served
+async def test_a_retry_that_gets_a_known_result_closes_the_earlier_attempt(api, path):
+    body = single = await finished_key(api, ttlMs=4_000)
+    if path == "/calls/begin":
+        body = dict(single)
+        body["steps"] = [{"once": {"key": body.pop("key"), "ttlMs": body.pop("ttlMs")}}]
+    reply = await api.call("POST", path, body, **numbered(2))
+    assert reply.body.get("once", reply.body)["state"] == "DONE"
+    api.replica.clocks.advance(5_500)
+    await api.run()  # an entry advances the node's clock
+    assert (await api.call("POST", path, body, **numbered(1))).code == "UNAVAILABLE"
+    assert (await api.call("POST", "/once/acquire", single))["state"] == "ACQUIRED"
+
+
+@served
+async def test_a_retried_put_that_finds_its_resource_closes_the_earlier_attempt(api):
+    run = (await api.call("PUT", "/runs/nightly", {}))["id"]
+    assert (await api.call("PUT", "/runs/nightly", {}, **numbered(2)))["id"] == run
+    await api.call("POST", f"/scopes/{run}/cancel")
+    assert (await api.call("PUT", "/runs/nightly", {}, **numbered(1))).code == "UNAVAILABLE"
+
+
+@served
+async def test_a_retry_that_changes_nothing_is_served_while_new_work_is_rejected(api):
+    body = await finished_key(api)
+    await api.call("PUT", "/runs/nightly", {})
+    api.replica.exhausted = "the disk is full"
+    assert (await api.call("POST", "/once/acquire", body, **numbered(2)))["state"] == "DONE"
+    assert (await api.call("PUT", "/runs/nightly", {}, **numbered(2))).status == 200
+    assert (await api.call("PUT", "/runs/new", {}, **numbered(2))).code == "RESOURCE_EXHAUSTED"
