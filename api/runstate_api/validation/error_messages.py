@@ -23,7 +23,7 @@ from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
 
 # The path consists of declared names, so it is short. The reason may quote a megabyte of the caller's text.
-_AT = re.compile(r" - at `\$\.?([^`]*)`\Z")
+_AT = re.compile(r" - at (?P<key>`key` in )?`\$\.?(?P<path>[^`]*)`\Z")
 _AT_MAX = 200
 _UNKNOWN = re.compile(r"Object contains unknown field `(.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(.*)`", re.DOTALL)
@@ -51,7 +51,7 @@ _PATTERNS = {
 def bounds(request: type[Any]) -> dict[str, str]:
     """Map each field's JSON name to a description of its constraint.
 
-    Nested fields are named `outer.inner` and `list[].inner`.
+    Nested fields are named `outer.inner` and `list[].inner`. A map's names are `map[key]`, and its values `map[...]`.
     """
     info = inspect.type_info(request)
     assert isinstance(info, inspect.StructType)
@@ -61,7 +61,7 @@ def bounds(request: type[Any]) -> dict[str, str]:
 def format_validation_error(message: str, bounds: Mapping[str, str], whole: str = "body") -> str:
     """Reword a msgspec.ValidationError for the client. `whole` is named if the error concerns no single field."""
     at = _AT.search(message, max(len(message) - _AT_MAX, 0))
-    reason, path = (message, "") if at is None else (message[: at.start()], at[1])
+    reason, path = (message, "") if at is None else (message[: at.start()], at["path"])
     for pattern, text in ((_UNKNOWN, "unknown field"), (_MISSING, "required")):
         if (named := pattern.fullmatch(reason)) is not None:
             name = f"{path}.{named[1]}" if path else named[1]
@@ -69,7 +69,12 @@ def format_validation_error(message: str, bounds: Mapping[str, str], whole: str 
     reason = reason[:_SHOWN_MAX]
     if not path:
         return f"{whole}: must be a JSON object" if reason.startswith("Expected `object`") else f"{whole}: {reason}"
-    must = bounds.get(re.sub(r"\[\d+\]", "[]", path))
+    field = re.sub(r"\[\d+\]", "[]", path)
+    if at is not None and at["key"] and (must := bounds.get(field + "[key]")):
+        return f"{path}: each name must be {must}"
+    must = bounds.get(field)
+    if must and path.endswith("[...]"):
+        return f"{path.removesuffix('[...]')}: each value must be {must}"
     return f"{path}: must be {must}" if must else f"{path}: {reason}"
 
 
@@ -88,6 +93,9 @@ def _walk(type_: inspect.Type, name: str) -> Iterator[tuple[str, str]]:
                 yield from _fields(inner, name + ".")
             case inspect.ListType() | inspect.VarTupleType() | inspect.SetType():
                 yield from _walk(inner.item_type, name + "[]")
+            case inspect.DictType():
+                yield from _walk(inner.key_type, name + "[key]")
+                yield from _walk(inner.value_type, name + "[...]")
             case _:
                 pass
 
@@ -117,7 +125,9 @@ def _describe_type(type_: inspect.Type) -> str:
         case inspect.ListType() | inspect.VarTupleType():
             words = "a list" + _range(type_.min_length, type_.max_length, " items")
             return f"{words}, each {_describe_type(type_.item_type)}"
-        case inspect.StructType() | inspect.DictType():
+        case inspect.DictType():
+            return "a JSON object" + _range(type_.min_length, type_.max_length, " entries")
+        case inspect.StructType():
             return "a JSON object"
         case inspect.RawType() | inspect.AnyType():
             return "any JSON value"

@@ -66,6 +66,8 @@ def test_constraints_are_described_from_the_types() -> None:
         "many[].deepCount": "an integer from 1 to 3",
         "anything": "any JSON value",
         "table": "a JSON object",
+        "table[key]": "a string",
+        "table[...]": "an integer",
         "most": 'an integer from 1 to 3600 or "none"',
     }
 
@@ -83,7 +85,7 @@ def test_constraints_are_described_from_the_types() -> None:
             "many[1].deepCount: must be an integer from 1 to 3",
         ),
         (b'{"key":"k","scopeId":"s","mode":"work"}', "mode: must be one of INBOX, WORK"),
-        (b'{"key":"k","scopeId":"s","table":{"a":"b"}}', "table[...]: Expected `int`, got `str`"),
+        (b'{"key":"k","scopeId":"s","table":{"a":"b"}}', "table: each value must be an integer"),
         (b"[]", "body: must be a JSON object"),
         (b"null", "body: must be a JSON object"),
         (b'{"key":"k","scopeId":"s","' + b"x" * 300 + b'":1}', "x" * 100 + ": unknown field"),
@@ -93,6 +95,21 @@ def test_message_names_the_field_and_its_constraint(body: bytes, message: str) -
     with pytest.raises(msgspec.ValidationError) as error:
         msgspec.json.decode(body, type=Sample)
     assert format_validation_error(str(error.value), bounds(Sample)) == message
+
+
+@pytest.mark.parametrize(
+    ("tags", "message"),
+    [
+        (dict.fromkeys("abcdefghi", "v"), "tags: must be a JSON object of at most 8 entries"),
+        ({"a b": "v"}, "tags: each name must be a string of 1 to 64 characters of A-Z, a-z, 0-9, _, . and -"),
+        ({"a": ""}, "tags: each value must be a string of 1 to 128 characters without U+0000"),
+    ],
+)
+def test_message_names_the_limit_of_a_map(tags: dict[str, str], message: str) -> None:
+    request = OPERATIONS["scopes.create"].request
+    with pytest.raises(msgspec.ValidationError) as error:
+        msgspec.json.decode(msgspec.json.encode({"tags": tags}), type=request)
+    assert format_validation_error(str(error.value), bounds(request)) == message
 
 
 def test_every_declared_constraint_has_a_description() -> None:
