@@ -114,7 +114,7 @@ def _link(context: Context, old: Message, successor_id: str, run: Run, generatio
     """Record the successor of an ended task. `run` and `generation` are those of the successor."""
     assert old.state not in UNSETTLED, old
     assert old.retried_as is UNSET, old
-    released = old.scope_id == run.id or UNSET
+    released = old.scope_id == run.id or (old.key_released if context.feature_level >= 4 else UNSET)
     context.rows(MESSAGES).put(msgspec.structs.replace(old, retried_as=successor_id, key_released=released))
     facts = event_subject(old) | {"retriedAs": task_id_of(successor_id), "generation": generation}
     context.emit_payload("task.resubmitted", ("task", old.task_id), old.scope_id, facts)

@@ -164,3 +164,15 @@ def test_only_a_task_that_fails_at_feature_level_2_can_be_retried():
     assert driver.do("tasks.retry", task_id=early).code == "CONFLICT"
     driver.do("tasks.retry", task_id=late)
     assert jobs.admit()["payload"] == 2
+
+
+@pytest.mark.parametrize("bulk", [False, True])
+def test_retry_from_a_groups_run_does_not_take_back_a_reused_key(driver, bulk):
+    jobs = Jobs(driver)
+    group = driver.do("groups.create", parent_scope_id=jobs.run, mailbox_id=jobs.queue, condition="ALL_TERMINAL")
+    fields = {"scope_id": group["scopeId"], "ttl_ms": 0}
+    failed, newer = jobs.fail("k", **fields), jobs.submit("k", **fields)
+    retried = driver.do("tasks.retry-many", scope_id=jobs.run) if bulk else driver.do("tasks.retry", task_id=failed)
+    assert not retried.code
+    assert jobs.get(jobs.get(failed)["retriedAs"])["scopeId"] == jobs.run
+    assert jobs.submit("k", **fields) == newer
