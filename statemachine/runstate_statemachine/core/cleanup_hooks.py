@@ -13,7 +13,7 @@ Each call gets a budget of records to change. A hook is called repeatedly until 
 record counts as several (see `take`).
 
 A primitive that stores results also calls `register_results`, so that an operator can delete old ones from a run that
-continues.
+continues. One whose existing records need work when the feature level is raised calls `register_level`.
 
 Hooks run in the order of their names, so a name must never change. A hook must be idempotent and must tolerate that
 other primitives' records are already gone. It finds its records through an index, never by a scan.
@@ -47,6 +47,7 @@ class RunHooks:
 RUN_HOOKS: dict[str, RunHooks] = {}
 SPACE_HOOKS: dict[str, Step] = {}
 RESULT_HOOKS: dict[str, tuple[Table[Any], Ordered[Any], Callable[[Context, Any, int], None]]] = {}
+LEVEL_HOOKS: dict[tuple[int, str], Callable[[Context], None]] = {}
 
 
 def register_run(name: str, *, remove: Step, end: Step | None = None, in_use: Check | None = None) -> None:
@@ -67,6 +68,19 @@ def register_results(
     """Register a function that deletes a record if it is a result that was recorded by the given wall time."""
     assert name not in RESULT_HOOKS, name
     RESULT_HOOKS[name] = table, in_run, purge_if_older
+
+
+def register_level(name: str, level: int, start: Callable[[Context], None]) -> None:
+    """Register a hook for the operation that raises the cluster to or past `level`. It leaves bulk work to a `Due`."""
+    assert (level, name) not in LEVEL_HOOKS, name
+    LEVEL_HOOKS[level, name] = start
+
+
+def enter_level(context: Context, previous: int) -> None:
+    """Run the hooks of the feature levels above `previous`, up to the current one."""
+    for (level, _), start in sorted(LEVEL_HOOKS.items()):
+        if previous < level <= context.feature_level:
+            start(context)
 
 
 def take(
@@ -120,12 +134,15 @@ def purge_results(
 ) -> tuple[Position | None, int]:
     """Run the result hooks for one step. Return where to continue, or None if they are done, and the budget spent."""
     left, (first, last_order) = budget, after or ("", None)
+    changes_max = len(context.store.changes) + 2 * budget  # a result takes two changes, but an abandoned group more
     for name, (table, index, purge_if_older) in sorted(RESULT_HOOKS.items()):
         if name >= first:
             found, spent = take(context, table, index, scope_id, left, last_order if name == first else None)
             context.examine(spent)
             for record in found:
                 purge_if_older(context, record, ended_by_ms)
+                if len(context.store.changes) > changes_max and context.feature_level >= 4:
+                    return (name, index.order(record)), budget
             if (left := left - spent) <= 0:
                 return (name, index.order(found[-1])), budget
     return None, budget - left

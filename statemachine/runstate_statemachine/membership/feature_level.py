@@ -15,6 +15,7 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.cluster_record import CLUSTER, level_of
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.core.declarations import OPERATIONS, Access, Operation, operation
@@ -124,4 +125,5 @@ def raise_feature_level(context: Context, request: RaiseLevel) -> Raised:
             )
         require_supported(level, "raised to")  # this node may have been downgraded after the entry was proposed
         rows.put(msgspec.structs.replace(old, feature_level=level))
+        cleanup_hooks.enter_level(context, old.feature_level)
     return Raised(level)

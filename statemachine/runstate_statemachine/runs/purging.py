@@ -218,6 +218,7 @@ def _delete_results(context: Context, purge: Purge, path: list[str], budget: int
     if after is None:
         runs.walk_on(context, path, descend=run is not None)
     purge = replace(purge, results_path=tuple(path), results_after=after or UNSET)
+    before = max(before, spaces.usage_of(context, purge.space))  # ending an abandoned group's run adds a teardown
     return _count_freed(context, purge, before), max(spent, 1)
 
 
