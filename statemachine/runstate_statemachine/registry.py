@@ -41,7 +41,7 @@ _MODULES = {
         "unparking",
     ),
     "primitives.tasks": ("admission", "application_events", "failure_handlers", "handlers", "subscriptions"),
-    "primitives.groups": ("state", "handlers", "members", "notifications"),
+    "primitives.groups": ("state", "handlers", "members", "notifications", "upgrade"),
     "primitives.holds": ("state", "handlers", "lease_handlers"),
     "primitives.calls": ("begin_handlers", "end_handlers"),
     "primitives.deadlocks": ("state", "handlers"),

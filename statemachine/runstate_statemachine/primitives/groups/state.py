@@ -11,7 +11,10 @@ The gate has the same deadline as the group, so readers see both end at the same
 also fails if the gate or an ancestor ends for another reason. The earliest end determines the reason permanently.
 Readers see it immediately, and the sweep updates the records in bounded steps.
 
-Members are separate records (`members`), so changing one does not wake clients that wait for the outcome.
+A group whose caller is gone may never be decided. From feature level 4, it is purged once it has had no unsettled
+member for its retention period (`_abandon`).
+
+Members are separate records (`members`), so while any is unsettled, changing one does not wake the group's waiters.
 """
 
 from __future__ import annotations
@@ -30,8 +33,11 @@ from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues.records import (
     FAILURE_COUNTS,
     GROUP_FINALIZED,
+    PENDING_IN_RUN,
     SUCCEEDED,
+    TASK_COUNTS,
     TASK_FINAL_STATES,
+    UNSETTLED,
     Message,
 )
 from runstate_statemachine.primitives.queues.state import Queue
@@ -40,7 +46,7 @@ from runstate_statemachine.runs.state import ACTIVE, COMPLETED, RUNS, Run
 from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Unique
-from runstate_statemachine.tenancy.spaces import effective_retention_ms
+from runstate_statemachine.tenancy.spaces import DAY_MS, effective_retention_ms
 
 OPEN = "OPEN"
 SEALED = "SEALED"
@@ -55,6 +61,7 @@ ACCEPTED = "accepted"  # reasons for finalization
 UNREACHABLE = "unreachable"
 ALL_ENDED = "all_terminal"
 DEADLINE = "deadline"
+ABANDONED = "abandoned"  # appears only in the event, because the group is purged at once
 SCOPE_CANCELLED = runs.ENDED_REASON
 
 
@@ -75,12 +82,15 @@ class Group(Record, frozen=True):
         expected: Member count at which the group is sealed automatically, or None.
         outcome: SUCCEEDED or FAILED, once finalized.
         reason: Why the group was finalized.
-        forget_at_ms: Wall time at which the group is purged. None if it is not finalized or is purged with its run.
+        forget_at_ms: Wall time at which the group is purged, or None if that is not scheduled. An undecided group is
+            spared if it is in use then.
         caller_id: ID of the task whose handler waits for all members, if it said so.
         purged: The group's retention period is over, and some of its members have been deleted.
         ttl_ms: For how long the group and its gate are kept after it is finalized, unless a task has failed.
         name: Identifies the group in its parent run, for as long as its results are kept.
         fingerprint: The creator's summary of the members of a named group.
+        idle_since_ms: Wall time from which the age of an undecided group counts, unless a member is unsettled. Set only
+            from feature level 4.
     """
 
     id: str
@@ -102,6 +112,7 @@ class Group(Record, frozen=True):
     ttl_ms: int | UnsetType = UNSET
     name: str | UnsetType = UNSET
     fingerprint: str | UnsetType = UNSET
+    idle_since_ms: int | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
@@ -143,6 +154,7 @@ def decision(group: Group, counts: Counts) -> tuple[str, str] | None:
 MEMBERS_MAX = 100_000  # per group
 GROUPS_MAX = 64  # unfinalized groups per task
 STEP_RECORDS = 256  # members deleted per purge step
+UNDECIDED_TTL_MIN_MS = DAY_MS  # a live caller may still be checking the results
 
 # ---------------------------------------------------------------------- transitions
 
@@ -191,7 +203,7 @@ def create(
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}
     _emit(context, "group.created", group, mailboxId=queue.id, **facts)
-    return group
+    return restart_retention(context, group)
 
 
 def add(context: Context, group: Group, task: Message) -> Group:
@@ -262,16 +274,20 @@ def catch_up(context: Context, group: Group) -> Group:
 
 def _evaluate(context: Context, group: Group) -> Group:
     """Finalize the group if its member counts decide it."""
-    outcome = decision(group, group_members.counts(context, group.id))
-    return group if outcome is None else _decide(context, group, *outcome)
+    counts = group_members.counts(context, group.id)
+    if (outcome := decision(group, counts)) is not None:
+        return _decide(context, group, *outcome)
+    return restart_retention(context, group) if counts.ended == counts.members else group
 
 
 def _decide(context: Context, group: Group, outcome: str, reason: str) -> Group:
     """Finalize a group, and end its gate unless a run's end is the cause. This is the only function that finalizes."""
     assert group.state != FINALIZED, group
     assert outcome in (SUCCEEDED, FAILED), outcome
-    ttl_ms = UNSET if _has_failed_tasks(context, group) else group.ttl_ms
-    if ttl_ms is UNSET:
+    ttl_ms = UNSET if reason == ABANDONED or _has_failed_tasks(context, group) else group.ttl_ms
+    if reason == ABANDONED:
+        forget_at_ms = group.forget_at_ms
+    elif ttl_ms is UNSET:
         forget_at_ms = _retained_until_ms(context, group)
     else:
         forget_at_ms = lifecycle.after_ttl_ms(context, context.wall_now_ms, ttl_ms)
@@ -322,6 +338,65 @@ def record_task_end(context: Context, member: Member, state: str) -> Group:
     if verdict:
         _emit(context, "group.rejected", group, taskId=member.task_id, taskState=state)
     return _evaluate(context, group)
+
+
+# ---------------------------------------------------------------------- abandoned groups
+
+
+def restart_retention(context: Context, group: Group) -> Group:
+    """Count the age of an undecided group from now."""
+    if context.feature_level < 4:
+        return group
+    now_ms = context.wall_now_ms
+    dated = msgspec.structs.replace(group, idle_since_ms=now_ms, forget_at_ms=_abandoned_at_ms(context, group, now_ms))
+    return group if dated == group else context.rows(GROUPS).put(dated)
+
+
+def _abandoned_at_ms(view: View, group: Group, idle_since_ms: int) -> int | None:
+    """Return the wall time at which to purge a group that stays undecided, or None if a deadline will finalize it.
+
+    An open group ignores its TTL, because its caller may be waiting for room in a full backlog.
+    """
+    if group.deadline_ms is not None:
+        return None
+    if group.state == SEALED and group.ttl_ms is not UNSET and not _has_failed_tasks(view, group):
+        return lifecycle.after_ttl_ms(view, idle_since_ms, max(group.ttl_ms, UNDECIDED_TTL_MIN_MS))
+    if any(run.deadline_ms is not None for run in runs.lineage(view, view.rows(RUNS)[group.scope_id])):
+        return None
+    return idle_since_ms + effective_retention_ms(view)
+
+
+def _is_in_use(view: View, group: Group) -> bool:
+    """Return whether a member is unsettled, or the gate has other unsettled work, a lease or an active child."""
+    counts, messages, gate_id = group_members.counts(view, group.id), view.rows(lifecycle.MESSAGES), group.scope_id
+    return (
+        counts.ended < counts.members
+        or any(messages.total(TASK_COUNTS, (gate_id, state)) for state in sorted(UNSETTLED))
+        or messages.count(PENDING_IN_RUN, gate_id) > 0
+        or view.rows(RUNS).count(runs.ACTIVE_CHILDREN, gate_id) > 0
+        or cleanup_hooks.run_in_use(view, gate_id)
+    )
+
+
+def _on_idle_deadline(context: Context, group: Group) -> None:
+    """Purge an undecided group after its retention period, unless it is in use."""
+    assert group.idle_since_ms is not UNSET, group
+    if catch_up(context, group).state == FINALIZED:
+        return
+    at_ms = _abandoned_at_ms(context, group, group.idle_since_ms)
+    if _is_in_use(context, group):
+        restart_retention(context, group)
+    elif at_ms is None or at_ms > context.wall_now_ms:  # its retention period has been extended
+        context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=at_ms))
+    else:
+        _abandon(context, group)
+
+
+def _abandon(context: Context, group: Group) -> None:
+    """Finalize and purge an idle group. The gate's end is backdated, so that a purge of results also enters it."""
+    decided, rows = _decide(context, group, FAILED, ABANDONED), context.rows(RUNS)
+    gate = rows.put(msgspec.structs.replace(rows[group.scope_id], ended_at_ms=group.idle_since_ms))
+    _end_retention(context, decided, gate)
 
 
 # ---------------------------------------------------------------------- lookups
@@ -379,6 +454,9 @@ def _on_wall_deadline(context: Context, group: Group) -> None:
 BY_NAME: Unique[Group] = Unique(by=lambda g: None if g.name is UNSET else (g.parent_id, g.name))
 BY_GATE: Unique[Group] = Unique(by=lambda g: g.scope_id)
 IN_RUN: Ordered[Group] = Ordered(group=lambda g: g.owning_run_id, order=lambda g: g.id)
+UNDATED: Ordered[Group] = Ordered(
+    group=lambda g: "" if g.idle_since_ms is UNSET else None, order=lambda g: g.id, states=(OPEN, SEALED)
+)
 
 GROUPS = Table(
     "groups",
@@ -386,7 +464,7 @@ GROUPS = Table(
     key=lambda g: g.id,
     space=lambda g: g.space,
     weight=lambda g: 512 + len(g.name or "") + len(g.fingerprint or ""),
-    indexes=(BY_NAME, BY_GATE, IN_RUN),
+    indexes=(BY_NAME, BY_GATE, IN_RUN, UNDATED),
     due=(
         Due(
             "groups.over",
@@ -394,6 +472,7 @@ GROUPS = Table(
             at=lambda g: g.forget_at_ms if g.state == FINALIZED else g.deadline_ms,
             run=_on_wall_deadline,
         ),
+        Due("groups.abandon", "wall", at=lambda g: g.forget_at_ms, run=_on_idle_deadline, states=(OPEN, SEALED)),
     ),
 )
 
@@ -428,11 +507,20 @@ def _remove_one(context: Context, group: Group, budget: int) -> int:
 
 
 def _purge_if_older(context: Context, group: Group, ended_by_ms: int) -> None:
-    """End the retention period of an old group, and that of its gate unless a client can still need it."""
-    rows, now_ms = context.rows(RUNS), context.wall_now_ms
-    gate = rows.get(group.scope_id)
-    if group.state != FINALIZED or gate is None or gate.ended_at_ms is None or gate.ended_at_ms > ended_by_ms:
+    """Purge a group that was finalized by the given wall time, or has been idle since then."""
+    if group.state == FINALIZED:
+        gate = context.rows(RUNS).get(group.scope_id)
+        if gate is not None and gate.ended_at_ms is not None and gate.ended_at_ms <= ended_by_ms:
+            _end_retention(context, group, gate)
         return
+    is_old = group.idle_since_ms is not UNSET and group.idle_since_ms <= ended_by_ms
+    if is_old and effective_status(context, group).state != FINALIZED and not _is_in_use(context, group):
+        _abandon(context, group)
+
+
+def _end_retention(context: Context, group: Group, gate: Run) -> None:
+    """End the retention period of a finalized group, and that of its gate unless a client can still need it."""
+    rows, now_ms = context.rows(RUNS), context.wall_now_ms
     context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=now_ms, purged=True))
     in_use = cleanup_hooks.run_in_use(context, gate.id) or rows.count(runs.CHILDREN, gate.id)
     if not in_use and not _has_failed_tasks(context, group):
