@@ -77,7 +77,7 @@ _KINDS_BY_SOURCE = {
     "idempotency_fences": {"retry_from": Kind.PUBLIC},
     "key_uses": {"key": Kind.PUBLIC},
     "keys": {"keys": Kind.PUBLIC},
-    "messages": {"key": Kind.PUBLIC},
+    "messages": {"key": Kind.PUBLIC, "long_reason": Kind.PUBLIC},
     "once": {"key": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},

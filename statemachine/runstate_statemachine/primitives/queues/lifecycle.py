@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
@@ -75,6 +75,7 @@ from runstate_statemachine.tenancy.spaces import USES_NOTED_MS, effective_retent
 RETENTION_MS = 5 * 60_000  # wall time for which an ended message without a key is retained
 EXPIRED_RETENTION_MS = 15 * 60_000  # wall time for which a task can still be read by its ID after its TTL
 PURGE_GRANULARITY_MS = 10_000  # purge times are rounded up to this, so that many share a deadline index slot
+SHORT_REASON_MAX = 32  # characters that a message's base weight covers, so that expiry cannot grow a full space
 
 # Declared here and not with the groups, because the queue operations that can emit them are declared first.
 event_types(
@@ -154,6 +155,7 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
             message,
             state=DEAD,
             reason=reason,
+            long_reason=_is_long_reason(context, message, reason),
             grants=(),
             reservations=(),
             ended_at_ms=context.wall_now_ms,
@@ -223,6 +225,7 @@ def finish(
             message,
             state=state,
             reason=reason,
+            long_reason=_is_long_reason(context, message, reason),
             through="",
             grants=(),
             reservations=(),
@@ -239,6 +242,13 @@ def finish(
         for name in TASK_ENDED_ORDER:
             _TASK_ENDED_HOOKS[name](context, ended)
     return ended
+
+
+def _is_long_reason(view: View, message: Message, reason: str) -> bool | UnsetType:
+    """Return `long_reason` for a message that ends now. Discarding a dead letter must not add to its weight."""
+    if message.state == DEAD:
+        return message.long_reason
+    return (len(reason) > SHORT_REASON_MAX and view.feature_level >= 4) or UNSET
 
 
 def _end_delivery(context: Context, message: Message, *, succeeded: bool = False) -> None:

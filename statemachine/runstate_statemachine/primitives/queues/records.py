@@ -116,6 +116,7 @@ class Message(Record, frozen=True):
         last_event: The latest application event that a worker emitted for the task.
         awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
         parked: From feature level 4, a sequence number drawn at that time, or 0 once the account has changed since.
+        long_reason: Whether `reason` counts towards the weight. Set only from feature level 4.
     """
 
     id: str
@@ -168,6 +169,7 @@ class Message(Record, frozen=True):
     last_event: LastEvent | UnsetType = UNSET
     awaits: str | UnsetType = UNSET
     parked: int | UnsetType = UNSET
+    long_reason: bool | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -366,6 +368,8 @@ def weight(message: Message) -> int:
         size += len(message.partition)
     if message.last_event is not UNSET:
         size += len(message.last_event.data)
+    if message.long_reason:
+        size += len(message.reason)
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
