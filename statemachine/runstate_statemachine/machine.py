@@ -89,6 +89,11 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     replayed: bool = False
     retry_after_ms: int | None = None
 
+    @property
+    def deferred(self) -> bool:
+        """Whether the operation's entry was too busy for it. Nothing has changed, and the node proposes it again."""
+        return self.code == UNAVAILABLE.code and self.retry_after_ms == 0
+
 
 class ApplyResult(msgspec.Struct, frozen=True):
     """The result of one entry.

@@ -139,7 +139,7 @@ class WritePath:
             # A node that has just started or was partitioned underestimates lease time, so its operation may expire too
             # early. Applying that rejection updates its clock, and the node retries if the call has time left.
             expired = outcome.code == UNAVAILABLE.code and machine.lease_now_ms > expires_ms
-            if not expired or self.now() >= call.deadline:
+            if not (expired or outcome.deferred) or self.now() >= call.deadline:
                 break
         self.counters.commit_seconds.observe(perf_counter() - begun)
         return outcome

@@ -13,7 +13,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from runstate_statemachine.core.cluster_record import entry_number, level_of, was_lost
-from runstate_statemachine.schema.errors import SERVICE_RATE_LIMITED, ApiError
+from runstate_statemachine.schema.errors import UNAVAILABLE, ApiError
 from runstate_statemachine.schema.log_entry import Idempotency
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.store.tables import Rows, Store, Table
@@ -23,7 +23,6 @@ _encode = msgspec.json.Encoder().encode
 INDEX_SHIFT = 21  # a number is (entry number << INDEX_SHIFT) | sequence within the entry
 BUSY_SEARCH_MAX = 16  # see `Context.busy`
 BUSY_STEP_MAX = 4
-BUSY_RETRY_MS = 50
 
 
 def last_number(view: View) -> int:
@@ -96,7 +95,7 @@ class View:
         """Count records that a loop has read towards the work of the entry. A query has no entry."""
 
     def search(self, records: int = 1) -> None:
-        """Like `examine`, for a loop that can be long, in an operation that can be refused."""
+        """Like `examine`, for a loop that can be long, in an operation that can be deferred to a later entry."""
 
     def step_size(self, usual: int) -> int:
         """Return the bound of a loop whose remainder a due item handles. It is constant during an operation."""
@@ -172,12 +171,12 @@ class Context(View):
         self.store.work.examined += records
 
     def search(self, records: int = 1) -> None:
-        """Raises SERVICE_RATE_LIMITED if the entry is busy and the operation has searched too many records."""
+        """Raises UNAVAILABLE if the entry is busy and the search is long. See `Outcome.deferred`."""
         self.store.work.examined += records
         self._searched += records
         if self.busy and self._searched > BUSY_SEARCH_MAX:
             text = "the cluster is busy, and this request has many records to examine; nothing was changed, so retry it"
-            raise ApiError(SERVICE_RATE_LIMITED, text, retry_after_ms=BUSY_RETRY_MS)
+            raise ApiError(UNAVAILABLE, text, retry_after_ms=0)
 
     def step_size(self, usual: int) -> int:
         return min(usual, BUSY_STEP_MAX) if self.busy else usual

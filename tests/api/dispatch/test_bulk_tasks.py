@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
+from runstate_statemachine import machine
+from runstate_statemachine.core import context
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX
 from tests.api.support.mailbox import ME, Box
 from tests.api.support.server import Api, served
@@ -36,6 +39,18 @@ async def test_the_tasks_of_a_group_take_three_operations_and_one_watch(api: Api
     assert [event["task"]["outcome"] for event in events] == list(range(0, 64, 2))
     listed = await api.call("GET", f"/tasks?scopeId={group['scopeId']}")
     assert [event["task"] for event in events] == listed["tasks"]
+
+
+@served
+async def test_node_proposes_an_admission_again_if_its_entry_was_busy(api: Api, monkeypatch) -> None:
+    monkeypatch.setattr(machine, "BUSY_WORK", 1)
+    monkeypatch.setattr(context, "BUSY_SEARCH_MAX", 0)
+    box = await Box.made(api)
+    await api.call("POST", f"/mailboxes/{box.mailbox}/messages", {"scopeId": box.run, "payload": "to pass over"})
+    tasks = [{"taskKey": key} for key in "abcd"]
+    await api.call("POST", "/tasks/submit-many", {"scopeId": box.run, "mailboxId": box.mailbox, "tasks": tasks})
+    replies = await asyncio.gather(*[box.admit_many(1) for _ in tasks])
+    assert sorted(reply["tasks"][0]["taskKey"] for reply in replies) == list("abcd")
 
 
 @served

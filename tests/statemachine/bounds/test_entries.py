@@ -77,8 +77,8 @@ def test_bulk_operations_share_the_work_of_their_entry_but_not_with_its_sweep(dr
     assert [len(result["tasks"]) for result in results] == [10, 5, 1]
 
 
-@pytest.mark.parametrize(("level", "second"), [(3, ""), (4, "SERVICE_RATE_LIMITED")])
-def test_busy_entry_refuses_only_long_searches_and_their_retry_succeeds(monkeypatch, level, second):
+@pytest.mark.parametrize(("level", "second"), [(3, ""), (4, "UNAVAILABLE")])
+def test_busy_entry_defers_only_long_searches(monkeypatch, level, second):
     monkeypatch.setattr(machine, "BUSY_WORK", 10)
     driver = Driver(reload_every=10**9, checked=False, feature_level=level)
     run, other_run = new_runs(driver, 2)
@@ -95,9 +95,10 @@ def test_busy_entry_refuses_only_long_searches_and_their_retry_succeeds(monkeypa
     def admit(run, **envelope):
         return driver.operation("tasks.admit-many", scope_id=run, mailbox_id=queue, max_tasks=1, **WORKER, **envelope)
 
-    results = driver.apply([admit(run), admit(run, idempotency=("k", b"")), admit(other_run)])
+    unnumbered = admit(run, idempotency=("k", b""), attempt=0)
+    results = driver.apply([admit(run), unnumbered, admit(other_run)])
     assert [result.code for result in results] == ["", second, ""]
-    (retried,) = driver.apply([admit(run, idempotency=("k", b""), attempt=2)])
+    (retried,) = driver.apply([unnumbered])
     assert [task["taskKey"] for task in retried["tasks"]] == ["1"]
 
 
