@@ -171,7 +171,8 @@ def test_retry_in_doubt_after_a_day_warns_that_it_may_charge_twice(faults, advan
 
 @HOLD
 @pytest.mark.parametrize(
-    ("level", "seconds", "cost", "transient"), [(3, 0, 1, True), (3, 0, 0, True), (3, 3600, 1, False), (2, 0, 1, False)]
+    ("level", "seconds", "cost", "transient"),
+    [(3, 0, 1, True), (3, 0, 0, True), (3, 3600, 1, False), (2, 0, 1, False), (None, 0, 1, True)],
 )
 def test_only_recent_reservations_are_transient(monkeypatch, advance_client, options, level, seconds, cost, transient):
     bodies, send = [], Space.request

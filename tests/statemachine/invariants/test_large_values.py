@@ -18,6 +18,7 @@ from runstate_statemachine.primitives.once.state import ONCE
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.runs import purging, space_deletion
 from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from runstate_statemachine.store import pagination
 from runstate_statemachine.store.packed_records import Packing
 from tests.statemachine.support.driver import Driver
@@ -210,7 +211,9 @@ def test_alerts_read_no_failure_of_an_ended_run_and_few_of_active_ones(decoded: 
 # ---------------------------------------------------------------------- apply
 
 
-@pytest.mark.parametrize(("level", "batches"), [(2, [COUNT]), (3, [FIT] * (COUNT // FIT))])
+@pytest.mark.parametrize(
+    ("level", "batches"), [(2, [COUNT]), (3, [FIT] * (COUNT // FIT)), (FEATURE_LEVEL, [FIT] * (COUNT // FIT))]
+)
 def test_a_bulk_retry_stops_early_from_level_3(level: int, batches: list[int]) -> None:
     space = Space(level).fill(Space.failed)
     responses = [space.do("tasks.retry-many")]
@@ -252,7 +255,9 @@ def delete_space(space: Space) -> None:
         (Space.once, delete_space),
     ],
 )
-@pytest.mark.parametrize(("level", "freed"), [(2, [COUNT]), (3, [FIT] * (COUNT // FIT))])
+@pytest.mark.parametrize(
+    ("level", "freed"), [(2, [COUNT]), (3, [FIT] * (COUNT // FIT)), (FEATURE_LEVEL, [FIT] * (COUNT // FIT))]
+)
 def test_an_entry_frees_few_large_records_from_level_3(add: Any, remove: Any, level: int, freed: list[int]) -> None:
     space = Space(level).fill(add)
     remove(space)

@@ -11,6 +11,7 @@ from runstate_statemachine.primitives.groups import state as groups
 from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.runs import purging
 from runstate_statemachine.runs import state as runs
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.statemachine.runs.test_purging import WORKER, exists, ok, start_task
 from tests.statemachine.support.driver import Driver
 
@@ -136,7 +137,10 @@ def test_responses_do_not_change_while_the_records_are_deleted(monkeypatch: pyte
         assert scene.responses() == first
 
 
-@pytest.mark.parametrize(("level", "code", "skipped", "discarded"), [(2, "", 1, 2), (3, "NOT_FOUND", 0, 1)])
+@pytest.mark.parametrize(
+    ("level", "code", "skipped", "discarded"),
+    [(2, "", 1, 2), (3, "NOT_FOUND", 0, 1), (FEATURE_LEVEL, "NOT_FOUND", 0, 1)],
+)
 def test_operations_ignore_the_remaining_records_from_level_3(
     level: int, code: str, skipped: int, discarded: int
 ) -> None:

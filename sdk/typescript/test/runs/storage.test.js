@@ -77,7 +77,7 @@ describe('ttl', { concurrency: true }, () => {
 describe('a transient reservation', { concurrency: true }, () => {
   const priced = { reserve: 1, limit: 9, cost: Number };
 
-  for (const featureLevel of [2, 3]) {
+  for (const featureLevel of [2, 3, 'highest']) {
     test(`is requested by wrappers but not by handles, at feature level ${featureLevel}`, async (t) => {
       const { proxy, client } = await (await start(t, { featureLevel })).proxied();
       for (const options of [priced, { ...priced, onExpiry: 'charge' }]) {
@@ -90,7 +90,7 @@ describe('a transient reservation', { concurrency: true }, () => {
           .reserve({ amount: 1 })
       ).void({ usageKey: 'unused' });
       const ends = proxy.requests.filter(({ path }) => /(settle|void|release)$/.test(path));
-      const expected = featureLevel === 3 || undefined;
+      const expected = featureLevel !== 2 || undefined;
       assert.deepEqual(
         ends.map(({ body }) => JSON.parse(body).transient),
         [expected, expected, expected, expected, undefined],

@@ -141,7 +141,7 @@ def check_move(driver, random):
 @seeds(range(SEEDS or 8), fast=2)
 def test_state_after_random_requests_survives_a_move(seed):
     random = Random(seed)
-    level = random.choice([1, 2, FEATURE_LEVEL, FEATURE_LEVEL])
+    level = random.choice([*range(1, FEATURE_LEVEL), FEATURE_LEVEL, FEATURE_LEVEL])
     chaos = Chaos(random, lambda reload_every: Driver(reload_every=1000, checked=False, feature_level=level))
     for _ in range(150):
         chaos.entry()

@@ -6,6 +6,7 @@ import pytest
 
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from runstate_statemachine.schema.types import time_text
 from runstate_statemachine.tenancy import organizations
 from tests.statemachine.support.driver import Driver, Result
@@ -89,7 +90,7 @@ def test_direct_charge_is_recognized_a_day_after_its_run_was_purged(driver):
     assert money.view()["spent"] == "0.0004"
 
 
-@pytest.mark.parametrize(("level", "code"), [(2, "NOT_FOUND"), (3, "")])
+@pytest.mark.parametrize(("level", "code"), [(2, "NOT_FOUND"), (3, ""), (FEATURE_LEVEL, "")])
 def test_settled_reservations_do_not_evict_an_expired_one(monkeypatch, level, code):
     monkeypatch.setattr(reservations, "ENDED_MAX", 2)
     money = Money(Driver(feature_level=level))

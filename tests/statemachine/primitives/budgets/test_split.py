@@ -9,6 +9,7 @@ import pytest
 from runstate_statemachine.primitives.budgets import keys
 from runstate_statemachine.primitives.queues import budget_keys
 from runstate_statemachine.primitives.tasks import admission
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.money import Money
 from tests.statemachine.support.parked import Parked
@@ -138,7 +139,7 @@ def test_admission_bounds_its_work_and_at_level_3_the_keys_that_tasks_await(monk
     assert states == ["PENDING", "PENDING", third, "RUNNING"]
 
 
-@pytest.mark.parametrize(("level", "accepted"), [(2, False), (3, True)])
+@pytest.mark.parametrize(("level", "accepted"), [(2, False), (3, True), (FEATURE_LEVEL, True)])
 def test_a_third_budget_in_a_hold_needs_feature_level_3(level, accepted):
     driver = Driver(feature_level=level)
     money = Money(driver)
