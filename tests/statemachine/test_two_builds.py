@@ -23,22 +23,27 @@ from tests.statemachine.compatibility.variations import variations_of
 pytestmark = pytest.mark.slow
 
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
-SEEDS = range(1, 7)
+SEEDS_PER_BASELINE = 3
 REPLAY = str(Path(__file__).with_name("replay.py"))
 RECORD = str(Path(__file__).with_name("compatibility") / "record_logs.py")
+SERVICE_LOGS = str(Path(__file__).with_name("compatibility") / "service_logs.py")
 # These reach what scripts do not: the limits of one step, large batches and multi-step purges, at every released level.
 UNIT_TESTS = ("idempotency", "leasing", "membership", "primitives", "runs", "tenancy", "models/holds")
+# Its log starts above the baseline's level, so the baseline must stop and this build must not.
+LATER_LEVEL = "test_a_build_stops_at_the_genesis_entry_of_a_later_level"
 # Constants that no operation or due item uses, as `path: NAME` below the package. These may change without a gate.
 NOT_APPLIED = ("diagnostics/", "schema/log_entry.py: FEATURE_LEVEL")
 
 each_baseline = pytest.mark.parametrize("level", RELEASED_LEVELS, ids=baseline_id)
+# The first baseline has another source layout, and lacks bulk operations and purges.
+each_baseline_from_level_2 = pytest.mark.parametrize("level", RELEASED_LEVELS[1:], ids=baseline_id)
 
 
 @each_baseline
 @pytest.mark.parametrize("proposed_by", ["the baseline", "this build"])
 def test_random_logs_replay_to_the_same_state(level, proposed_by):
     earlier = baseline_tree(level)
-    seeds = [str(seed) for seed in SEEDS[RELEASED_LEVELS.index(level) :: len(RELEASED_LEVELS)]]
+    seeds = [str(level + 2 * number) for number in range(SEEDS_PER_BASELINE)]
     tree = earlier if proposed_by == "the baseline" else ROOT
     logs = run(tree, "-m", "tests.statemachine.random_logs", str(level), *seeds).split(b"\n\n")
     compare(earlier, {f"seed {seed}": [*map(b64decode, log.split())] for seed, log in zip(seeds, logs, strict=True)})
@@ -52,20 +57,35 @@ def test_golden_scripts_of_the_baseline_and_their_variations_replay_to_the_same_
     compare(earlier, logs | dict(varied for name, log in logs.items() for varied in variations_of(name, log)))
 
 
-def test_unit_tests_of_the_newest_baseline_replay_to_the_same_state(tmp_path):
-    earlier = baseline_tree(RELEASED_LEVELS[-1])
-    logs = record(earlier, tmp_path, "--tier=fast", *(f"tests/statemachine/{name}" for name in UNIT_TESTS))
+@each_baseline_from_level_2
+def test_unit_tests_of_the_baseline_replay_to_the_same_state(level, tmp_path):
+    earlier = baseline_tree(level)
+    logs = record(
+        earlier,
+        tmp_path,
+        "--tier=fast",
+        "-k",
+        f"not {LATER_LEVEL}",
+        *(f"tests/statemachine/{name}" for name in UNIT_TESTS),
+    )
     assert len(logs) > 900
     compare(earlier, logs)
 
 
-def test_logs_with_large_values_replay_to_the_same_state():
-    compare(baseline_tree(RELEASED_LEVELS[-1]), large_logs(RELEASED_LEVELS[-1]))
+@each_baseline_from_level_2
+def test_logs_with_large_values_replay_to_the_same_state(level):
+    compare(baseline_tree(level), large_logs(level))
 
 
-def test_numeric_constants_keep_their_released_values():
+def test_logs_of_a_service_at_the_limits_of_level_3_replay_to_the_same_state():
+    earlier = baseline_tree(3)
+    compare(earlier, msgpack.decode(run(earlier, SERVICE_LOGS)))
+
+
+@each_baseline_from_level_2
+def test_numeric_constants_keep_their_released_values(level):
     """Some limits are too large for a log to reach. Gate a new value by giving it a new name."""
-    released, current = constants_of(baseline_tree(RELEASED_LEVELS[-1])), constants_of(ROOT)
+    released, current = constants_of(baseline_tree(level)), constants_of(ROOT)
     assert released["core/steps.py: CHANGES_MAX"] == "1000"
     changed = [name for name, value in released.items() if current.get(name, value) != value]
     assert [name for name in changed if not name.startswith(NOT_APPLIED)] == [], WHAT_TO_DO
