@@ -60,6 +60,29 @@ rs.budget("exact", lambda: None, reserve=0.0004, limit=1)()
 rs.queue("prices", attempts=1).send("8 EUR")
 rs.scopes.join("nightly").mailbox("prices").admit().delivery.reject("no rate")
 """
+WRITE_AT_LEVEL_3 = """
+import runstate
+
+rs = runstate.Runstate(run="nightly")
+run = rs.scopes.join("nightly")
+turns = rs.queue("turns", partition=lambda text: text[0], per_partition=1, ttl="1d")
+for text in ("a1", "a2", "b1"):
+    turns.send(text)
+rs.queue("digests").schedule("often", every=1, input="digest")
+run.mailbox("digests").admit(wait_ms=20_000).delivery.retry()  # no other job follows until this one has finished
+for name, ttl in (("fresh", "1d"), ("stale", 0.001)):
+    rs.once(lambda: "stored", name=name, ttl=ttl)()
+
+for customer in ("acme", "globex"):
+    request = rs.child("request", key=customer, tags=dict(customer=customer))
+    request.budget("per-request", lambda: None, reserve=0.25, limit=1, per="run")()
+    request.budget("per-customer", lambda: None, reserve=1, limit=1, by="customer")()
+    needs = dict(name="per-customer", reserve=0.40)
+    request.queue("reports", budget=needs).send(f"{customer} plain")
+    request.queue("reports", budget=needs, partition=lambda _: customer).send(f"{customer} partitioned")
+rs.budgets.update("per-customer", key="globex", limit=1.10)
+assert run.mailbox("reports").admit(include_descendants=True) is None  # the jobs now wait for their keys
+"""
 WRITE_AFTER_SNAPSHOT = "import runstate; runstate.Runstate(run='nightly').once(lambda: 'in the WAL', name='late')()"
 
 
@@ -84,6 +107,8 @@ def written(request, tmp_path_factory, port):
     with up(folder, port, tree=baseline_tree(level)) as started:
         written = Written(folder, started.wait_ready(), level)
         run_baseline(written, "-c", WRITE)
+        if level >= 3:
+            run_baseline(written, "-c", WRITE_AT_LEVEL_3)
         if level >= 2:
             run_baseline(written, "-c", WRITE_AT_LEVEL_2)
             wait_for_segments(written.variables)
@@ -145,6 +170,45 @@ def check_contents(rs, written):
         assert [failure.input for failure in rs.queue("prices").failed()] == ["8 EUR"]
         assert rs.queue("prices").retry_failed() == 1
         assert run.mailbox("prices").admit().delivery.data == "8 EUR"
+    if written.level >= 3:
+        check_partitions_schedules_and_ttls(rs, run)
+        check_keyed_budgets(rs, run)
+
+
+def admit_all(queue):
+    """Start every job that can start, and return the admissions by input."""
+    return {work.delivery.data: work for work in iter(lambda: queue.admit(include_descendants=True), None)}
+
+
+def check_partitions_schedules_and_ttls(rs, run):
+    heads = admit_all(run.mailbox("turns"))
+    assert list(heads) == ["a1", "b1"]
+    assert heads["a1"].task.status()["ttlMs"] == 86_400_000
+    heads["a1"].delivery.complete()
+    assert list(admit_all(run.mailbox("turns"))) == ["a2"]
+    for _ in range(2):  # the baseline sent only the first
+        delivery = run.mailbox("digests").admit(wait_ms=20_000).delivery
+        assert delivery.data == "digest"
+        delivery.complete()
+    assert [rs.once(lambda: "new", name=name)() for name in ("fresh", "stale")] == ["stored", "new"]
+
+
+def check_keyed_budgets(rs, run):
+    assert [key["spent"] for key in rs.budgets.keys("per-request")] == ["0.25", "0.25"]
+    keys = [(key["key"], key["spent"], key["limit"]) for key in rs.budgets.keys("per-customer")]
+    assert keys == [("acme", "1.00", "1.00"), ("globex", "1.00", "1.10")]
+    reports = run.mailbox("reports")
+    assert not admit_all(reports)
+    rs.budgets.update("per-customer", limit=2)  # globex keeps its own limit
+    check_jobs_start_only_for(reports, "acme")
+    rs.budgets.update("per-customer", key="globex", limit=2)
+    check_jobs_start_only_for(reports, "globex")
+
+
+def check_jobs_start_only_for(reports, customer):
+    started = {reports.admit(include_descendants=True, wait_ms=20_000).delivery.data for _ in range(2)}
+    assert started == {f"{customer} plain", f"{customer} partitioned"}
+    assert not admit_all(reports)
 
 
 def command(folder, *arguments):
@@ -169,6 +233,11 @@ def test_inspect_reads_the_data_directory(written):
     lines = [json.loads(line) for line in printed["snapshot"].splitlines()]
     claims = [line["record"] for line in lines if line["table"] == "claims"]
     assert {(claim["key"], claim["lease"]["token"]) for claim in claims} == {("deploy", "<masked>")}
+    if written.level >= 3:
+        assert {"partitions", "budget_keys"} <= {line["table"] for line in lines}
+        for table, field, count in (("messages", "awaits", 4), ("messages", "ttl_ms", 3), ("timers", "task", 1)):
+            records = [line["record"] for line in lines if line["table"] == table]
+            assert len({record["id"] for record in records if record.get(field)}) == count, field
 
 
 def test_up_opens_the_data_directory_and_raises_the_feature_level(written, port):
@@ -202,5 +271,7 @@ def test_the_export_imports(written, port, tmp_path):
         command(tmp_path, "space", "export", space_id, "again")
         before, after = ((tmp_path / name).read_text().splitlines() for name in ("export", "again"))
         assert [json.loads(line)["type"] for line in after] == [json.loads(line)["type"] for line in before]
+        if written.level >= 3:
+            assert json.loads(before[0])["format"] == 3
         with connect(variables, space_id=space_id, api_key=key) as rs:
             check_contents(rs, written)
