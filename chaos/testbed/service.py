@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -42,15 +42,26 @@ class ResearchProvider(Provider):
 class Service:
     """The processes of the example, which log to `directory`."""
 
-    def __init__(self, cluster: LocalCluster, provider: Provider, port: int, cleanup: ExitStack) -> None:
-        self.cluster = cluster
-        self.directory: Path = cluster.data.parent
+    def __init__(
+        self,
+        environment: Mapping[str, str],
+        directory: Path,
+        provider: Provider,
+        port: int,
+        cleanup: ExitStack,
+        tree: Path = ROOT,
+    ) -> None:
+        """`environment` connects an SDK to the cluster. The example and its SDK come from `tree`."""
+        self.environment = environment
+        self.directory = directory
+        self._examples = tree / "sdk/examples"
         self.url = f"http://{HOST}:{port}"
         self._port = port
         self._cleanup = cleanup
         self._environ = {
             **tree_environ(),
-            **{name: value for name, value in cluster.environment.items() if name != "RUNSTATE_OPERATOR_KEY"},
+            **{name: value for name, value in environment.items() if name != "RUNSTATE_OPERATOR_KEY"},
+            "PYTHONPATH": str(tree / "sdk"),
             "RUNSTATE_RUN": "research-service",
             "OPENAI_BASE_URL": f"{provider.url}/v1",
             "OPENAI_API_KEY": "mock",
@@ -72,23 +83,22 @@ class Service:
 
     def _start(self, name: str, *arguments: str) -> Program:
         command, log = [sys.executable, "-m", *arguments], self.directory / f"{name}.log"
-        program = Program(name, command, log, environ=self._environ, directory=ROOT / "sdk/examples", group=True)
+        program = Program(name, command, log, environ=self._environ, directory=self._examples, group=True)
         self._cleanup.callback(program.close)
         return program
 
 
 @contextmanager
-def service(provider: Provider, port: int) -> Iterator[Service]:
+def service(provider: Provider, port: int) -> Iterator[tuple[LocalCluster, Service]]:
     """Start the provider and a cluster. On exit, stop them and all processes of the service."""
     with provider, local_cluster(3) as cluster, ExitStack() as cleanup:
-        yield Service(cluster, provider, port, cleanup)
+        yield cluster, Service(cluster.environment, cluster.data.parent, provider, port, cleanup)
 
 
-def _supervise(running: Service) -> None:
+def _supervise(cluster: LocalCluster, running: Service) -> None:
     """Start the processes, and restart each one that exits, as systemd or Kubernetes would."""
     starters = {"worker-1": running.start_worker, "worker-2": running.start_worker, "web": running.start_web}
     programs = {name: start(name) for name, start in starters.items()}
-    cluster = running.cluster
     print(f"Service:    {running.url}")
     print(f"Console:    {cluster.nodes[0].url}/console, with the key {cluster.api_key}")
     print(f"Commands:   . {cluster.data / 'env'}; export PATH={Path(sys.executable).parent}:$PATH")
@@ -114,8 +124,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     provider = ResearchProvider()
     provider.configure(delay_seconds=2)
-    with suppress(KeyboardInterrupt), service(provider, port) as running:
-        _supervise(running)
+    with suppress(KeyboardInterrupt), service(provider, port) as (cluster, running):
+        _supervise(cluster, running)
 
 
 if __name__ == "__main__":

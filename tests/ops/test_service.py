@@ -1,4 +1,4 @@
-"""Drive the example service of sdk/examples/service as its customers do, through kills and a redeploy."""
+"""Drive the example service of sdk/examples/service as its customers do, through kills, a redeploy and an upgrade."""
 
 import asyncio
 import json
@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from decimal import Decimal
 
@@ -17,12 +18,14 @@ import pytest
 
 import runstate.testing
 from chaos.harness.builds import ROOT, tree_environ
+from chaos.harness.cluster import OPERATOR_KEY, Cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from chaos.testbed.llm_provider import Provider
-from chaos.testbed.service import ResearchProvider, service
-from tests.console.screen import browser_path, launch
+from chaos.testbed.service import ResearchProvider, Service, service
+from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
 from tests.integration.support.doc_examples import Block, blocks, reader, run
 
 PER_PARTITION = 4  # of the queue "steps"
@@ -108,9 +111,19 @@ def wait(condition, what):
 
 def command(running, *arguments):
     line = [sys.executable, "-m", "runstate_api.cli", *arguments, "--json"]
-    done = subprocess.run(line, env=tree_environ() | running.cluster.environment, capture_output=True, check=False)
+    done = subprocess.run(line, env=tree_environ() | running.environment, capture_output=True, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
+
+
+def charges(running):
+    """Wait until all calls are settled, and return what each customer was charged."""
+
+    def settled_keys():
+        keys = command(running, "limits", "keys", "per-customer")
+        return all(Decimal(key["reserved"]) == 0 for key in keys) and keys
+
+    return {key["key"]: Decimal(key["spent"]) for key in wait(settled_keys, "all calls are settled")}
 
 
 @pytest.mark.timeout(600)
@@ -122,7 +135,7 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
     def count(task):
         return sum(prompt.startswith(task) for prompt in list(provider.answered))
 
-    with PortBlock() as block, service(provider, block.ports[0]) as running:
+    with PortBlock() as block, service(provider, block.ports[0]) as (cluster, running):
         worker, web = running.start_worker("first"), running.start_web()
         customers = Customers(running.url)
         with customers.http:
@@ -161,18 +174,14 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
             for question in (*large, *capped, "small/late"):
                 customers.approve(question)
             wait(lambda: len(provider.held) >= 3, "reports are being written")
-            running.cluster.kill_leader()
+            cluster.kill_leader()
             provider.holds = lambda prompt: False
             outcomes = {question: outcome.result(180) for question, outcome in customers.outcomes.items()}
 
             assert customers.http.get("/customers/small/requests/0/events").status_code == 404
             assert replacement.terminate() == 0, replacement.log_tail()
 
-        def settled_keys():
-            keys = command(running, "limits", "keys", "per-customer")
-            return all(Decimal(key["reserved"]) == 0 for key in keys) and keys
-
-        charged = {key["key"]: Decimal(key["spent"]) for key in wait(settled_keys, "all calls are settled")}
+        charged = charges(running)
 
     for question in (*large, "small/late"):
         assert question in outcomes[question].get("report", ""), outcomes[question]
@@ -191,6 +200,49 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
     # A call that ended without a response is charged its reservation, and every other call its price.
     assert charged["small"] == provider.bills["small"]
     assert 0 < charged["large"] - provider.bills["large"] < provider.abandoned.total() * RESERVATION_MAX
+
+
+@pytest.mark.timeout(600)
+def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_raised(tmp_path):
+    released, names = baseline(3), ("acme", "globex")
+    with RecordingProvider() as provider, Cluster(tmp_path) as cluster, PortBlock() as block, ExitStack() as cleanup:
+        for node in cluster.nodes:
+            node.tree, node.command = released
+        environment = cluster.start().space().environ() | {"RUNSTATE_OPERATOR_KEY": OPERATOR_KEY}
+        wait(lambda: supported_levels(cluster) == [3] * 3, "three released nodes")
+        running = Service(environment, tmp_path, provider, block.ports[0], cleanup, released.tree)
+        cluster.programs += [running.start_worker("worker"), running.start_web()]
+        customers = Customers(running.url)
+        cleanup.enter_context(customers.http)
+
+        @contextmanager
+        def requests_in_progress(request_id):
+            """Give each customer paid calls in progress and queued steps. Earlier requests wait for approval."""
+            questions = [f"{name}/{request_id}" for name in names]
+            provider.holds = lambda prompt: prompt.startswith("Take")
+            for question in questions:
+                customers.ask(question)
+            wait(lambda: len(provider.held) == len(names) * PER_PARTITION, "steps are running")
+            yield
+            provider.holds = lambda prompt: False
+            wait(lambda: {*map(customers.progress.get, questions)} == {"Waiting for approval"}, "the notes are taken")
+
+        for node in [*cluster.followers(), cluster.leader()]:
+            with requests_in_progress(node.id):
+                give(cluster, node, THIS)
+        with requests_in_progress("raise"):
+            wait(lambda: supported_levels(cluster) == [FEATURE_LEVEL] * 3, "three upgraded nodes")
+            assert command(running, "cluster", "feature-level")["featureLevel"] == 3
+            assert command(running, "cluster", "feature-level", str(FEATURE_LEVEL))["featureLevel"] == FEATURE_LEVEL
+        customers.ask("acme/afterwards")
+        for question, outcome in customers.outcomes.items():
+            customers.approve(question)
+            assert question in outcome.result(120).get("report", ""), outcome.result()
+
+        assert charges(running) == {name: provider.bills[name] for name in names}
+        assert set(provider.answered.values()) == {1}
+        assert not provider.abandoned
+        assert len(set(cluster.digests().values())) == 1
 
 
 def test_readme_service_repeats_no_call_for_a_retried_request(tmp_path):
@@ -213,10 +265,13 @@ asyncio.run(main())
     assert len(provider.requests) == 2
 
 
-@pytest.mark.skipif(browser_path() is None, reason="no Chromium here; on Debian: apt-get install chromium")
 def test_page_of_make_service_follows_approves_and_cancels_requests(tmp_path):
     from playwright.sync_api import sync_playwright
 
+    from tests.console.screen import browser_path, launch
+
+    if browser_path() is None:
+        pytest.skip("no Chromium here; on Debian: apt-get install chromium")
     with PortBlock() as block, sync_playwright() as playwright:
         line = [sys.executable, "-m", "chaos.testbed.service", f"--port={block.ports[0]}"]
         launcher = Program("service", line, tmp_path / "log", environ=tree_environ())
