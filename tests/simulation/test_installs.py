@@ -54,7 +54,7 @@ def follower(cluster: SimulatedCluster) -> SimulatedNode:
     return cluster[cluster.rng.choice([i for i in cluster.ids if leader is None or i != leader.id])]
 
 
-@seeds(range(1, 4))
+@seeds(range(1, 6))
 def test_lagging_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

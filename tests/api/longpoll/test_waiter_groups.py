@@ -207,7 +207,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("rough", ["exact", "under", "over"])
-@seeds(range(8), fast=3)
+@seeds(range(12), fast=3)
 def test_long_polls_never_miss_a_wakeup(seed: int, rough: str) -> None:
     async def scenario() -> None:
         scene = Scene(seed, rough)

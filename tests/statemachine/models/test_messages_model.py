@@ -493,7 +493,7 @@ def walk(seed: int, steps: int) -> None:
         model.everybody_sees_the_same()
 
 
-@seeds(range(8))
+@seeds(range(12))
 def test_long_random_walk_matches_the_model(seed: int) -> None:
     walk(seed, steps=150)
 

@@ -556,7 +556,7 @@ class Chance:
         self.model.submit(run, random.choice(WANTED), limited, priority, delay, within_ms)
 
 
-@seeds(range(24), fast=2)
+@seeds(range(48), fast=2)
 def test_random_walk_matches_the_model(seed: int) -> None:
     chance = Chance(seed)
     for number in range(70):

@@ -41,7 +41,7 @@ def start(seed: int) -> Actions:
     return Actions(Driver(reload_every=25, checked=False), Random(seed))
 
 
-@seeds(range(15), fast=2)
+@seeds(range(25), fast=2)
 def test_holds_match_the_model_and_leave_nothing_behind(seed: int) -> None:
     world = start(seed)
     for action in world.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=250):

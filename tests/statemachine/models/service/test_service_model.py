@@ -123,7 +123,7 @@ def check_spending(service: Service, period: str) -> None:
             assert str(found.total()) == ask("budgets.get", budget_id=service.budget)["spentMinor"]
 
 
-@seeds(range(8))
+@seeds(range(12))
 def test_random_walk_matches_the_model(seed: int) -> None:
     walk = Walk(seed)
     for number in range(STEPS):
