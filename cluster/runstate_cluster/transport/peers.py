@@ -29,6 +29,7 @@ from runstate_cluster.transport import handshake
 from runstate_cluster.transport.address_book import AddressBook
 from runstate_cluster.transport.address_policy import TransportError
 from runstate_cluster.transport.connection import OTHER_SIDE_CLOSED, Connection
+from runstate_cluster.transport.dialling import dial
 from runstate_cluster.transport.framing import KEEPALIVE, MAX_FRAME_BYTES, encode_frame
 from runstate_cluster.transport.handshake import PeerInfo
 from runstate_cluster.transport.listener import PeerListener, listen_for_peers, renew_certificates
@@ -288,14 +289,10 @@ class PeerTransport(Transport):  # type: ignore[misc]
                 await asyncio.sleep(longest)
                 continue
             connection = Connection(self, name, MAX_FRAME_BYTES)
+            context = None if self._certificates is None else self._certificates.client
             try:
                 async with asyncio.timeout(DIAL_SECONDS):
-                    await self._loop.create_connection(
-                        lambda made=connection: made,
-                        *parsed,
-                        ssl=None if self._certificates is None else self._certificates.client,
-                        server_hostname=None if self._certificates is None else name,
-                    )
+                    await dial(connection, name, parsed, context)
             except (OSError, TimeoutError) as error:
                 self._warnings.warn(name, f"failed to connect to {address}: {str(error) or 'timed out'}")
             else:

@@ -5,6 +5,7 @@ import ssl
 
 from runstate_cluster.config.addresses import parse_address
 from runstate_cluster.tls.contexts import peer_certificate
+from runstate_cluster.transport.dialling import dial
 from runstate_cluster.transport.framing import LENGTH_BYTES, FramingError, body_length, decode_body, encode_frame
 from runstate_cluster.transport.handshake import refusal_reason
 
@@ -32,18 +33,20 @@ async def request(
         raise RequestRefused(f"{address!r} is not host:port")
     try:
         async with asyncio.timeout(timeout_seconds):
-            # TLS starts separately, because uvloop leaks a handshake if it is cancelled just as it connects.
-            reader, writer = await asyncio.open_connection(*parsed)
+            reader = asyncio.StreamReader()
+            transport = await dial(asyncio.StreamReaderProtocol(reader), node_id, parsed, context)
             try:
-                if context is not None:
-                    await writer.start_tls(context, server_hostname=node_id)
-                    if node_id not in peer_certificate(writer.get_extra_info("ssl_object")).names:
-                        raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
-                writer.write(encode_frame(frame))
+                encrypted = transport.get_extra_info("ssl_object")
+                if encrypted is not None and node_id not in peer_certificate(encrypted).names:
+                    raise RequestRefused(f"the certificate at {address} is not valid for {node_id}")
+                transport.write(encode_frame(frame))
                 length = body_length(await reader.readexactly(LENGTH_BYTES), FRAME_MAX_BYTES)
                 response = decode_body(await reader.readexactly(length))
+            except OSError as error:
+                error.__traceback__ = None  # the reader keeps the error, so its traceback would form a cycle
+                raise
             finally:
-                writer.transport.abort()
+                transport.abort()
     except (EOFError, ConnectionResetError, ssl.SSLError) as error:
         cause = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else "connection closed"
         raise ConnectionRejected(f"{cause}; check that both nodes use TLS with the same CA, or neither does") from None
