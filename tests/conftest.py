@@ -14,7 +14,7 @@ import pytest
 from chaos.harness.cluster import Cluster
 from runstate import _env_file
 
-pytest_plugins = ["tests.costs", "tests.tiers"]
+pytest_plugins = ["tests.costs", "tests.leaks", "tests.tiers"]
 
 # Containers often set this variable. The suite starts thousands of processes, and without bytecode caching each node
 # spends 1.5 s of CPU compiling its imports.
@@ -28,19 +28,6 @@ gc.set_threshold(20_000)
 # A client without settings must not find the cluster that `make up` runs in the clone. For the same reason, start a
 # program without settings in a temporary directory.
 _env_file.PATH = Path(os.devnull, "env")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _collect_garbage() -> Iterator[None]:
-    """Report an unclosed socket or file in the module that leaked it, and not in an unrelated later test.
-
-    Objects that outlive a module, such as imports, caches and pytest's reports, are exempt from later collections.
-    Otherwise each collection would visit all of them again.
-    """
-    gc.collect()
-    gc.freeze()
-    yield
-    gc.collect()
 
 
 @pytest.fixture(scope="module")

@@ -134,7 +134,7 @@ def pairs(old: CodeType, new: CodeType) -> Iterator[tuple[CodeType, CodeType]]:
 def exchange(module: str, old: CodeType, new: CodeType) -> int:
     """Replace the code of the loaded functions with the mutant's. Return how many were changed."""
     other = dict(pairs(old, new))
-    gc.unfreeze()  # conftest.py freezes the imported modules, which hides them from `get_objects`
+    gc.unfreeze()  # tests/leaks.py freezes the imported modules, which hides them from `get_objects`
     living = [one for one in gc.get_objects() if isinstance(one, FunctionType) and one.__module__ == module]
     found = [one for one in living if one.__code__ in other]
     for function in found:
