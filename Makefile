@@ -24,6 +24,10 @@ SEED_FROM ?= 1
 CHAOS ?=
 # Duration of the soak test.
 MINUTES ?= 20
+# UNPINNED=1 installs the newest Python packages that pyproject.toml allows. tests/pins.py reads it too.
+UNPINNED ?=
+# What `make pins` upgrades. With UPGRADE="", it keeps every pin that pyproject.toml still allows.
+UPGRADE ?= --upgrade
 
 # Containers often set this. Every node would then spend over a second compiling its imports.
 unexport PYTHONDONTWRITEBYTECODE
@@ -32,6 +36,15 @@ BIN := $(VENV)/bin
 # Install only wheels, so that a missing one fails with the package's name instead of a compiler error. PySyncObj has no
 # wheel, but is pure Python.
 PIP := PYTHONWARNINGS=ignore $(BIN)/python -m pip --disable-pip-version-check --quiet install --only-binary=:all: --no-binary=pysyncobj
+ifeq ($(UNPINNED),1)
+MODE := unpinned
+VERSIONS := --upgrade --upgrade-strategy eager
+BUILD_VERSIONS :=
+else
+MODE := pinned
+VERSIONS := --constraint ops/pinned-dev.txt
+BUILD_VERSIONS := --build-constraint ops/pinned-dev.txt
+endif
 # One worker runs all tests of a file, so that they share its cluster, browser or wheel.
 PYTEST = $(BIN)/python -m pytest --dist loadfile
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
@@ -59,7 +72,7 @@ help:
 	@echo "make bench     compare with other systems on this machine, in about 20 minutes (one part: BENCH=claims)"
 	@echo "make bench-publish  the same, and update the figures in the documentation"
 	@echo "make bench-llm  benchmark LLM metering with 200 agents and a leader kill, and update its figures"
-	@echo "make pins      update the pinned dependency versions and hashes"
+	@echo "make pins      update the pinned dependency versions and hashes (only where needed: UPGRADE=)"
 	@echo "make release   build wheels, sdists, the npm package, constraints and the Helm chart in dist (ops/RELEASING.md)"
 	@echo "make clean     remove the virtual environment, node_modules and build output, but no cluster data"
 
@@ -150,12 +163,18 @@ bench-llm: $(VENV)/.installed-dev $(VENV)/.installed-bench
 	@$(BIN)/python -m ops.bench.llm --publish
 	@$(BIN)/python -m ops.generate
 
-# Pin the versions and hashes that `make install` and the container image use, for all platforms.
-UV_PINS := $(BIN)/uv pip compile --quiet --universal --generate-hashes --python-version 3.11 --custom-compile-command "make pins"
+# Pin the versions for all platforms. CONTRIBUTING.md describes the files.
+UV_PINS := $(BIN)/uv pip compile --quiet --universal $(UPGRADE) --custom-compile-command "make pins"
 
-pins: $(VENV)/.installed-release
-	$(UV_PINS) --upgrade --extra certs --output-file ops/pinned.txt pyproject.toml
-	printf 'hatchling\nsetuptools\n' | $(UV_PINS) --upgrade --output-file ops/pinned-build.txt -
+# Only uv is installed, because the old pins may contradict pyproject.toml. Hatchling needs `editables` for --editable.
+pins: $(VENV)/.made
+	@$(PIP) $(VERSIONS) uv
+	$(UV_PINS) --python-version 3.11 --generate-hashes --extra certs --output-file ops/pinned.txt pyproject.toml
+	printf 'hatchling\nsetuptools\n' | $(UV_PINS) --python-version 3.11 --generate-hashes --output-file ops/pinned-build.txt -
+	echo editables | $(UV_PINS) --python-version 3.11 --no-annotate --all-extras --constraint ops/pinned.txt \
+		--output-file ops/pinned-dev.txt pyproject.toml ops/pinned-build.txt -
+	$(UV_PINS) --python-version 3.10 --no-annotate --output-file ops/pinned-sdk-tests.txt \
+		sdk/pyproject.toml tests/sdk/support/pythons.in
 
 release: $(addprefix $(VENV)/.installed-,dev helm release)
 	@$(BIN)/python -m ops.release
@@ -175,16 +194,23 @@ $(VENV)/.made:
 		exit 1; }
 	@touch $@
 
-$(VENV)/.installed: $(VENV)/.made pyproject.toml sdk/runstate/version.py ops/pinned.txt
+# A change of UNPINNED repeats the installation.
+$(VENV)/.mode-$(MODE): $(VENV)/.made
+	@rm -f $(VENV)/.mode-*
+	@touch $@
+
+# The pip that comes with Python 3.11 has no --build-constraint, and needs twice as long for the extras.
+$(VENV)/.installed: $(VENV)/.mode-$(MODE) pyproject.toml sdk/runstate/version.py ops/pinned.txt ops/pinned-dev.txt
 	@echo "installing the server and its dependencies"
-	@$(PIP) --no-deps --require-hashes -r ops/pinned.txt
-	@$(PIP) --editable .
+	@$(PIP) $(VERSIONS) --no-compile pip
+ifeq ($(MODE),pinned)
+	@$(PIP) $(BUILD_VERSIONS) --no-deps --require-hashes -r ops/pinned.txt
+endif
+	@$(PIP) $(VERSIONS) $(BUILD_VERSIONS) --editable .
 	@touch $@
 
 # One extra of pyproject.toml. Python compiles the modules that it imports, which is a small part of these packages.
-# The pip that comes with Python 3.11 needs twice as long for them.
 $(VENV)/.installed-%: $(VENV)/.installed
 	@echo "installing the $* extra"
-	@$(PIP) --no-compile 'pip>=26'
-	@$(PIP) --no-compile --editable '.[$*]'
+	@$(PIP) $(VERSIONS) $(BUILD_VERSIONS) --no-compile --editable '.[$*]'
 	@touch $@

@@ -15,6 +15,7 @@ from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
 from runstate.version import __version__
+from tests.pins import constraints
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = {  # each with its source root
@@ -44,6 +45,10 @@ def run(command: Sequence[str | Path], directory: Path) -> str:
     return ran.stdout
 
 
+def pip(arguments: Sequence[str | Path], directory: Path) -> None:
+    run([sys.executable, "-m", "pip", *arguments, "--quiet", *constraints()], directory)
+
+
 def shipped(package: Path) -> set[str]:
     return {
         str(path.relative_to(package.parent))
@@ -71,7 +76,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     built = tmp_path_factory.mktemp("built")
-    run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", built, source], built)
+    pip(["wheel", "--no-deps", "--wheel-dir", built, source], built)
     (wheel,) = built.glob("runstate_cluster-*.whl")
     return wheel
 
@@ -85,7 +90,7 @@ def binaries(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def install(wheel: Path | str, folder: Path) -> Path:
     """Install the wheel or URL into a new environment in the folder, and return its `bin`."""
     run([sys.executable, "-m", "venv", "--without-pip", "venv"], folder)
-    run([sys.executable, "-m", "pip", "--python", "venv", "install", "--quiet", "--no-compile", wheel], folder)
+    pip(["--python", "venv", "install", "--no-compile", wheel], folder)
     return folder / "venv" / "bin"
 
 
@@ -180,7 +185,7 @@ def test_a_source_distribution_has_the_python_sdk_but_not_the_typescript_one(
 def test_sdk_wheel_installs_without_the_server(tmp_path: Path) -> None:
     source, built = tmp_path / "sdk", tmp_path / "built"
     shutil.copytree(ROOT / "sdk", source, ignore=shutil.ignore_patterns("__pycache__", "typescript"))
-    run([sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", built, source], tmp_path)
+    pip(["wheel", "--no-deps", "--wheel-dir", built, source], tmp_path)
     (wheel,) = built.glob("runstate_cluster_sdk-*.whl")
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == shipped(ROOT / "sdk" / "runstate")

@@ -1,4 +1,4 @@
-"""Release inputs: the version, the changelog and the hash-pinned requirements."""
+"""Release inputs: the version, the changelog and the pinned requirements."""
 
 import re
 import subprocess
@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from ops import release
 from runstate.version import __version__
+from tests.pins import DEV_PINS, SDK_PINS
+from tests.sdk.support import pythons
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
@@ -38,6 +41,28 @@ def test_every_dependency_is_pinned_within_its_bounds(name: str, needed: list[st
     versions = pinned(name)
     for requirement in map(Requirement, needed):
         assert requirement.specifier.contains(versions[requirement.name]), f"{requirement}: run `make pins`"
+
+
+def assert_pinned(pins: Path, needed: list[str]) -> None:
+    """Check a constraints file, in which a package can have a version for each Python."""
+    entries = re.findall(r"^(\S+)==(\S+)", pins.read_text(encoding="utf-8"), re.MULTILINE)
+    for requirement in map(Requirement, needed):
+        versions = [version for name, version in entries if name == canonicalize_name(requirement.name)]
+        assert {version in requirement.specifier for version in versions} == {True}, f"{requirement}: run `make pins`"
+
+
+def test_every_extra_is_pinned_within_its_bounds() -> None:
+    extras = PROJECT["project"]["optional-dependencies"].values()
+    assert_pinned(DEV_PINS, [one for extra in extras for one in extra if not one.startswith("runstate-cluster[")])
+
+
+@pytest.mark.parametrize("name", ["pinned.txt", "pinned-build.txt"])
+def test_tests_use_the_versions_that_are_released(name: str) -> None:
+    assert_pinned(DEV_PINS, [f"{package}=={version}" for package, version in pinned(name).items()])
+
+
+def test_packages_of_other_pythons_are_pinned() -> None:
+    assert_pinned(SDK_PINS, pythons.requirements())
 
 
 def test_changelog_headings_are_well_formed() -> None:

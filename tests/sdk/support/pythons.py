@@ -6,15 +6,18 @@ Run as a module, it prints the versions that are missing.
 import fcntl
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
+from tests.pins import SDK_PINS, constraints
+
 RELEASES = ("3.10", "3.14")
 SDK = Path(__file__).resolve().parents[3] / "sdk"
-TEST_PACKAGES = ["gevent", "msgspec", "psutil", "pydantic", "pytest", "pytest-timeout"]
+TEST_PACKAGES = re.findall(r"^\w.*", Path(__file__).with_suffix(".in").read_text(), re.MULTILINE)
 
 
 def found(release: str) -> Path | None:
@@ -32,12 +35,17 @@ def found(release: str) -> Path | None:
     return None
 
 
+def requirements() -> list[str]:
+    """Return the SDK's dependencies and the tests' packages."""
+    return tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["dependencies"] + TEST_PACKAGES
+
+
 def environment(interpreter: Path, release: str) -> Path:
     """Return an interpreter of this version that has the tests' packages, and imports the SDK from source."""
     root = Path(sys.prefix) / "other-pythons"
     root.mkdir(exist_ok=True)
-    needed = tomllib.loads((SDK / "pyproject.toml").read_text())["project"]["dependencies"] + TEST_PACKAGES
-    fingerprint = hashlib.sha256(repr([needed, SDK]).encode()).hexdigest()[:12]
+    needed = [*constraints(SDK_PINS), *requirements()]
+    fingerprint = hashlib.sha256(repr([needed, SDK, SDK_PINS.read_text()]).encode()).hexdigest()[:12]
     target = root / f"{release}-{fingerprint}"
     with (root / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
