@@ -2,7 +2,7 @@
 
 Each stage is an overlay on the host's file system, in which the instructions run as written. Only the base differs: it
 is the host with the tests' Python, not the image that `FROM` names. Everything is kept in memory in a mount namespace
-and disappears with it. This requires root, which CI has.
+and disappears with it. This requires root.
 """
 
 import json

@@ -1,0 +1,46 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+    inputs:
+      unpinned:
+        description: Install the newest Python packages instead of the pinned ones
+        type: boolean
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    name: ${{ (github.event_name == 'schedule' || inputs.unpinned) && 'unpinned' || 'pinned' }}
+    # This image includes Chromium, which Ubuntu's own packages offer only as a snap.
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60 # ends a run that hangs; the budget is in CONTRIBUTING.md
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests extract the released builds from git
+          persist-credentials: false
+      # With the SDK's oldest and newest Python on PATH, .ci/run needs no micromamba. The last version is the default.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.10
+            3.14
+            3.11
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 22
+      - run: .ci/run TESTS="--costs -ra" # -ra also lists the skipped tests
+        env:
+          PYTHON: python3.11
+          UNPINNED: ${{ (github.event_name == 'schedule' || inputs.unpinned) && '1' || '' }}
