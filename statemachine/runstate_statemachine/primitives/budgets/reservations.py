@@ -520,6 +520,8 @@ def available(view: View, budget: Budget) -> int:
 
 def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
     """Return the error that reserving `amount` would raise now, or None if the amount is available."""
+    if amount <= budget.limit - budget.spent - held(view, budget):  # saves the search for overdue reservations
+        return None
     free = available(view, budget)
     if amount <= free:
         return None
