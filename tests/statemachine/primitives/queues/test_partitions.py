@@ -99,8 +99,8 @@ def test_head_that_lacks_a_resource_holds_back_only_its_partition(jobs):
 def test_admission_does_no_more_work_with_many_partitions():
     def lines(partitions):
         jobs = Jobs(reload_every=10**9, checked=False)
-        for start in range(0, 1_000, 250):
-            tasks = [{"taskKey": str(n), "partition": str(n % partitions)} for n in range(start, start + 250)]
+        for start in range(0, 1_000, 125):
+            tasks = [{"taskKey": str(n), "partition": str(n % partitions)} for n in range(start, start + 125)]
             jobs.driver.do("tasks.submit-many", scope_id=jobs.run, mailbox_id=jobs.box, tasks=tasks)
         assert len(jobs.partitions()) == partitions
         return executed_lines(lambda: (jobs.offer(), jobs.admit(5)))
