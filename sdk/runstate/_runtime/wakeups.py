@@ -11,6 +11,8 @@ from runstate.signals import call_in
 
 Callback = Callable[[], object]
 
+DRAIN_MAX = 512  # callbacks per iteration of the loop, so that renewals run during a burst of calls
+
 logger = logging.getLogger("runstate")
 
 
@@ -36,7 +38,10 @@ class Inbox:
 
     def _drain(self) -> None:
         self._round += 1
-        _run_all([self._callbacks.popleft() for _ in range(len(self._callbacks))])
+        _run_all([self._callbacks.popleft() for _ in range(min(len(self._callbacks), DRAIN_MAX))])
+        if self._callbacks and self._requested_round != self._round:
+            self._requested_round = self._round
+            self._loop.call_soon(self._drain)
 
 
 class Outbox:

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from runstate._runtime.loop import private_loop, run_sync
-from runstate._runtime.wakeups import Inbox
+from runstate._runtime.wakeups import DRAIN_MAX, Inbox
 
 
 def test_callbacks_share_a_wakeup_and_survive_one_that_raises(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -21,6 +21,17 @@ def test_callbacks_share_a_wakeup_and_survive_one_that_raises(monkeypatch: pytes
     loop.close()
     assert ran == [0, 1, 2, 3]
     assert len(wakeups) == 2
+
+
+def test_other_work_runs_during_a_burst_of_callbacks() -> None:
+    loop, ran = asyncio.new_event_loop(), list[int]()
+    inbox = Inbox(loop)
+    for number in range(DRAIN_MAX + 1):
+        inbox.put(partial(ran.append, number))
+    loop.call_soon(ran.append, -1)
+    loop.run_until_complete(asyncio.sleep(0))
+    loop.close()
+    assert ran == [*range(DRAIN_MAX), -1, DRAIN_MAX]
 
 
 def test_a_posted_callback_runs_in_the_context_of_its_caller() -> None:
