@@ -193,11 +193,13 @@ async def _acquire_once(
     **options: float,
 ) -> Acquisition:
     """Send one acquire request. If its response is missed, add the task that cleans up after it to `cleanups`."""
-    idempotency_key = space.new_key()
+    idempotency_key, acquisition = space.new_key(), None
     try:
-        acquisition = await _send_acquire(space, request, body, idempotency_key, **options)
+        acquisition = await _request_grant(space, request, body, idempotency_key, **options)
+        await space.leases.begin_after_wait(acquisition.lease)
     except (asyncio.CancelledError, RunstateError) as error:
-        if _needs_cleanup(request, error):
+        may_hold = acquisition is not None or body.get("waitMs") or space.is_in_doubt(idempotency_key)
+        if may_hold and _needs_cleanup(request, error):
             cleanups.append(asyncio.create_task(_clean_up(space, request, body, idempotency_key)))
             private_loop().spawn(asyncio.wait_for(cleanups[-1], None))  # logs a failure, and delays shutdown
         raise
@@ -228,6 +230,14 @@ async def _clean_up(space: Space, request: AcquireRequest, body: Mapping[str, An
 async def _send_acquire(
     space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
 ) -> Acquisition:
+    acquisition = await _request_grant(space, request, body, idempotency_key, **options)
+    await space.leases.begin_after_wait(acquisition.lease)
+    return acquisition
+
+
+async def _request_grant(
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, **options: Any
+) -> Acquisition:
     reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
     sent_at, waiter_expires_at = reply.sent_at, reply.sent_at + body.get("ttlSeconds", 0)
     while reply.status == STILL_WAITING:
@@ -239,9 +249,7 @@ async def _send_acquire(
         sent_at = clock.now()  # not the reply's, because the waiter can be served while this request is being shed
         reply = await space.request("POST", request.path, body, idempotency_key=idempotency_key, **options)
     seconds = body.get("leaseSeconds", LEASE_SECONDS)
-    acquisition = record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)
-    await space.leases.begin_after_wait(acquisition.lease)
-    return acquisition
+    return record_grant(space, request.label, request.locate(reply.body), seconds, reply.body, sent_at)
 
 
 def record_grant(

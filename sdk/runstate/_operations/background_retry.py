@@ -44,6 +44,7 @@ async def create_or_undo(
     The key is then withdrawn first, so that resending a request that never arrived has no effect. For `busy_until`,
     see `Transport.request`.
     """
+    space = space.pin()
     key = space.new_key()
 
     async def replay_and_undo() -> None:
@@ -61,7 +62,8 @@ async def create_or_undo(
     try:
         reply = await space.request("POST", path, body, idempotency_key=key, busy_until=busy_until)
     except (asyncio.CancelledError, UnavailableError) as error:
-        if not isinstance(error, UnavailableError) or error.outcome_unknown:
+        # A request that was never sent, or only shed, needs no undoing.
+        if error.outcome_unknown if isinstance(error, UnavailableError) else space.is_in_doubt(key):
             private_loop().spawn(send_with_retries(replay_and_undo, f"failed to undo an abandoned POST {path}"))
         raise
     space.acknowledge(key)

@@ -28,11 +28,13 @@ from urllib.parse import quote, urlencode
 
 from runstate import _proxy
 from runstate._runtime import clock
+from runstate._runtime.single_flight import SingleFlightCache
 from runstate._transport.coalescing import WAKE_GRID_SECONDS, Coalescer
 from runstate._transport.endpoints import Endpoint, Endpoints
 from runstate._transport.http import SHED_CODE, AttemptError, HttpClient, NoResponse, NotSent, Response
 from runstate._transport.idempotency import IdempotencyKeys
 from runstate._transport.paths import require_ids
+from runstate._transport.write_limit import WriteLimit, new_work_kind
 from runstate.codes import map_error
 from runstate.config import Config
 from runstate.errors import (
@@ -98,6 +100,8 @@ class Transport:
         self._http = HttpClient(config.ca_file, proxies)
         self._headers = {"Authorization": f"Bearer {config.api_key}", "User-Agent": _USER_AGENT}
         self._coalescer = Coalescer(self._http, {**self._headers, "Content-Type": "application/json"})
+        self._writes = WriteLimit()
+        self._first_contact = SingleFlightCache()
 
     async def request(
         self,
@@ -115,6 +119,9 @@ class Transport:
     ) -> Reply:
         """Send a request, retrying on other nodes as needed.
 
+        A write that starts new work first waits for the `WriteLimit`. While the cluster serves earlier writes, that
+        wait counts against neither `within_seconds` nor `busy_until`.
+
         Args:
             method: The HTTP method.
             path: The percent-encoded path, starting with `/v1`.
@@ -131,8 +138,7 @@ class Transport:
             UnavailableError: No node responded in time, or the client is closed.
             RunstateError: The server sent an error response.
         """
-        if self._http.closed:
-            raise UnavailableError("failed to send the request: the client is closed; create a new client")
+        self._require_open()
         headers, data = dict(self._headers), None
         if body is not None:
             headers["Content-Type"] = "application/json"
@@ -142,7 +148,7 @@ class Transport:
         target = path + _query(query)
         if method == "GET" or long_poll_seconds:
             require_ids(path)
-        return await _RetryLoop(
+        attempts = _RetryLoop(
             self._endpoints,
             self._http,
             self._config,
@@ -153,7 +159,44 @@ class Transport:
             data,
             long_poll_seconds,
             self._coalescer,
-        ).run(self._config.timeout if within_seconds is None else within_seconds, attempt_seconds, busy_until)
+        )
+        if within_seconds is None:
+            within_seconds = self._config.timeout
+        key, kind = headers.get("Idempotency-Key"), new_work_kind(path)
+        # A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
+        if key is None or kind is None or long_poll_seconds or self.keys.attempt(key) > 1:
+            return await attempts.run(within_seconds, attempt_seconds, busy_until)
+        return await self._run_limited(kind, attempts, within_seconds, attempt_seconds, busy_until)
+
+    async def _run_limited(
+        self, kind: str, attempts: _RetryLoop, within_seconds: float, attempt_seconds: float, busy_until: float
+    ) -> Reply:
+        time = asyncio.get_running_loop().time
+        busy_seconds = busy_until - time()
+        stalled = await self._writes.acquire(kind)
+        try:
+            self._require_open()
+            left = within_seconds - stalled
+            if left < min(attempt_seconds, within_seconds / 2):  # a hurried attempt would leave its outcome unknown
+                raise UnavailableError(
+                    "the request was not sent (nothing was changed): it waited behind this client's earlier writes, "
+                    f"and no node served any of them for {stalled:.1f} s. "
+                    "Check that the cluster is running, reachable and not overloaded.",
+                    status=503,
+                )
+            try:
+                reply = await attempts.run(left, attempt_seconds, time() + busy_seconds - stalled)
+            except RunstateError as error:
+                self._writes.record(served=not isinstance(error, UnavailableError) and error.code != SHED_CODE)
+                raise
+            self._writes.record(served=True)
+            return reply
+        finally:
+            self._writes.release()
+
+    def _require_open(self) -> None:
+        if self._http.closed:
+            raise UnavailableError("failed to send the request: the client is closed; create a new client")
 
     async def request_with_backoff(
         self,
@@ -171,7 +214,7 @@ class Transport:
         """
         time = asyncio.get_running_loop().time
         key = idempotency_key or self.keys.new()
-        until, pause = time() + retry_seconds, 0.25
+        until, pause, first = time() + retry_seconds, 0.25, True
         while True:
             try:
                 return await self.request(method, path, body, idempotency_key=key, busy_until=until, **options)
@@ -179,6 +222,9 @@ class Transport:
                 wait = error.retry_after if error.retry_after is not None else pause
                 if error.code not in BUSY_CODES:
                     raise
+                if first and error.code != SHED_CODE:
+                    until = time() + retry_seconds  # the wait for the write limit does not count
+                first = False
                 if time() + wait > until:
                     message = f"the cluster is still too busy after {retry_seconds:g} s: {error.message}"
                     raise TimeoutError(f"{message}; retry later or increase the client's timeout") from error
@@ -199,8 +245,10 @@ class Transport:
 
     async def feature_level(self, *, refresh: bool = False) -> int:
         """Return the cluster's feature level. Every response reports it, so this rarely costs a request."""
-        if refresh or self._http.feature_level is None:
+        if refresh:
             await self.request("GET", "/v1/whoami")
+        elif self._http.feature_level is None:
+            await self._first_contact.get("whoami", partial(self.request, "GET", "/v1/whoami"))
         assert self._http.feature_level is not None
         return self._http.feature_level
 

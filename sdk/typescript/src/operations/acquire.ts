@@ -192,7 +192,8 @@ async function acquireOnce<G extends Granted>(
   const idempotencyKey = space.newKey();
   const { body: granted, sentAt } = await requestGrant(space, resource, fields, { idempotencyKey, signal }).catch(
     (error: unknown) => {
-      if (needsCleanup(resource, error, signal)) {
+      const mayHold = Boolean(fields.waitMs) || space.isInDoubt(idempotencyKey);
+      if (mayHold && needsCleanup(resource, error, signal)) {
         background.spawn(() => releaseOrphan(space, resource, fields, idempotencyKey));
       }
       throw error;

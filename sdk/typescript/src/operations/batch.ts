@@ -27,12 +27,14 @@ export async function retryWhileBusy<T>(
   signal?: AbortSignal,
 ): Promise<T> {
   const { timeoutMs } = space.connection.config.transport;
-  const until = now() + timeoutMs;
+  let until = now() + timeoutMs;
   for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
     try {
       return await call({ busyUntil: until, signal });
     } catch (cause) {
       if (!isBusy(cause)) throw cause;
+      // The wait for the write limit, before the first rejection, does not count.
+      if (backoff === BACKOFF_MS.first && !hasCode(cause, 'SERVICE_RATE_LIMITED')) until = now() + timeoutMs;
       const { retryAfterMs = backoff, message } = cause as RunstateError;
       if (now() + retryAfterMs > until) {
         const remedy = "retry later or raise the client's timeout";

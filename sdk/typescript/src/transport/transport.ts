@@ -9,6 +9,7 @@
  * stays preferred, because it still serves renewals.
  */
 
+import { hasCode, isOutage } from '../codes.js';
 import type { TransportConfig } from '../config.js';
 import { RunstateError, UnavailableError, UnsupportedError, ValidationError } from '../errors.js';
 import { isPlainObject, NotJson, stringify } from '../json.js';
@@ -16,6 +17,7 @@ import { chooseProxies } from '../proxy.js';
 import { clamp, elapsedSince, type Instant, instant, now, sleep, uniform } from '../runtime/clock.js';
 import { debug } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
+import { SingleFlightCache } from '../runtime/single-flight.js';
 import { nextTurn } from '../runtime/turns.js';
 import { VERSION } from '../version.js';
 import { Coalescer } from './coalescing.js';
@@ -26,6 +28,7 @@ import type { MemberExchange } from './members.js';
 import { requireIds } from './paths.js';
 import { header, isInconclusive, isShed, responseError } from './responses.js';
 import type { Operation } from './routes.js';
+import { newWorkKind, WriteLimit } from './write-limit.js';
 
 const FIRST_ATTEMPT_MS = 2500;
 const BURST = { requests: 64, retries: 2 };
@@ -70,12 +73,22 @@ export interface Reply<Body = unknown> {
   inDoubt: boolean;
 }
 
+/** A request with its encoded body and, if it is a write, its idempotency key. */
+interface Encoded {
+  method: string;
+  path: string;
+  data: string | undefined;
+  key: string | undefined;
+}
+
 export class Transport {
   readonly keys = new IdempotencyKeys();
   readonly #config: TransportConfig;
   readonly #endpoints: Endpoints;
   readonly #http: HttpClient;
   readonly #coalescer: Coalescer;
+  readonly #writes = new WriteLimit();
+  readonly #firstContact = new SingleFlightCache();
   readonly #closing = new AbortController();
   readonly #warn: ((message: string) => void) | undefined;
   #lastDate: { time: number; heardAt: Instant } | undefined;
@@ -100,21 +113,59 @@ export class Transport {
     this.#coalescer = new Coalescer(this.#http);
   }
 
-  /** Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason. */
+  /**
+   * Sends a request. Rejects with `UnavailableError`, the error of the response, or the signal's reason.
+   *
+   * A write that starts new work first waits for the `WriteLimit`. While the cluster serves earlier writes, that wait
+   * counts against neither `withinMs` nor `busyUntil`.
+   */
   request(request: Operation, options: SendOptions = {}): Promise<Reply> {
     this.#pending++;
     return this.#request(request, options).finally(() => this.#pending--);
   }
 
   async #request({ method, path, body }: Operation, options: SendOptions): Promise<Reply> {
-    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
+    this.#requireActive(options.signal);
+    if (method === 'GET' || options.holdMs) requireIds(path);
+    const data = body === undefined ? undefined : encodeBody(body);
+    const key = method === 'GET' ? undefined : (options.idempotencyKey ?? this.keys.next());
+    const request = { method, path, data, key };
+    // A key that is in doubt is resent to learn its outcome, usually to release what it acquired.
+    const kind = key === undefined || options.holdMs || this.keys.attempt(key) > 1 ? undefined : newWorkKind(path);
+    return kind === undefined ? this.#send(request, options) : this.#sendLimited(kind, request, options);
+  }
+
+  #requireActive(signal: AbortSignal | undefined): void {
     signal?.throwIfAborted();
     if (this.#http.closed)
       throw new UnavailableError('failed to send the request: the client is closed; create another');
+  }
+
+  async #sendLimited(kind: string, request: Encoded, options: SendOptions): Promise<Reply> {
+    const { signal, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
+    const busyMs = busyUntil - now();
+    const stalledMs = this.#writes.tryAcquire() ? 0 : await this.#writes.wait(kind, signal);
+    try {
+      this.#requireActive(signal);
+      const left = { withinMs: withinMs - stalledMs, busyUntil: now() + busyMs - stalledMs };
+      // A hurried attempt would leave its outcome unknown.
+      if (left.withinMs < Math.min(FIRST_ATTEMPT_MS, withinMs / 2)) throw notSent(stalledMs);
+      try {
+        const served = await this.#send(request, { ...options, ...left });
+        this.#writes.record(true);
+        return served;
+      } catch (error) {
+        if (!signal?.aborted) this.#writes.record(!isOutage(error) && !hasCode(error, 'SERVICE_RATE_LIMITED'));
+        throw error;
+      }
+    } finally {
+      this.#writes.release();
+    }
+  }
+
+  async #send({ method, path, data, key }: Encoded, options: SendOptions): Promise<Reply> {
+    const { signal, holdMs = 0, withinMs = this.#config.timeoutMs, busyUntil = Infinity } = options;
     const batchable = method !== 'GET' && holdMs === 0;
-    if (!batchable) requireIds(path);
-    const data = body === undefined ? undefined : encodeBody(body);
-    const key = method === 'GET' ? undefined : (options.idempotencyKey ?? this.keys.next());
     const headers: Record<string, string> = {
       authorization: `Bearer ${this.#config.apiKey}`,
       'user-agent': `runstate-cluster-sdk/${VERSION} node/${process.versions.node}`,
@@ -219,7 +270,8 @@ export class Transport {
 
   /** Returns the cluster's feature level. Every response reports it, so this rarely costs a request. */
   async featureLevel({ refresh = false, signal }: { refresh?: boolean; signal?: AbortSignal } = {}): Promise<number> {
-    if (refresh || this.#featureLevel === undefined) await this.request(WHOAMI, { signal });
+    if (refresh) await this.request(WHOAMI, { signal });
+    else if (this.#featureLevel === undefined) await this.#firstContact.get([], () => this.request(WHOAMI), signal);
     return this.#featureLevel!;
   }
 
@@ -321,6 +373,15 @@ function isFull(response: Response): boolean {
 function overloadPauseMs({ retryAfterMs = RETRY_AFTER_DEFAULT_MS }: RunstateError): number {
   const time = now();
   return Math.ceil((time + retryAfterMs * uniform(1, 1.25)) / RETRY_GRID_MS) * RETRY_GRID_MS - time;
+}
+
+function notSent(stalledMs: number): UnavailableError {
+  return new UnavailableError(
+    "the request was not sent (nothing was changed): it waited behind this client's earlier writes, " +
+      `and no node served any of them for ${(stalledMs / 1000).toFixed(1)} s. ` +
+      'Check that the cluster is running, reachable and not overloaded.',
+    { status: 503 },
+  );
 }
 
 function isRefusal(outcome: Response | Error): boolean {

@@ -28,9 +28,15 @@ def intercept(monkeypatch, path, replacement):
     """Send the next request for the path through `replacement`, which takes the coroutine of the real one."""
     request, pending = Space.request, [replacement]
 
-    def intercepting(space, method, target, *args, **options):
+    async def intercepting(space, method, target, *args, **options):
         real = request(space, method, target, *args, **options)
-        return pending.pop()(real) if target == path and pending else real
+        if target != path or not pending:
+            return await real
+        try:
+            return await pending.pop()(real)
+        except asyncio.CancelledError:
+            space.session.transport.keys.note_unanswered(options["idempotency_key"])  # as a cancelled attempt does
+            raise
 
     monkeypatch.setattr(Space, "request", intercepting)
 

@@ -1,0 +1,121 @@
+"""A client limits its new writes in flight."""
+
+import asyncio
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from aiohttp import web
+
+from runstate import UnavailableError
+from runstate._operations.background_retry import create_or_undo
+from runstate._session.session import Space
+from runstate._transport import write_limit
+from tests.sdk.support.fixtures import cases
+from tests.sdk.transport.test_overload import Node, run
+
+
+@pytest.fixture(autouse=True)
+def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_limit, "WRITES_MAX", 1)
+
+
+class SlowNode(Node):
+    def __init__(self, seconds: float, *responses: web.Response) -> None:
+        super().__init__(*responses)
+        self.seconds = seconds
+
+    async def respond(self, request: web.Request) -> web.Response:
+        response = await super().respond(request)
+        await asyncio.sleep(self.seconds)
+        return response
+
+
+def post(space: Space, *paths: str) -> asyncio.Future[list[Any]]:
+    return asyncio.gather(*[space.request("POST", path, {}) for path in paths], return_exceptions=True)
+
+
+def test_only_new_work_is_limited() -> None:
+    for path, kind in cases("writes", "kinds"):
+        assert write_limit.new_work_kind(f"/v1/spaces/s{path}") == kind, path
+
+
+def test_each_kind_is_fifo_and_the_kinds_take_turns() -> None:
+    node = Node()
+    run([node], lambda space: post(space, "/runs/a", "/runs/b", "/runs/c", "/runs/d", "/events"))
+    assert [request.url.name for request in node.requests] == ["a", "b", "events", "c", "d"]
+
+
+def test_the_timeout_and_the_lease_start_when_a_write_is_sent() -> None:
+    node = SlowNode(0.1)
+    replies = run([node], lambda space: post(space, *["/claims"] * 12), timeout=1)
+    assert [reply.status for reply in replies] == [200] * 12
+    assert node.arrivals[-2] < replies[-1].sent_at <= node.arrivals[-1]
+
+
+def test_a_full_backlog_is_retried_after_a_long_wait() -> None:
+    full = web.json_response({"error": {"code": "BACKLOG_FULL"}}, status=429, headers={"Retry-After-Ms": "1"})
+
+    async def work(space: Space) -> int:
+        transport = space.session.transport
+        await transport._writes.acquire("tasks")
+        asyncio.get_running_loop().call_later(0.2, transport._writes.release)
+        return (await transport.request_with_backoff("POST", "/v1/spaces/s/tasks", retry_seconds=0.1)).status
+
+    assert run([Node(full)], work) == 200
+
+
+def test_releases_long_polls_and_replays_need_no_slot() -> None:
+    async def work(space: Space) -> None:
+        await space.session.transport._writes.acquire("tasks")
+        await space.request("POST", "/claims/k/release", {})
+        await space.request("POST", "/claims", {}, long_poll_seconds=1)
+        space.session.transport.keys.note_unanswered("key")
+        await space.request("POST", "/claims", {}, idempotency_key="key")
+
+    assert run([Node()], work) is None
+
+
+def test_in_an_outage_waiting_writes_fail_unsent() -> None:
+    node = SlowNode(1)
+    errors = run([node], lambda space: post(space, *["/tasks"] * 4), timeout=0.5)
+    assert all("was not sent" in error.message and not error.outcome_unknown for error in errors[1:])
+    assert len(set(node.header("Idempotency-Key"))) == 1
+
+
+@pytest.mark.parametrize("at_its_turn", [False, True])
+def test_a_cancelled_write_is_neither_sent_nor_undone_and_keeps_no_slot(at_its_turn: bool) -> None:
+    async def work(space: Space) -> None:
+        limit = space.session.transport._writes
+        await limit.acquire("tasks")
+        call = asyncio.create_task(create_or_undo(space, "/timers", {}, AsyncMock()))
+        await asyncio.sleep(0)
+        if not at_its_turn:
+            call.cancel()
+        limit.release()
+        call.cancel()
+        await post(space, "/tasks")
+
+    node = Node()
+    run([node], work)
+    assert [request.url.name for request in node.requests] == ["tasks"]
+
+
+def test_closing_the_client_fails_waiting_writes() -> None:
+    node = SlowNode(0.5)
+
+    async def work(space: Space) -> list[Any]:
+        calls = post(space, *["/tasks"] * 3)
+        while not node.requests:
+            await asyncio.sleep(0.005)
+        await space.session.transport.close()
+        return await calls
+
+    assert [(type(e), e.outcome_unknown) for e in run([node], work)[1:]] == [(UnavailableError, False)] * 2
+    assert len(node.requests) == 1
+
+
+def test_first_calls_share_one_request_for_the_feature_level() -> None:
+    node = Node()
+    assert run([node], lambda space: asyncio.gather(space.feature_level(), space.feature_level())) == [1, 1]
+    assert len(node.requests) == 1
