@@ -3,7 +3,7 @@
 import asyncio
 
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
-from runstate_cluster.raft.proposal_queue import MAX_IN_FLIGHT
+from runstate_cluster.raft.proposal_queue import MAX_ENTRY_OPERATIONS, MAX_IN_FLIGHT
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
 from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
@@ -231,6 +231,6 @@ def test_write_burst_is_batched_with_two_entries_in_flight() -> None:
         writes = [asyncio.ensure_future(cluster.write(leader.id, b"w%d" % number)) for number in range(2000)]
         await asyncio.gather(*writes)
         assert deepest == MAX_IN_FLIGHT
-        assert leader.running.metrics.entries_proposed <= 6
+        assert leader.running.metrics.entries_proposed <= 2000 // MAX_ENTRY_OPERATIONS + 3
 
     simulate(scenario)
