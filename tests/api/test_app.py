@@ -18,6 +18,8 @@ from tests.api.dispatch.test_operations import eventually
 from tests.api.support.replica import LocalReplica
 from tests.api.support.server import Api, served
 
+pytestmark = pytest.mark.slow
+
 
 def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -21,6 +21,8 @@ from tests.simulation.harness.network import REQUEST_S
 from tests.simulation.seeds import EARLY, progress
 from tests.simulation.workloads.operator import Operator, assert_accepted
 
+pytestmark = pytest.mark.slow
+
 
 @contextlib.asynccontextmanager
 async def writing(cluster: SimulatedCluster, pause_s: float = 0.05) -> AsyncIterator[None]:
@@ -59,7 +61,6 @@ def followers_of(leader: SimulatedNode) -> list[SimulatedNode]:
 
 
 @pytest.mark.parametrize("limits", [None, EARLY], ids=["from the log", "from a snapshot"])
-@pytest.mark.slow
 def test_a_cluster_grows_from_one_to_five_and_shrinks_to_three(limits: SnapshotSettings | None) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         operator = Operator(cluster)

@@ -20,6 +20,8 @@ from runstate_api.openapi.document import OpenApiPages
 from tests.api.dispatch.test_operations import eventually
 from tests.api.support.server import Api, served
 
+pytestmark = pytest.mark.slow
+
 QUEUED = 32  # pipelined requests that aiohttp parses ahead
 
 

@@ -34,6 +34,8 @@ from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.cluster.transport.test_peers import Raw
 
+pytestmark = pytest.mark.slow
+
 both_loops = pytest.mark.parametrize("loop", LOOPS)
 bootstrap = partial(bootstrap_module.bootstrap, quiet_seconds=0)
 

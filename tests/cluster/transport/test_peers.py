@@ -21,6 +21,8 @@ from runstate_cluster.transport.peers import PeerInfo, PeerTransport, TransportE
 from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 
+pytestmark = pytest.mark.slow
+
 
 def info(node_id: str, /, **changes: Any) -> PeerInfo:
     made = PeerInfo(PROTOCOL, "cluster-a", node_id, int(node_id[1:]) * 11, 1, 1, f"http://{node_id}", None)

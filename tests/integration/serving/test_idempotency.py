@@ -2,9 +2,13 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from chaos.harness.cluster import Cluster, Space
 from chaos.harness.http import Reply
 from tests.integration.support.shared import cluster as cluster
+
+pytestmark = pytest.mark.slow
 
 AT_ONCE = 48
 

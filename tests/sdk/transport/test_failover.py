@@ -19,6 +19,8 @@ from runstate._transport.retrying import FIRST_ATTEMPT_SECONDS, _RetryLoop
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options
 
+pytestmark = pytest.mark.slow
+
 
 def scopes(space: Space, node: Node) -> list[str]:
     return [scope["name"] for scope in space.do(node, "GET", "/scopes?limit=1000")["scopes"]]
@@ -35,7 +37,7 @@ async def work(run: ScopeHandle, worker: int, until: asyncio.Event) -> int:
     return times
 
 
-@pytest.mark.parametrize("hurt", ["killed", pytest.param("paused", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("hurt", ["killed", "paused"])
 def test_calls_continue_after_the_loss_of_the_leader(crashable_cluster: Cluster, hurt: str) -> None:
     space = crashable_cluster.space()
     leader = crashable_cluster.leader()

@@ -21,6 +21,8 @@ from tests.cluster.support.segments import WALL_MS, SegmentedNode, assert_equal,
 from tests.cluster.support.snapshots import OWNER
 from tests.statemachine.support.state import derived
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[SegmentedNode]:
@@ -142,7 +144,6 @@ def test_sparse_segments_are_merged_and_empty_ones_deleted(node: SegmentedNode) 
     assert reserved_keys(node) == [META_KEY]
 
 
-@pytest.mark.slow
 def test_the_file_stops_growing_when_records_are_purged_as_fast_as_they_finish(node: SegmentedNode) -> None:
     sizes, kept, step = [], 3000, 300
     for first in range(1, 5 * kept, step):

@@ -9,6 +9,8 @@ import pytest
 from runstate import BudgetExceededError, OnceFailedError, Runstate
 from runstate._session.lease_renewer import LeaseRenewer
 
+pytestmark = pytest.mark.slow
+
 REFUSALS = 25  # more than the lease expiries that fail a key
 
 

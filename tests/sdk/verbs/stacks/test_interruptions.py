@@ -11,6 +11,8 @@ from runstate._session.session import Space
 from runstate.verbs.calls import stacks
 from tests.sdk.verbs.stacks.support import FOUR, world
 
+pytestmark = pytest.mark.slow
+
 WITH_HOLDS = ("budget-hold", "once", "limit-cost", "slots")
 
 
