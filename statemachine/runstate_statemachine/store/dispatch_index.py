@@ -211,6 +211,9 @@ class DispatchIndex(TableObserver):
         if before is not None:
             buckets = sections[before[3]]
             if len(buckets) == 1:
+                if after is not None and after[3] == before[3]:
+                    buckets[0] = after[0], requirements
+                    return
                 del sections[before[3]]
             else:
                 at = bisect_left(buckets, before[0], key=_by_order)

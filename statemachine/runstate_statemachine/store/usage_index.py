@@ -128,20 +128,21 @@ class BreakdownIndex(TableObserver):
         parts = self.groups.setdefault(group, {})
         usage = parts.get(part) or parts.setdefault(part, Usage())
         total = self.totals.get(group) or self.totals.setdefault(group, Usage())
-        self._rank(group, "records", part, usage.records, usage.records + records)
-        self._rank(group, "bytes", part, usage.bytes, usage.bytes + weight)
-        for changed in (usage, total):
-            changed.records += records
-            changed.bytes += weight
+        record_bits, byte_bits = usage.records.bit_length(), usage.bytes.bit_length()
+        usage.records += records
+        usage.bytes += weight
+        total.records += records
+        total.bytes += weight
+        if (bits := usage.records.bit_length()) != record_bits:
+            self._move(group, "records", part, record_bits, bits)
+        if (bits := usage.bytes.bit_length()) != byte_bits:
+            self._move(group, "bytes", part, byte_bits, bits)
         if not usage.records:
             del parts[part]
             if not parts:
                 del self.groups[group], self.totals[group]
 
-    def _rank(self, group: Hashable, unit: str, part: Hashable, before: int, after: int) -> None:
-        before, after = before.bit_length(), after.bit_length()
-        if before == after:
-            return
+    def _move(self, group: Hashable, unit: str, part: Hashable, before: int, after: int) -> None:
         if after:
             self._by_bits.setdefault((group, unit, after), {})[part] = self.groups[group][part]
         if before:
