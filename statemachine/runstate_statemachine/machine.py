@@ -341,7 +341,7 @@ class Machine:
             table, due = DUE_KINDS[kind]
             record = self.store.rows(table)[key]
             context.space = "" if table.space is None else table.space(record)
-            mark, event_mark = len(self.store.changes), len(self.store.events)
+            mark, event_mark, examined = len(self.store.changes), len(self.store.events), work.examined
             try:
                 due.run(context, record)
                 assert items.first(now_ms) != item, f"{kind} did not clear or postpone the deadline of {key!r}"
@@ -353,6 +353,7 @@ class Machine:
                 self.store.undo(mark, event_mark)
                 self.internal_errors += 1
                 self.on_internal_error(error)
+                work.examined = examined  # or an item that always fails could use up every sweep
                 failed.append((kind, key))
                 items.move(kind, key, item[0], None)  # skip the item for the rest of this sweep
         self._sequence = context.sequence

@@ -1,11 +1,14 @@
 """A log entry is bounded as a whole, even if each of its due items or operations does as much as it may."""
 
+from dataclasses import replace
+
 import pytest
 
 from runstate_statemachine import machine
 from runstate_statemachine.core import steps
 from runstate_statemachine.runs.state import TEARDOWNS
 from runstate_statemachine.schema.types import time_text
+from runstate_statemachine.store.tables import DUE_KINDS
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.work import executed_lines
 
@@ -67,6 +70,21 @@ def test_sweep_counts_the_runs_that_it_only_visits(driver, monkeypatch):
     driver.apply([driver.operation("scopes.cancel", scope_id=run) for run in runs])
     driver.apply()
     assert len(driver.first.store.rows(TEARDOWNS)) == 2
+
+
+def test_failing_due_item_does_not_use_up_the_sweep(driver, monkeypatch):
+    (table, due), runs = DUE_KINDS["scopes.tear-down"], new_runs(driver, 2)
+
+    def fail_for_the_first(context, teardown):
+        due.run(context, teardown)
+        assert teardown.scope_id != runs[0]
+
+    monkeypatch.setattr(machine, "SWEEP_WORK_MAX", 1)
+    monkeypatch.setitem(DUE_KINDS, due.kind, (table, replace(due, run=fail_for_the_first)))
+    driver.apply([driver.operation("scopes.cancel", scope_id=run) for run in runs])
+    with driver.expecting_defects():
+        driver.apply()
+    assert [teardown.scope_id for teardown in driver.first.store.rows(TEARDOWNS).all()] == runs[:1]
 
 
 def test_bulk_operations_share_the_work_of_their_entry_but_not_with_its_sweep(driver, monkeypatch):

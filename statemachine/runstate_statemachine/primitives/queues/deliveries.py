@@ -77,7 +77,7 @@ def deliver(
             postponed=UNSET,
             woken=UNSET,
             awaits=UNSET,
-            parked=UNSET,
+            parked=0 if message.parked else UNSET,  # see `dispatch_topics`
         ),
     )
     context.delivered_id = message.id

@@ -115,7 +115,7 @@ class Message(Record, frozen=True):
         woken: Whether the task was woken during its last delivery, which must therefore end without a delay.
         last_event: The latest application event that a worker emitted for the task.
         awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
-        parked: From feature level 4, a sequence number drawn at that time, or 0 once the account has changed since.
+        parked: From feature level 4, a sequence number drawn at that time, or 0 once the task is no longer parked.
         long_reason: Whether `reason` counts towards the weight. Set only from feature level 4.
     """
 
@@ -515,7 +515,8 @@ def size(message: Message) -> int:
 
 def dispatch_topics(message: Message) -> list[tuple[str, str]]:
     """Return the (queue, run) topics to notify if this change may have made a message deliverable."""
-    if message.state in (READY, CANCELLED, EXPIRED) or message.inbox:
+    # A plain receive of a parked task can return the rest of its bucket to admission.
+    if message.state in (READY, CANCELLED, EXPIRED) or message.inbox or message.parked == 0:
         return [subtree_place(message.mailbox_id, scope_id) for scope_id in message.path]
     return []
 

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from runstate_statemachine.primitives.queues import dispatch, unparking
+from runstate_statemachine.primitives.queues import dispatch, lifecycle, unparking
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.money import Money
 from tests.statemachine.support.work import executed_lines
@@ -110,11 +110,12 @@ def test_key_with_a_backlog_rewrites_only_its_first_task_for_each_job():
     assert [table for table, _ in shop.driver.first.store.take_dirty()].count("messages") == 2
 
 
-def test_plain_receive_gets_a_parked_task(driver):
+def test_plain_receive_gets_a_parked_task_and_wakes_the_polls_for_those_behind_it(driver):
     shop = Shop(driver)
     shop.send(run := shop.spent("acme"), "job")
     assert not shop.started()
     assert driver.do("messages.receive", scope_id=run, mailbox_id=shop.queue, **WORKER)["message"]["taskKey"] == "job"
+    assert lifecycle.subtree_topic(shop.queue, run) in driver.applied.touched
 
 
 def test_parked_tasks_count_against_the_limit_on_requirements_without_their_keys(driver, monkeypatch):
