@@ -26,7 +26,7 @@ from runstate_cluster.runtime.metrics import Metrics
 from runstate_statemachine.membership.changes import OPERATOR_CHANGES
 from runstate_statemachine.schema.log_entry import Origin, encode_entry
 
-MAX_ENTRY_OPERATIONS = 128  # a node does nothing else while it applies an entry, and an admission takes 0.3 ms
+MAX_ENTRY_OPERATIONS = 128  # a node does nothing else while it applies an entry
 MAX_ENTRY_BYTES = 256 << 10
 MAX_IN_FLIGHT = 2
 MAX_QUEUED_OPERATIONS = 32_768
