@@ -37,6 +37,7 @@ SILENT = {
     "once.acquire": IN_USE,
     "calls.begin": "a refusal is stored, so that a delayed copy of the request acquires nothing",
     "groups.submit": IN_USE,
+    "groups.abandon": IN_USE,
     "tasks.submit": "an existing task takes the caller's shorter TTL",
     "cluster.genesis": "there is no space yet",
     "messages.withdraw": BOOKKEEPING,
