@@ -27,6 +27,8 @@ from runstate_statemachine.schema.log_entry import decode_entry, decode_operatio
 
 _SLICE = 500
 _NOT_IN_THE_LOG = (204, 503, 507)  # nothing to deliver, no leader, no disk space
+# With this argument, an operation stores no idempotency record, and a retry finds what the first attempt created.
+_DEDUPLICATED_BY = {"scopes.create": "key", "messages.send": "workKey"}
 
 
 def committed_log(cluster: Cluster) -> list[LogEntry]:
@@ -82,6 +84,11 @@ class AppliedOperation(NamedTuple):
     replayed: bool
     space: str
 
+    @property
+    def found_existing(self) -> bool:
+        """Whether the request's own key matched an existing run or message, so that nothing was created."""
+        return self.status == 200 and self.arguments.get(_DEDUPLICATED_BY.get(self.name, "")) is not None
+
 
 class Replay:
     """A log replayed through a fresh state machine. `on_second` is called after the first entry of each second."""
@@ -113,7 +120,9 @@ class Replay:
                 acted = (request.name == "once.forget" or once_state(body) == "ACQUIRED") and outcome.status != 204
                 if request.idempotency is not None and acted and outcome.status < 300 and not outcome.replayed:
                     self.applied_at[request.idempotency[0]] = index, position
-                    self.keys[request.idempotency[0]] += not OPERATIONS[request.name].idempotent
+                    self.keys[request.idempotency[0]] += not (
+                        OPERATIONS[request.name].idempotent or decided.found_existing
+                    )
 
     def record(self, index: int, position: int, applied: AppliedOperation) -> None:
         """Add the next operation of the log, and note its effect on `once` results."""

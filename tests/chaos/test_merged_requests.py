@@ -84,6 +84,20 @@ def test_a_request_that_is_applied_after_its_rejection_is_detected() -> None:
     assert [len(list(replay.check_rejections([one]))) for one in rejected] == [1, 0]
 
 
+@pytest.mark.parametrize(
+    ("name", "arguments", "status", "found"),
+    [
+        ("scopes.create", {"key": "k"}, 200, True),
+        ("messages.send", {"workKey": "k"}, 200, True),
+        ("scopes.create", {"key": "k"}, 201, False),
+        ("scopes.create", {}, 200, False),
+        ("once.acquire", {"key": "k"}, 200, False),
+    ],
+)
+def test_only_a_match_by_key_is_exempt_from_the_duplicate_count(name, arguments, status, found):
+    assert AppliedOperation(name, arguments, status, {}, False, "space").found_existing is found
+
+
 def admitted_many(began: int, attempt: int) -> Request:
     return ok("task.admit-many", began, {"maxTasks": 2}, {"tasks": [admitted(A, began, attempt, 0).reply]})
 
