@@ -20,7 +20,7 @@ from tests.earlier_build import RELEASED_LEVELS, baseline_id, baseline_tree
 from tests.statemachine.compatibility.large_logs import large_logs
 from tests.statemachine.compatibility.variations import variations_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 WHAT_TO_DO = "Put the change behind a feature level (statemachine/DESIGN.md, Changing what apply does)"
 SEEDS_PER_BASELINE = 3
@@ -116,7 +116,7 @@ def run(tree: Path, *arguments: str, data: bytes = b"") -> bytes:
         env=tree_environ(tree),
         cwd=tree,
         capture_output=True,
-        timeout=250,
+        timeout=600,  # beside the other slow tests, a process can get less than a sixth of a core
         check=False,
     )
     assert ran.returncode == 0, (ran.stdout[-2_000:] + ran.stderr).decode()
