@@ -60,8 +60,8 @@ describe('a lease', { concurrency: true }, () => {
 
   it('is lost in an outage, before the server lets it expire', async (t) => {
     const { proxy, run } = await startRun(t);
-    proxy.fault = ({ body }) => (body.includes('/renew') ? 'hang' : undefined);
     const lease = await run.claim('a').acquire({ leaseSeconds: 4 });
+    proxy.fault = () => 'hang'; // only now, because a slow acquisition includes a renewal
     // This also holds if the test is descheduled, which the time of the abort event would not.
     await eventually(() => Date.now() >= lease.expiresAt - 100);
     assert.equal(lease.isLost, true);
