@@ -192,19 +192,28 @@ async def _acquire_once(
     cleanups: list[asyncio.Task[None]],
     **options: float,
 ) -> Acquisition:
-    """Send one acquire request. If its response is missed, add the task that cleans up after it to `cleanups`."""
-    idempotency_key, acquisition = space.new_key(), None
-    try:
-        acquisition = await _request_grant(space, request, body, idempotency_key, **options)
-        await space.leases.begin_after_wait(acquisition.lease)
-    except (asyncio.CancelledError, RunstateError) as error:
-        may_hold = acquisition is not None or body.get("waitMs") or space.is_in_doubt(idempotency_key)
-        if may_hold and _needs_cleanup(request, error):
-            cleanups.append(asyncio.create_task(_clean_up(space, request, body, idempotency_key)))
-            private_loop().spawn(asyncio.wait_for(cleanups[-1], None))  # logs a failure, and delays shutdown
-        raise
-    space.acknowledge(idempotency_key)
-    return acquisition
+    """Send one acquire request, or another if its lease expires in transit.
+
+    If the caller does not get the grant, add the task that cleans up after the request to `cleanups`.
+    """
+    while True:
+        idempotency_key, acquisition = space.new_key(), None
+        try:
+            acquisition = await _request_grant(space, request, body, idempotency_key, **options)
+            await space.leases.begin_after_wait(acquisition.lease)
+        except (asyncio.CancelledError, RunstateError) as error:
+            may_hold = body.get("waitMs") or space.is_in_doubt(idempotency_key)
+            if acquisition is None and not (may_hold and _needs_cleanup(request, error)):
+                raise
+            cleanup = asyncio.create_task(_clean_up(space, request, body, idempotency_key, acquisition))
+            cleanups.append(cleanup)
+            private_loop().spawn(asyncio.wait_for(cleanup, None))  # logs a failure, and delays shutdown
+            if acquisition is None or not isinstance(error, LeaseLostError):
+                raise
+            await asyncio.wait([cleanup])  # an expired hold counts against its budgets until it is withdrawn
+        else:
+            space.acknowledge(idempotency_key)
+            return acquisition
 
 
 def _needs_cleanup(request: AcquireRequest, error: BaseException) -> bool:
@@ -213,18 +222,24 @@ def _needs_cleanup(request: AcquireRequest, error: BaseException) -> bool:
         return True
     if request.withdraw_path is None:
         return isinstance(error, UnavailableError) and error.outcome_unknown
-    # Any other error can follow a grant or a long poll, such as that of the first renewal. Withdrawing is always safe.
+    # Any other error can follow a long poll that kept its position. Withdrawing is always safe.
     return not (isinstance(error, AuthError) or (error.status and error.code in (request.busy_code, *REJECTIONS)))
 
 
-async def _clean_up(space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str) -> None:
-    if (path := request.withdraw_path) is None:
-        await _release_orphan(space, request, body, idempotency_key)
-    else:
+async def _clean_up(
+    space: Space, request: AcquireRequest, body: Mapping[str, Any], idempotency_key: str, granted: Acquisition | None
+) -> None:
+    if (path := request.withdraw_path) is not None:
         await send_with_retries(
             lambda: space.request("POST", path, {"idempotencyKey": idempotency_key}),
             f"failed to withdraw the request for {request.label}, so anything that it acquired will expire",
         )
+    elif granted is not None:
+        await send_with_retries(
+            lambda: _send_release(granted, None), f"failed to release {request.label}, so its lease will expire"
+        )
+    else:
+        await _release_orphan(space, request, body, idempotency_key)
 
 
 async def _send_acquire(

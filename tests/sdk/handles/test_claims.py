@@ -6,6 +6,7 @@ import pickle  # noqa: TID251  users hand handles to other processes
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -22,6 +23,8 @@ from runstate import (
     UnavailableError,
     WaitTimeoutError,
 )
+from runstate._session import lease_renewer
+from runstate._session.lease_renewer import LeaseRenewer
 from runstate.testing import Server
 from tests.sdk.support.proxy import Proxy
 from tests.sdk.support.settings import options, space_of
@@ -171,6 +174,38 @@ def test_claim_is_valid_after_a_wait_longer_than_its_lease(
         assert lease.generation == 2
 
     in_a_run(shared_space, work)
+
+
+def test_claim_is_acquired_again_if_its_lease_expired_before_the_response_arrived(
+    monkeypatch: pytest.MonkeyPatch, memory_server: Server, shared_space: Space
+) -> None:
+    with (
+        Proxy(shared_space.cluster.nodes[0].url) as proxy,
+        Runstate(**options(shared_space, [proxy.url])) as client,
+        ThreadPoolExecutor(1) as threads,
+    ):
+        run = client.scopes.create()
+        monkeypatch.setattr(lease_renewer, "is_due", lambda lease: True)  # as after a slow response
+        proxy.keep_back(lambda request: b"/renew" in request)
+        acquiring = threads.submit(run.claim("k").acquire, lease_seconds=20)
+        eventually(lambda: proxy.late, within_seconds=20, what="the first renewal")
+        memory_server.advance(25)
+        proxy.resume()
+        with acquiring.result() as lease:
+            assert lease.generation == 2
+
+
+def test_late_grant_is_released_if_no_node_receives_its_first_renewal(
+    monkeypatch: pytest.MonkeyPatch, shared_space: Space, blocking: Runstate
+) -> None:
+    async def unreachable(*args: object) -> None:
+        raise UnavailableError("no node served the request (nothing was changed)")
+
+    run = blocking.scopes.create()
+    monkeypatch.setattr(LeaseRenewer, "begin_after_wait", unreachable)
+    with pytest.raises(UnavailableError):
+        run.claim("k").acquire(lease_seconds=600)
+    eventually(lambda: row(shared_space, run.id, "k")["state"] == "RELEASED", within_seconds=20, what="the release")
 
 
 def test_cancelled_wait_leaves_no_waiter_or_claim(shared_space: Space) -> None:

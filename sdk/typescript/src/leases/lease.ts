@@ -118,16 +118,16 @@ export class Lease {
     this.#owner.thread.setAutomatic(this.#id, automatic);
   }
 
-  /** Renews a provisional lease to establish its deadline. If that fails, the lease ends and the error is thrown. */
-  async confirm(): Promise<void> {
-    const error =
-      (await this.#owner.thread.renew(this.#id, undefined)) ??
-      this.#reason ??
-      (this.signal.aborted ? this.lostError : undefined);
-    this.#announced = true;
-    if (error === undefined) return;
-    this.end();
-    throw error;
+  /**
+   * Renews a provisional lease to establish its deadline, and throws the renewal's error.
+   *
+   * Returns false if the lease was lost here in the meantime, as after a pause. The cluster may still count it.
+   */
+  async confirm(): Promise<boolean> {
+    const error = await this.#owner.thread.renew(this.#id, undefined);
+    if (error !== undefined) throw error;
+    this.#announced = !this.isLost;
+    return this.#announced;
   }
 
   /** Renews the lease now. `seconds` also sets the duration of later renewals. */

@@ -35,6 +35,7 @@ export class Leases {
    * Starts tracking a lease.
    *
    * After a long poll, the time of the grant is unknown, so the lease is first renewed. This throws that renewal's error.
+   * A `LeaseLostError` therefore means that the cluster no longer counts the lease, and the caller may acquire another.
    */
   async track(grant: Grant, signal?: AbortSignal): Promise<Lease> {
     const thread = await renewalThread(this.#warn);
@@ -44,12 +45,12 @@ export class Leases {
     const lease: Lease = new Lease({ config: this.#config, thread, warn: this.#warn, forget }, grant, provisional);
     this.#held.set(grant.identity, lease);
     try {
-      if (provisional) await abortable(lease.confirm(), signal);
+      if (!provisional || (await abortable(lease.confirm(), signal))) return lease;
     } catch (error) {
       lease.end();
       throw error;
     }
-    return lease;
+    return this.track(grant, signal);
   }
 
   /** Starts a watchdog. Returns a function that disarms it, which returns false if the watchdog has fired. */

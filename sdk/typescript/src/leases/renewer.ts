@@ -6,7 +6,7 @@
  */
 
 import type { MessagePort } from 'node:worker_threads';
-import { InternalError, LeaseLostError, RunstateError } from '../errors.js';
+import { InternalError, RunstateError } from '../errors.js';
 import { clamp, type Instant, instant, now, startTimer, uniform } from '../runtime/clock.js';
 import { detach } from '../runtime/detached.js';
 import { debug, describeError } from '../runtime/log.js';
@@ -195,7 +195,7 @@ export class Renewer {
   /** Renews a lease on request. `seconds` also sets the duration of later renewals. */
   async #renewNow(id: number, seconds: number | undefined): Promise<RunstateError | undefined> {
     const entry = this.#entries.get(id);
-    if (entry === undefined) return new LeaseLostError('the lease is no longer held', { status: 409 });
+    if (entry === undefined) return undefined; // it has ended, or its loss was already reported
     const request = entry.request(seconds ?? entry.seconds);
     this.#watch(entry);
     const outcome = await this.#send<{ leaseExpiresAt: string }>(entry, request);

@@ -1,5 +1,6 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { startRun } from '../support/claims.js';
 import { startProgram } from '../support/program.js';
 import { eventually } from '../support/server.js';
@@ -88,6 +89,26 @@ describe('a suspend that outlasts a lease', OPTIONS, () => {
       await assert.rejects(sleep(30_000, null, { signal: lease.signal }), { name: 'AbortError' });
       assert.match(lease.signal.reason.message, /stalled or suspended/);`;
     await runProgram(t, source, NO_WORKERS);
+  });
+
+  it('does not lose a grant whose first renewal succeeds too late', async (t) => {
+    const { proxy, env } = await startRun(t);
+    const source = `
+      let count = 0;
+      process.on('SIGUSR2', () => (suspend(3_600_000), console.log('suspend', ++count)));
+      const lease = await run.claim('a').acquire({ leaseSeconds: 600 });
+      assert.deepEqual([lease.generation, lease.isLost], [1, false]);`;
+    // The grant is late, and so are two renewals. The renewer ticks during the first, but not during the second.
+    const delays = [0, 1100, 0];
+    let count = 0;
+    proxy.fault = async ({ method }) => {
+      if (method !== 'POST' || count === delays.length) return;
+      program.kill('SIGUSR2');
+      await Promise.all([sleep(delays[count++]), program.printed(`suspend ${count}`)]);
+    };
+    const program = startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url }, NO_WORKERS);
+    assert.doesNotMatch((await succeeds(program)).stderr, /was lost/);
+    assert.equal(count, delays.length);
   });
 });
 
