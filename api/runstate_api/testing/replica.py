@@ -46,7 +46,12 @@ class Clocks:
 
     @property
     def wall_ms(self) -> int:
-        return self._wall_began_ms + self.lease_ms
+        return self.read()[1]
+
+    def read(self) -> tuple[int, int]:
+        """Return the lease time and the wall time of one instant. Separate readings would make expiry times jitter."""
+        lease_ms = self.lease_ms
+        return lease_ms, self._wall_began_ms + lease_ms
 
     def advance(self, ms: int) -> None:
         """Move both clocks forward by `ms`."""
@@ -186,8 +191,8 @@ class MemoryReplica:
     def append(self, operations: list[bytes]) -> list[Outcome]:
         """Apply these operations as one entry."""
         origins = [(NODE, 0, number) for number, _ in enumerate(operations)]
-        index, clocks = self.machine.index + 1, self.clocks
-        entry = encode_entry(clocks.lease_ms, clocks.wall_ms, os.urandom(16), operations, origins)
+        index = self.machine.index + 1
+        entry = encode_entry(*self.clocks.read(), os.urandom(16), operations, origins)
         applied = self.machine.apply(index, decode_entry(entry))
         for subscriber in self._subscribers:
             subscriber(index, applied)

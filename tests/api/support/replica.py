@@ -25,6 +25,9 @@ class ManualClocks(Clocks):
 
     def __init__(self) -> None: ...
 
+    def read(self) -> tuple[int, int]:
+        return self.lease_ms, self.wall_ms
+
     def advance(self, ms: int) -> None:
         self.lease_ms += ms
         self.wall_ms += ms

@@ -5,6 +5,7 @@ import json
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from functools import wraps
+from itertools import count
 from typing import Any
 
 from runstate_api.testing.replica import Clocks, MemoryReplica
@@ -46,6 +47,19 @@ def in_a_loop(test: Callable[[], Awaitable[None]]) -> Callable[[], None]:
         asyncio.run(test())  # type: ignore[arg-type]
 
     return run
+
+
+@in_a_loop
+async def test_every_entry_has_the_same_offset_between_its_clocks() -> None:
+    class Ticking(Clocks):
+        ticks = count()
+        lease_ms = property(lambda self: next(self.ticks) ** 2)
+
+    replica, offsets = MemoryReplica("http://nowhere", Ticking()), set()
+    for _ in range(3):
+        replica.append([])
+        offsets.add(replica.machine.wall_now_ms - replica.machine.lease_now_ms)
+    assert len(offsets) == 1
 
 
 @in_a_loop
