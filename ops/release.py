@@ -1,6 +1,6 @@
 """`make release`: build the release artifacts in `dist/`. RELEASING.md describes the whole procedure.
 
-The build is reproducible, because file timestamps come from the commit.
+The build is reproducible, because the build backend is pinned and file timestamps come from the commit.
 """
 
 import os
@@ -18,6 +18,7 @@ from runstate.version import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
 DIST = ROOT / "dist"
+PINS = ROOT / "ops/pinned-dev.txt"
 
 
 def main() -> int:
@@ -27,7 +28,7 @@ def main() -> int:
     shutil.rmtree(DIST, ignore_errors=True)
     os.environ["SOURCE_DATE_EPOCH"] = git("log", "-1", "--format=%ct")
     for source in (ROOT, ROOT / "sdk"):
-        run(sys.executable, "-m", "build", "--outdir", str(DIST), str(source))
+        run(sys.executable, "-m", "build", f"--dependency-constraints-txt={PINS}", "--outdir", str(DIST), str(source))
     run(sys.executable, "-m", "twine", "check", "--strict", *map(str, sorted(DIST.iterdir())))
     try:
         node_sdk.ensure_installed()
