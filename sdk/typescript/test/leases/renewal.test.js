@@ -120,8 +120,9 @@ describe('a lease', { concurrency: true }, () => {
 
   it('expires without a warning after its close', async (t) => {
     const { server, proxy, run } = await startRun(t);
-    const lease = await run.claim('a').acquire({ leaseSeconds: 3 });
+    const lease = await run.claim('a').acquire({ leaseSeconds: 600 }); // a short one may be renewed before the close
     lease.close();
+    await lease.renew(2).catch(() => {}); // this shortens the lease even if it times out
     await lost(lease);
     assert.match(lease.signal.reason.message, /was not renewed in time/);
     assert.deepEqual([proxy.requests.filter(({ path }) => path.endsWith('/batch')), server.warnings], [[], []]);
