@@ -45,12 +45,13 @@ MODE := pinned
 VERSIONS := --constraint ops/pinned-dev.txt
 BUILD_VERSIONS := --build-constraint ops/pinned-dev.txt
 endif
-# One worker runs all tests of a file, so that they share its cluster, browser or wheel.
-PYTEST = $(BIN)/python -m pytest --dist loadfile
+# One worker runs all tests of a file, so that they share its cluster, browser or wheel. Files run in alphabetical
+# order, after the LONG_FILES of tests/tiers.py. By default those with the fewest tests run last, and they take the longest.
+PYTEST = $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 # Runs a task of sdk/typescript, after `npm ci` if the lock file is newer than node_modules.
 TYPESCRIPT := $(BIN)/python -m chaos.harness.node_sdk
 
-.PHONY: help install install-typescript demo up service test test-slow check check-python check-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
+.PHONY: help install install-typescript demo up service test test-slow check check-python check-release check-typescript build-typescript simulate chaos chaos-long soak format generate docs docs-links bench bench-publish bench-llm pins release clean
 .DEFAULT_GOAL := help
 
 help:
@@ -58,8 +59,8 @@ help:
 	@echo "make up        start a cluster of three nodes on this machine (flags: UP=\"--nodes 1\")"
 	@echo "make service   run the example service on a temporary cluster, with a mock provider (PORT=8000)"
 	@echo "make install   create the virtual environment, with the command .venv/bin/runstate"
-	@echo "make test      make check, then the fast tests (some: TESTS=tests/cluster)"
-	@echo "make test-slow the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
+	@echo "make test      make check without the TypeScript lint, then the fast tests (some: TESTS=tests/cluster)"
+	@echo "make test-slow that lint and the other tests: faults, released clients, browser, packaging, upgrades (CONTRIBUTING.md)"
 	@echo "make check     format, lint, types, import contracts, generated files"
 	@echo "make simulate  inject faults into simulated clusters under virtual time (SEEDS=1000 SEED_FROM=1 JOBS=2)"
 	@echo "make chaos     inject faults into real nodes and clients, and check the guarantees (CHAOS=\"--seed 7\")"
@@ -92,7 +93,7 @@ service: $(VENV)/.installed-service
 
 test: $(VENV)/.made
 	@$(MAKE) --no-print-directory --silent -j 2 $(VENV)/.installed-dev install-typescript
-	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python check-typescript $(VENV)/.collected && \
+	@since=$$(date +%s) && $(MAKE) --no-print-directory -j 2 check-python $(VENV)/.collected build-typescript && \
 		$(PYTEST) -n $(JOBS) --tier fast --since $$since --budget $(TEST_BUDGET_SECONDS) $(TESTS)
 
 # Fill the bytecode cache once. On a fresh clone, every worker would otherwise compile all tests and their imports.
@@ -100,12 +101,9 @@ $(VENV)/.collected: $(VENV)/.installed-dev
 	@$(BIN)/python -m pytest --collect-only --tier fast >/dev/null || true  # the test run reports any error
 	@touch $@
 
-# Files run in alphabetical order here, after the LONG_FILES of tests/tiers.py. By default those with the fewest tests
-# run last, and they take the longest.
 test-slow: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
-	$(BIN)/mypy ops/docgen/conf.py ops/release.py
-	$(TYPESCRIPT) build
-	$(PYTEST) -n $(SLOW_JOBS) --no-loadscope-reorder --tier slow --since $$(date +%s) $(TESTS)
+	@$(MAKE) --no-print-directory -j 2 check-typescript check-release
+	$(PYTEST) -n $(SLOW_JOBS) --tier slow --since $$(date +%s) $(TESTS)
 
 check: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -j 2 check-python check-typescript
@@ -117,10 +115,16 @@ check-python: $(VENV)/.installed-dev
 	$(BIN)/lint-imports --no-logo
 	$(BIN)/python -m ops.generate --check
 
-# The build checks the types.
-check-typescript: $(VENV)/.installed-dev
-	$(TYPESCRIPT) build
+# These files import Sphinx and Helm.
+check-release: $(VENV)/.installed-dev $(VENV)/.installed-test-slow
+	$(BIN)/mypy ops/docgen/conf.py ops/release.py
+
+check-typescript: build-typescript
 	$(TYPESCRIPT) lint
+
+# The build checks the types.
+build-typescript: $(VENV)/.installed-dev
+	$(TYPESCRIPT) build
 
 simulate: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.simulation --seeds $(SEEDS) --seed-from $(SEED_FROM) --jobs $(JOBS)

@@ -4,9 +4,12 @@ import subprocess
 import sys
 import time
 
+import pytest
+
 from tests.source_files import ROOT
 
 
+@pytest.mark.slow
 def test_run_over_budget_passes_with_a_warning_and_its_five_costliest_files(tmp_path):
     for number in range(7):
         (tmp_path / f"test_{number}.py").write_text("def test_it(): pass")

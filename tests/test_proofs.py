@@ -71,6 +71,7 @@ def test_every_pysyncobj_fault_has_a_named_test() -> None:
     assert set(range(1, 15)) - tested == set()
 
 
+@pytest.mark.slow
 def test_every_failpoint_is_used_by_a_test() -> None:
     assert [point for point in sorted(POINTS) if not _is_used(point)] == []
 
@@ -127,6 +128,7 @@ def test_ordinary_code_does_not_count_as_a_check(body: str) -> None:
     assert not _has_check(ast.parse(f"def store(): {body}"), "store")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("heading", "least"), [("Behaviours", 21), ("Faults", 15)])
 def test_every_behaviour_and_every_fault_has_a_proof_that_exists(heading: str, least: int) -> None:
     found = list(rows("tests/PROOFS.md", heading))

@@ -1,16 +1,26 @@
 """Pytest plugin that splits the suite into a fast and a slow tier. CONTRIBUTING.md says what belongs in each."""
 
+import re
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 
 import pytest
-from hypothesis import settings
+from hypothesis import is_hypothesis_test, settings
 
 TESTS = Path(__file__).parent
 # Every test in these folders is slow. The fast tier does not import them, so they may use the `test-slow` extra.
-SLOW_FOLDERS = {TESTS / "clients", TESTS / "console", TESTS / "frameworks", TESTS / "nginx", TESTS / "ops"}
-# These slow files use one core for minutes. They run first, because the other core would be idle if they ran last.
-LONG_FILES = {TESTS / "statemachine/test_two_builds.py", TESTS / "typescript/test_package.py"}
+SLOW_FOLDERS = {
+    TESTS / name
+    for name in ("api/cli", "bench", "chaos", "clients", "console", "frameworks", "nginx", "ops", "sdk/mcp")
+}
+# Nor does it import a file that marks all its tests as slow, because every worker would pay for that.
+SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
+# These files take much longer than the others. They run first, because a core would be idle if they ran last.
+LONG_FILES = {
+    TESTS / name
+    for name in ("statemachine/test_two_builds.py", "typescript/test_package.py", "typescript/test_suite.py")
+}
 
 # `seeded` draws the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.
 settings.register_profile(
@@ -38,9 +48,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    return True if config.getoption("--tier") == "fast" and collection_path in SLOW_FOLDERS else None
+    return True if config.getoption("--tier") == "fast" and _is_slow(collection_path) else None
 
 
+@pytest.hookimpl(tryfirst=True)  # before Hypothesis scans all modules for constants, which takes seconds
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if tier := config.getoption("--tier"):
         config.hook.pytest_deselected(items=[item for item in items if _tier_of(item) != tier])
@@ -49,5 +60,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def _tier_of(item: pytest.Item) -> str:
-    is_slow = item.get_closest_marker("slow") or any(node.path in SLOW_FOLDERS for node in item.listchain())
-    return "slow" if is_slow else "fast"
+    is_slow = item.get_closest_marker("slow") or any(_is_slow(node.path) for node in item.listchain())
+    return "slow" if is_slow or is_hypothesis_test(item.obj) else "fast"
+
+
+@cache
+def _is_slow(path: Path) -> bool:
+    return path in SLOW_FOLDERS or (path.match("test_*.py") and bool(SLOW_FILE.search(path.read_text("utf-8"))))

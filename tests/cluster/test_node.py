@@ -190,6 +190,7 @@ def test_wall_time_in_the_log_follows_the_majority_over_changes_of_leader() -> N
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_read_time_advances_on_every_node_without_writes() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         cluster["n2"].clocks.skew_ms = -3_600_000

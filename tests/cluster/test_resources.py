@@ -21,6 +21,8 @@ from runstate_cluster.wal.syncer import FLUSH
 from tests.cluster.support.loops import LOOPS, AsyncioLoop, LoopFactory, run, until
 from tests.simulation.harness.cluster import SimulatedCluster
 
+pytestmark = pytest.mark.slow
+
 
 def configs(tmp_path: Path, count: int) -> list[NodeConfig]:
     peers = {f"n{place + 1}": address for place, address in enumerate(free_addresses(count))}

@@ -11,7 +11,8 @@ from runstate_cluster.node import OutcomeUnknown, Unavailable
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.harness.disk import Disk
 from tests.simulation.test_random import EARLY
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 
 class Load:
@@ -54,7 +55,7 @@ def follower(cluster: SimulatedCluster) -> SimulatedNode:
     return cluster[cluster.rng.choice([i for i in cluster.ids if leader is None or i != leader.id])]
 
 
-@seeds(range(1, 6))
+@pytest.mark.parametrize("seed", range(1, 6))
 def test_lagging_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -74,7 +75,7 @@ def test_lagging_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     simulate(scenario, seed=seed, limits=EARLY)
 
 
-@seeds(range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_empty_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()
@@ -94,7 +95,7 @@ def test_empty_node_catches_up_from_a_snapshot_under_load(seed: int) -> None:
     simulate(scenario, seed=seed, limits=EARLY)
 
 
-@seeds(range(1, 4))
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_all_nodes_restart_from_their_snapshots(seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         for _ in range(3):
@@ -200,7 +201,6 @@ def test_kill_at_every_step_of_an_install_loses_nothing() -> None:
     assert met[met.index("after switch") + 1] == "before journal"
 
 
-@pytest.mark.slow
 def test_kill_at_every_step_of_a_snapshot_write_loses_nothing() -> None:
     async def scenario(cluster: SimulatedCluster, at: int) -> str | None:
         await cluster.elected()

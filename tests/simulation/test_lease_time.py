@@ -14,7 +14,8 @@ from tests.simulation.faults.basic import awake
 from tests.simulation.harness.cluster import SimulatedCluster, simulate
 from tests.simulation.harness.node import SimulatedNode
 from tests.simulation.harness.requester import Requester
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 FAILOVERS = 15
 LENGTH_S, SHORT_S = 15, 2
@@ -105,7 +106,7 @@ async def fail_over(cluster: SimulatedCluster, rng: random.Random, outages: Outa
 
 
 @pytest.mark.parametrize("busy", [True, False], ids=["busy", "quiet"])
-@seeds(range(1, 5))
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_only_unrenewed_leases_expire_across_many_failovers(seed: int, busy: bool) -> None:
     """With `busy`, another lease is renewed continuously. An idle cluster rarely logs the lease time."""
 

@@ -23,6 +23,8 @@ from tests.simulation import test_one_way
 from tests.simulation.mutants import MUTANTS, UNGUARDED
 from tests.source_files import modules, read
 
+pytestmark = pytest.mark.slow
+
 NOTICED_BY: dict[str, Callable[[], None]] = {
     "any-disk-votes": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,
     "duplicate-votes-count": test_faults.test_f6_duplicate_votes_and_unlisted_disks_do_not_count,

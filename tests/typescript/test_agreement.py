@@ -23,6 +23,8 @@ from runstate.llm.usage import Demand, Usage
 from runstate.units import to_minor
 from tests.sdk.values.test_keys import random_value
 
+pytestmark = pytest.mark.slow
+
 CALLS = """
 import { text } from 'node:stream/consumers';
 import { parse } from './dist/json.js';

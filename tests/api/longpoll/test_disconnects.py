@@ -17,6 +17,8 @@ from tests.api.dispatch.test_operations import eventually, held_for
 from tests.api.support.mailbox import WAIT_MS, Box, payloads, settled
 from tests.api.support.server import Api, served
 
+pytestmark = pytest.mark.slow
+
 
 @served
 async def test_disconnected_waiter_receives_nothing(api: Api) -> None:

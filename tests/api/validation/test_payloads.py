@@ -43,6 +43,7 @@ def test_text_is_compact_and_unescaped(text: str, compact: str) -> None:
     assert compact_payload("payload", text.encode()).decode() == compact
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_compaction_matches_compact_json_dumps(value: object) -> None:
     compact = json.dumps(value, separators=(",", ":"), ensure_ascii=False)

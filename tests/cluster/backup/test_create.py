@@ -21,6 +21,8 @@ from runstate_statemachine.tenancy.organizations import ORGANIZATIONS
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, simulate
 from tests.simulation.test_installs import Load, follower, settle
 
+pytestmark = pytest.mark.slow
+
 SMALL = SnapshotSettings(chunk_bytes=50_000)
 
 

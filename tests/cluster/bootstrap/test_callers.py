@@ -24,6 +24,8 @@ from runstate_cluster.transport.requests import RequestError, RequestRefused, re
 from tests.cluster.bootstrap.test_genesis import nodes
 from tests.cluster.support.certificates import Authority
 
+pytestmark = pytest.mark.slow
+
 CALLS = {
     "member list": members_frame("old", "n9", MemberList(9, {"n1": "", "n3": "", "n9": ""})),
     "handshake": hello_frame(PeerInfo(PROTOCOL, "old", "n9", 1, 1, 1, "", None)),
@@ -174,7 +176,6 @@ def test_a_restore_that_cannot_listen_warns_and_fails_only_with_if_empty(tmp_pat
     nodes(uvloop.new_event_loop, tmp_path, work, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "status"), [(["bootstrap"], 70), (["restore", __file__], 70), (["restore", __file__, "--if-empty"], 0)]
 )

@@ -41,6 +41,8 @@ from tests.cluster.storage.test_snapshot_loader import threaded
 from tests.cluster.support.snapshots import OWNER
 from tests.cluster.support.snapshots import run as applied
 
+pytestmark = pytest.mark.slow
+
 STEPS = [PLANNED, BEFORE_COMMIT, AFTER_COMMIT, OWNED, CHECKED, ENDED]
 ME = OWNER.node_id
 WAS = cluster(applied(Machine(), LOG).store)  # its history already includes a recovery
@@ -128,7 +130,6 @@ def test_recovery_keeps_entries_not_known_to_be_committed(node: Node, index: int
     is_the_last_copy(node, recovered(node), first_index=index or 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("step", "index"), [*((step, 30) for step in STEPS), (AFTER_COMMIT, 0)])
 def test_interrupted_recovery_blocks_startup_and_resumes(node: Node, step: str, index: int) -> None:
     if index:

@@ -25,6 +25,8 @@ from runstate_statemachine.machine import ApplyResult, Machine, Outcome
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone, command
 
+pytestmark = pytest.mark.slow
+
 # ---------------------------------------------------------------------- F1: nothing is ever synced
 
 

@@ -104,6 +104,7 @@ LEADERS_LOG = [1, 2, 2, 2, 4, 4, 6, 6, 6, 6]  # the terms of entries 1 ... 10
 STRAYS = [3, 5]  # terms whose leaders committed nothing
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     held=st.integers(1, 10),

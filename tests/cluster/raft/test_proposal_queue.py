@@ -115,6 +115,7 @@ def test_resent_operation_is_appended_once() -> None:
     alone(scenario)
 
 
+@pytest.mark.slow
 def test_queue_full_rejection_also_applies_to_a_resent_copy() -> None:
     async def scenario(node: SingleNode) -> None:
         term = await node.lead()

@@ -344,6 +344,7 @@ def test_held_proposals_are_bounded() -> None:
     alone(scenario)
 
 
+@pytest.mark.slow
 def test_many_maximum_size_operations_complete() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         await cluster.elected()

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from runstate_cluster.raft.messages import AppendEntries, AppendResponse, Expulsion
 from runstate_cluster.raft.proposal_queue import MAX_ENTRY_OPERATIONS, MAX_IN_FLIGHT
 from runstate_cluster.raft.replication import COMMIT_NOTICE_DELAY_S, WINDOW_BYTES, WINDOW_FRAMES, Progress
@@ -217,6 +219,7 @@ def test_followers_learn_of_a_commit_at_once() -> None:
     simulate(scenario)
 
 
+@pytest.mark.slow
 def test_write_burst_is_batched_with_two_entries_in_flight() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         leader = await cluster.elected()

@@ -20,6 +20,8 @@ from tests.simulation.harness.node import SimulatedNode
 from tests.simulation.harness.single_node import SingleNode, alone
 from tests.simulation.test_random import EARLY
 
+pytestmark = pytest.mark.slow
+
 MINUTE_MS = 60_000
 SLOWDOWN = 10  # a heartbeat every 0.5 s, and an election within 6 s
 ACTOR = sha256(b"secret").digest()
@@ -97,7 +99,6 @@ def test_fires_once_per_minute_without_delay() -> None:
     simulate(scenario, slowdown=SLOWDOWN)
 
 
-@pytest.mark.slow
 def test_skip_policy_fires_again_only_after_an_ack() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -119,7 +120,6 @@ def test_skip_policy_fires_again_only_after_an_ack() -> None:
     simulate(scenario, slowdown=SLOWDOWN)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 3))
 def test_next_leader_schedules_a_timer_after_a_crash(seed: int) -> None:
     """The leader has computed the next time, but its entry is either on no disk or uncommitted on a follower."""
@@ -155,7 +155,6 @@ def test_next_leader_schedules_a_timer_after_a_crash(seed: int) -> None:
     simulate(scenario, seed=seed, slowdown=SLOWDOWN)
 
 
-@pytest.mark.slow
 def test_leadership_transfers_do_not_duplicate_firings() -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         clockwork = Clockwork(cluster)
@@ -271,7 +270,6 @@ def test_timer_without_a_next_time_is_cancelled() -> None:
     simulate(scenario, slowdown=SLOWDOWN)
 
 
-@pytest.mark.slow
 def test_unparsable_expression_is_retried_without_blocking_other_timers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -12,7 +12,8 @@ from runstate_cluster.replica.disk_monitor import MIB, POLL_S, DiskThresholds, L
 from runstate_statemachine.machine import Outcome
 from tests.simulation.harness.cluster import SimulatedCluster, SimulatedNode, attempt, simulate
 from tests.simulation.harness.disk import Disk, SimulatedSpace
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 MARKS = DiskThresholds(1024 * MIB, 512 * MIB, 256 * MIB, 256 * MIB)  # the defaults
 PLENTY, LOW = 1 << 40, 1000 * MIB
@@ -174,7 +175,7 @@ def test_node_stops_below_the_stop_threshold_without_data_loss() -> None:
     simulate(scenario)
 
 
-@seeds(SEEDS)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_rejected_writes_are_never_applied_despite_reconnects(seed: int) -> None:
     """Proposals are resent after a connection breaks, including rejected ones."""
 

@@ -23,7 +23,8 @@ from runstate_statemachine.machine import Outcome
 from tests.simulation.harness.cluster import SimulatedCluster, attempt, simulate
 from tests.simulation.harness.node import SimulatedNode
 from tests.simulation.seeds import EARLY
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 SEEDS = range(1, 4)
 LATE_OR_TWICE = ("append_entries", "appended", "propose", "refused", "vote", "read_index", "read_answer")
@@ -132,7 +133,7 @@ def test_error_in_apply_stops_only_that_replica(action: str, point: str) -> None
 
 
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
-@seeds(SEEDS)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:
         rng = random.Random(seed)
@@ -161,9 +162,8 @@ SMALL_CHUNKS = replace(EARLY, chunk_bytes=1_000)
 INSTALLING = ("install", "install_chunk", "install_progress", "appended", "append_entries")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("action", ["drop", "double", "late"])
-@seeds(SEEDS)
+@pytest.mark.parametrize("seed", SEEDS)
 def test_snapshot_install_tolerates_dropped_duplicated_and_delayed_frames(action: str, seed: int) -> None:
     """Despite late or duplicate offers, chunks and acknowledgements, the follower reaches the leader's state."""
 

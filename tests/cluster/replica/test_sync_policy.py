@@ -6,6 +6,8 @@ import asyncio
 import errno
 from collections.abc import Callable, Sequence
 
+import pytest
+
 from runstate_cluster.node import OutcomeUnknown, Unavailable
 from runstate_cluster.raft.messages import (
     AppendEntries,
@@ -348,6 +350,7 @@ def test_held_input_is_bounded_and_ordered() -> None:
     alone(scenario)
 
 
+@pytest.mark.slow
 def test_held_small_messages_are_bounded() -> None:
     async def scenario(node: SingleNode) -> None:
         calls = await busy(node)

@@ -25,6 +25,8 @@ from tests.simulation.harness.single_node import INCARNATIONS, SingleNode, alone
 from tests.simulation.test_installs import Load, settle, trimmed
 from tests.simulation.test_random import EARLY
 
+pytestmark = pytest.mark.slow
+
 # ---------------------------------------------------------------------- F2: compaction rewrites the log file in place
 
 

@@ -19,6 +19,8 @@ from runstate_statemachine.machine import Machine
 from tests.cluster.storage.test_snapshot_loader import threaded
 from tests.cluster.support.snapshots import OWNER, history, run, same
 
+pytestmark = pytest.mark.slow
+
 LOG = history()
 TERM = 2
 REPLACE_NODE = "start the node with an empty one and run `runstate node admit`"

@@ -19,6 +19,8 @@ from runstate_cluster.transport.requests import RequestError, request
 from tests.cluster.support.certificates import Authority
 from tests.cluster.support.loops import run, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def without_gc():

@@ -8,6 +8,8 @@ from runstate_cluster.storage.data_directory import BOOT_HISTORY_MAX, DataDirect
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo, read_hello
 from runstate_cluster.transport.rollback_detection import PEERS_FILE, PROMISES, BootHistory
 
+pytestmark = pytest.mark.slow
+
 
 def info(life: int, lives: tuple[int, ...], term: int = 1, incarnation: int = 7, node_id: str = "n2") -> PeerInfo:
     return PeerInfo(PROTOCOL, "c", node_id, incarnation, 1, 1, "http://x", None, life, lives, term)

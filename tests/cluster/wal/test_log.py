@@ -420,6 +420,7 @@ for batch in range(10):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turn", [1, 5])
 @pytest.mark.parametrize(("point", "extra"), [(BEFORE_COMMIT, 0), (AFTER_COMMIT, 3)])
 def test_commit_is_atomic_under_sigkill(journal: Wal, path: str, point: str, turn: int, extra: int) -> None:

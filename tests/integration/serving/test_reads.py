@@ -2,8 +2,12 @@
 
 from itertools import permutations
 
+import pytest
+
 from chaos.harness.cluster import Cluster, Space
 from tests.integration.support.shared import cluster as cluster
+
+pytestmark = pytest.mark.slow
 
 
 def test_read_reflects_write_through_another_node(cluster: Cluster, space: Space) -> None:

@@ -18,6 +18,8 @@ from tests.sdk.bulk.conftest import Operation, Traffic
 from tests.sdk.support.settings import options
 from tests.sdk.support.workers import serving
 
+pytestmark = pytest.mark.slow
+
 Work = Callable[[MailboxRef, list[TaskTicket]], Awaitable[None]]
 
 

@@ -14,6 +14,8 @@ import runstate.testing
 from chaos.harness.waiting import eventually
 from runstate import ConfigError, LeaseLostError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server() -> Iterator[runstate.testing.Server]:

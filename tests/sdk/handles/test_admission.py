@@ -38,6 +38,7 @@ def page_worker(space: Space, scope_id: str, directory: Path, name: str, **envir
             worker.kill()
 
 
+@pytest.mark.slow
 def test_task_and_slot_of_a_killed_worker_go_to_another(
     memory_server: Server, shared_space: Space, tmp_path: Path
 ) -> None:

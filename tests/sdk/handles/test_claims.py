@@ -208,6 +208,7 @@ def test_late_grant_is_released_if_no_node_receives_its_first_renewal(
     eventually(lambda: row(shared_space, run.id, "k")["state"] == "RELEASED", within_seconds=20, what="the release")
 
 
+@pytest.mark.slow
 def test_cancelled_wait_leaves_no_waiter_or_claim(shared_space: Space) -> None:
     """Cancel at many points around the moment of the grant."""
 

@@ -269,6 +269,7 @@ def test_cancellation_while_entering_a_block_returns_the_delivery(shared_space: 
     in_a_run(shared_space, work)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_ms", [0, 20_000])
 @pytest.mark.parametrize("admission", [False, True])
 def test_cancelled_receive_uses_no_attempt(shared_space: Space, wait_ms: int, admission: bool) -> None:

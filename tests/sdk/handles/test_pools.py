@@ -184,6 +184,7 @@ def test_cancelling_a_run_ends_its_waits(shared_space: Space, blocking: Runstate
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 def test_cancelled_wait_leaves_no_waiter_or_slot(shared_space: Space, pool: str) -> None:
     """Cancel at many points around the moment of the grant."""
 

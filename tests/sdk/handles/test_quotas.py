@@ -182,6 +182,7 @@ def test_wait_fails_when_the_run_ends_or_the_limit_drops_below_it(
     assert looked(shared_space, quota)["waiting"] == 0
 
 
+@pytest.mark.slow
 def test_cancelled_waiter_leaves_the_wait_queue(shared_space: Space, blocking: Runstate, quota: str) -> None:
     """Cancel at many points: before joining the wait queue, while waiting, and at the grant."""
     blocking.scopes.create().quota(quota).take(units=3)

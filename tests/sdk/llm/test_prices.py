@@ -123,6 +123,7 @@ def test_an_invalid_option_is_named(options, message):
         Meter("m", **options)
 
 
+@pytest.mark.slow
 def test_optional_packages_are_imported_only_when_they_are_needed():
     program = "import runstate, sys; runstate.llm.Meter('m', rpm=1); print({'httpx2', 'genai_prices'} & {*sys.modules})"
     assert (

@@ -64,7 +64,6 @@ def test_only_a_directory_overlaps_other_paths():
     assert not overlaps("resource:db", "resource:db/users")
 
 
-@pytest.mark.slow
 def test_clones_and_worktrees_share_keys_but_other_repositories_do_not(tmp_path, monkeypatch):
     first, other = repository(tmp_path / "first"), repository(tmp_path / "other/first")
     git(tmp_path, "clone", first, "clone")
@@ -80,7 +79,6 @@ def test_clones_and_worktrees_share_keys_but_other_repositories_do_not(tmp_path,
     assert split_key(key(first))[1] == "src/x.py"
 
 
-@pytest.mark.slow
 def test_a_repository_is_named_by_its_remote_without_credentials_or_by_its_setting(tmp_path):
     root = repository(tmp_path)
     git(root, "remote", "add", "origin", "unset")

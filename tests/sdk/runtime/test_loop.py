@@ -24,6 +24,8 @@ from chaos.harness.waiting import eventually
 from runstate import UnavailableError
 from runstate._runtime.loop import private_loop, run_async, run_sync
 
+pytestmark = pytest.mark.slow
+
 
 async def where() -> threading.Thread:
     await asyncio.sleep(0)

@@ -60,6 +60,7 @@ def _small_batches(monkeypatch):
     monkeypatch.setattr(idempotency, "BATCH_KEYS", BATCH_KEYS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("work", [claim, delivery, decorators])
 def test_less_than_one_batch_of_responses_stays_stored(work):
     run(work, None, lambda stored: stored < BATCH_KEYS)

@@ -45,6 +45,7 @@ def test_rejection_by_a_full_backlog_costs_the_same_however_many_runs_fill_it(dr
     assert cost(runs=100) < 1.5 * cost(runs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "deadline"])
 def test_runs_that_end_together_are_cancelled_over_several_entries(driver, end):
     queue = driver.do("mailboxes.create", name="jobs")["id"]

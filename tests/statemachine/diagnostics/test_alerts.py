@@ -78,6 +78,7 @@ def test_deep_queue_raises_no_alert_while_it_makes_progress(driver: Driver) -> N
     assert [one["kind"] for one in told(driver)] == ["NO_WORKER"]
 
 
+@pytest.mark.slow
 def test_usual_duration_is_the_median_of_recent_attempts(driver: Driver) -> None:
     run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.create", name="jobs")["id"]
 

@@ -272,6 +272,7 @@ def test_huge_wait_is_accepted(driver: Driver) -> None:
 # ---------------------------------------------------------------------- no gaps or duplicates
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(
     steps=st.lists(st.tuples(st.integers(0, 3), st.integers(1, 4), st.booleans()), max_size=25),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from runstate_statemachine.core.cluster_record import GENERATIONS_PER_SECOND, Learner
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.membership.restore import Restore, restore_operation
@@ -9,7 +11,6 @@ from runstate_statemachine.schema.log_entry import OPERATOR
 from runstate_statemachine.store.tables import TABLES
 from tests.statemachine.invariants.test_properties import happen
 from tests.statemachine.support.driver import Driver, Result
-from tests.tiers import seeds
 
 HOUR_MS = 3_600_000
 
@@ -70,7 +71,8 @@ def test_restore_ends_leases_in_key_order(driver: Driver) -> None:
     assert [key for table, key in driver.applied.touched if table == "claims"] == [(run, "a"), (run, "b")]
 
 
-@seeds(range(4))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
 def test_restore_ends_every_lease_of_a_random_history(seed: int) -> None:
     """The state machine continues: sweeping the ended leases causes no internal error."""
     driver = happen(seed, steps=120)

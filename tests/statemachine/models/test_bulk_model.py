@@ -16,7 +16,8 @@ from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.result import Result
 from tests.statemachine.support.state import differences, snapshot
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 STEPS = 300
 REQUIREMENTS = (
@@ -160,7 +161,7 @@ class Twins:
         self.single.advance(ms)
 
 
-@seeds(range(8), fast=1)
+@pytest.mark.parametrize("seed", range(8))
 def test_bulk_operations_equal_single_ones(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     # A real token depends on the operation's position in its entry.
     monkeypatch.setattr(Context, "token", lambda context, id_, generation: f"{id_}.{generation}.{context.number()}")

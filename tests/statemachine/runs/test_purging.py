@@ -145,6 +145,7 @@ def test_no_record_of_a_purged_run_remains(driver: Driver, how: str) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_run_is_not_found_while_it_is_deleted_in_bounded_steps() -> None:
     driver = Driver(checked=False, reload_every=3)
     root = driver.do("runs.join", name="old")["id"]
@@ -249,6 +250,7 @@ def test_the_events_of_an_active_run_include_those_of_its_purged_descendants(dri
     assert [one["type"] for one in driver.ask("ops.history", scope_id=root)["history"]].count("scope.purged") == 2
 
 
+@pytest.mark.slow
 def test_tombstones_are_purged_with_their_events(driver: Driver) -> None:
     configure(driver, eventCount=1)
     root = driver.do("runs.join", name="active")["id"]
@@ -326,6 +328,7 @@ def test_a_space_purges_the_runs_that_ended_first_and_only_as_many_as_needed(dri
     ok(driver.do("runs.join", name="new"))
 
 
+@pytest.mark.slow
 def test_a_succession_of_runs_is_never_rejected(driver: Driver) -> None:
     configure(driver, maxRecords=40)
     for number in range(40):

@@ -43,6 +43,7 @@ def test_next_start_returns_the_period_boundary(period: str, now: str, then: str
     assert time_text(next_start(period, at(now))) == then
 
 
+@pytest.mark.slow
 def test_every_day_of_four_centuries_is_in_its_month() -> None:
     day, last = 0, (date(2371, 1, 1) - EPOCH).days
     while day < last:

@@ -108,6 +108,7 @@ def test_first_reindexes_nothing_beyond_the_given_time() -> None:
     assert items.not_before_ms() == 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("put_off", ["", "a", "ab"])
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.sampled_from("1234"), st.none() | st.integers(0, 6))))
 def test_equals_a_sorted_dict(put_off: str, changes: list[tuple[str, str, int | None]]) -> None:

@@ -195,6 +195,7 @@ specimen_records = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(specimen_records | st.sampled_from("abcd") | st.sampled_from(["mark", "undo", "settle"]), max_size=40))
 def test_random_changes_keep_derived_data_consistent(steps: list[Specimen | str]) -> None:
     with declared() as specimens:

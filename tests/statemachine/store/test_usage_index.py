@@ -3,9 +3,12 @@
 from operator import itemgetter
 from random import Random
 
+import pytest
+
 from runstate_statemachine.store.usage_index import Breakdown, BreakdownIndex, Usage
 
 
+@pytest.mark.slow
 def test_no_omitted_part_is_twice_as_large_as_a_listed_one():
     random, index = Random(1), BreakdownIndex(Breakdown(lambda _: "space", itemgetter(0), itemgetter(1)))
     records = [(random.randrange(40), 1 << random.randrange(20)) for _ in range(200)]

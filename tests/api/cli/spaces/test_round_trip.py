@@ -48,7 +48,6 @@ from tests.statemachine.models.test_timers_model import TimersModel
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.script import Script
 from tests.statemachine.test_scripts import SCRIPTS
-from tests.tiers import seeds
 
 SEEDS = int(os.environ.get("MOVE_SEEDS", "0"))
 MODELS = [BudgetsModel, GroupsModel, LimitChangesModel, MessagesModel, OnceModel, RecurringTimersModel, TimersModel]
@@ -138,7 +137,7 @@ def check_move(driver, random):
         assert new.delays_ms() == pytest.approx(old.delays_ms(), abs=999)
 
 
-@seeds(range(SEEDS or 8), fast=2)
+@pytest.mark.parametrize("seed", range(SEEDS or 8))
 def test_state_after_random_requests_survives_a_move(seed):
     random = Random(seed)
     level = random.choice([*range(1, FEATURE_LEVEL), FEATURE_LEVEL, FEATURE_LEVEL])
@@ -152,7 +151,7 @@ def test_state_after_random_requests_survives_a_move(seed):
     check_move(chaos.driver, random)
 
 
-@seeds(range(SEEDS or 8), fast=2)
+@pytest.mark.parametrize("seed", range(SEEDS or 8))
 def test_state_of_the_tasks_model_survives_a_move(seed):
     chance = Chance(seed)
     chance.model.driver.checked = False
@@ -161,7 +160,6 @@ def test_state_of_the_tasks_model_survives_a_move(seed):
     check_move(chance.model.driver, chance.random)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_state_of_a_model_survives_a_move(model):
     class Moved(model):

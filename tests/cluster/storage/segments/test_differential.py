@@ -18,7 +18,8 @@ from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import Store, Table
 from tests.cluster.support.segments import SegmentedNode, assert_equal, in_segments, new_machine, once, task
 from tests.cluster.support.snapshots import history, loaded
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 Change = tuple[Table[Any], Any, bool]  # the table, a record, and whether to delete its key instead of putting it
 
@@ -47,7 +48,7 @@ def apply(store: Store, changes: list[Change], kept: int) -> list[Any]:
     return replaced
 
 
-@seeds(range(4), fast=2)
+@pytest.mark.parametrize("seed", range(4))
 def test_random_changes_give_the_same_records_and_indexes(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,7 +91,6 @@ def test_random_changes_give_the_same_records_and_indexes(
     node.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_random_operations_give_the_same_outcomes(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layout, "SEGMENT_BYTES", 1)  # these logs finish few records

@@ -12,6 +12,8 @@ from runstate import ConfigError, ConflictError, NotFoundError, Runstate
 from runstate.testing import Server, server
 from tests.sdk.support.workers import serving
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster() -> Iterator[Server]:

@@ -191,6 +191,7 @@ def test_the_end_of_the_run_ends_waits_and_takes_the_slot(
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 def test_a_cancelled_block_leaves_no_slot(shared_space: Space, client: Runstate, pool: str) -> None:
     """Cancel at many points: before, during and after acquiring the slot."""
     client.pools.ensure(pool, capacity=1)
@@ -212,6 +213,7 @@ def test_a_cancelled_block_leaves_no_slot(shared_space: Space, client: Runstate,
     until_free(shared_space, pool)
 
 
+@pytest.mark.slow
 def test_many_blocks_that_are_cancelled_at_once_leave_no_slot(shared_space: Space, client: Runstate, pool: str) -> None:
     """Each block cleans up its own request while the others do the same."""
     client.pools.ensure(pool, capacity=1)

@@ -14,7 +14,7 @@ from runstate import OnceFailedError, Runstate
 from runstate.testing import server
 from tests.sdk.support.workers import serving
 
-pytestmark = pytest.mark.filterwarnings("ignore:once. different calls named")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:once. different calls named")]
 
 
 @pytest.fixture

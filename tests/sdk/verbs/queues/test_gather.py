@@ -121,6 +121,7 @@ def test_gather_raises_and_cancels_the_rest_when_it_cannot_finish(
     eventually(lambda: not unfinished(shared_space, name), within_seconds=10, what="nothing is left over")
 
 
+@pytest.mark.slow
 def test_a_cancelled_gather_leaves_nothing(shared_space: Space, worker: Runstate, name: str) -> None:
     queue = worker.queue(name)
 

@@ -300,6 +300,7 @@ def test_graceful_shutdown_uses_no_attempt(worker: Runstate, producer: Runstate,
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_forced_shutdown_returns_every_job(worker: Runstate, producer: Runstate, name: str) -> None:
     """Cancel twice, at many points around a job's delivery."""
 

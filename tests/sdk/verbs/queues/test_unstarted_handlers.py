@@ -14,6 +14,8 @@ from runstate._operations.call_tracking import never_started
 from runstate._operations.consuming import refusals
 from runstate.testing import server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def rs() -> Iterator[Runstate]:

@@ -30,6 +30,7 @@ def sent(writes, call, *args):
     return list(writes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_every_order_and_subset_takes_at_most_two_writes(kind, writes):
     orders = [order for size in (1, 2, 3, 4) for order in itertools.permutations(FOUR, size)]

@@ -13,7 +13,6 @@ from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.quotas.state import QUOTAS
 from tests.statemachine.models.holds.actions import NAMES, Actions
 from tests.statemachine.support.driver import Driver
-from tests.tiers import seeds
 
 WEIGHTS = {
     Actions.acquire_hold: 22,
@@ -41,7 +40,8 @@ def start(seed: int) -> Actions:
     return Actions(Driver(reload_every=25, checked=False), Random(seed))
 
 
-@seeds(range(25), fast=2)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(25))
 def test_holds_match_the_model_and_leave_nothing_behind(seed: int) -> None:
     world = start(seed)
     for action in world.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=250):

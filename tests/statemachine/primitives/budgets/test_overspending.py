@@ -405,6 +405,7 @@ def test_expired_run_can_settle_but_not_reserve(driver: Driver, money: Money) ->
     books(money)
 
 
+@pytest.mark.slow
 def test_space_deletion_rejects_charges_and_survives_due_reservations() -> None:
     """Its reservations fall due, and its periods end, while they are removed in steps."""
     driver = Driver(reload_every=10**9, checked=False)

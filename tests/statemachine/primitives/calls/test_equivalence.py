@@ -6,12 +6,15 @@ import re
 from random import Random
 from typing import Any
 
+import pytest
+
 from runstate_statemachine.schema.log_entry import decode_entry, encode_entry
 from runstate_statemachine.schema.types import time_text
 from tests.statemachine.support.driver import Driver, Result
 from tests.statemachine.support.result import decoded
 from tests.statemachine.support.state import differences, snapshot
-from tests.tiers import seeds
+
+pytestmark = pytest.mark.slow
 
 SINGLE = {
     "once": "once.acquire",
@@ -156,7 +159,7 @@ class Twins:
         self.single.advance(ms)
 
 
-@seeds(range(6))
+@pytest.mark.parametrize("seed", range(6))
 def test_merged_operations_equal_single_ones(seed: int) -> None:
     random = Random(seed)
     twins = Twins(random)

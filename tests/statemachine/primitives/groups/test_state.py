@@ -295,6 +295,7 @@ def test_the_end_of_the_gate_of_a_decided_group_changes_nothing(work: Work) -> N
 # ---------------------------------------------------------------------- bounded work
 
 
+@pytest.mark.slow
 def test_large_group_is_cancelled_at_once_and_cleaned_up_in_bounded_steps(many: Work) -> None:
     driver, count = many.driver, 6 * STEP_RECORDS
     made = many.group("ALL_TERMINAL", expected_members=count)
@@ -314,6 +315,7 @@ def test_large_group_is_cancelled_at_once_and_cleaned_up_in_bounded_steps(many: 
     assert [many.look(made)[name] for name in ("members", "accepted", "rejected")] == [count, 0, 0]
 
 
+@pytest.mark.slow
 def test_group_is_decided_when_cleanup_cancels_its_last_member(many: Work) -> None:
     driver, count = many.driver, 3 * STEP_RECORDS
     elsewhere = driver.do("scopes.create")["id"]

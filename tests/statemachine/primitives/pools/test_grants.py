@@ -91,6 +91,7 @@ def test_many_waiters_are_signaled_in_bounded_steps() -> None:
     assert driver.ask("permits.get", permit_id=pool)["unitsAvailable"] == 0
 
 
+@pytest.mark.slow
 def test_shrinking_cancels_oversized_waiters_in_bounded_steps() -> None:
     driver = Driver(checked=False, reload_every=10)
     run = str(driver.do("scopes.create")["id"])

@@ -236,6 +236,7 @@ def test_skipping_ended_runs_preserves_priority_order(yard: Yard) -> None:
     assert yard.next_up() == after
 
 
+@pytest.mark.slow
 def test_one_scan_skips_a_bounded_number_of_ended_runs(yard: Yard, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(SKIPPED_MAX):
         yard.put(NO_REQUIREMENTS, run=yard.gate(state="CANCELLED"))

@@ -10,7 +10,6 @@ from runstate_statemachine.primitives.queues.partitions import PARTITIONS
 from runstate_statemachine.primitives.tasks.admission import AdmitTask
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.work import executed_lines
-from tests.tiers import seeds
 
 
 class Jobs:
@@ -96,6 +95,7 @@ def test_head_that_lacks_a_resource_holds_back_only_its_partition(jobs):
     assert [reason["code"] for reason in reasons] == ["PARTITION", "UNITS"]
 
 
+@pytest.mark.slow
 def test_admission_does_no_more_work_with_many_partitions():
     def lines(partitions):
         jobs = Jobs(reload_every=10**9, checked=False)
@@ -111,7 +111,8 @@ def test_admission_does_no_more_work_with_many_partitions():
 LIMITS = {"a": 1, "b": 2, "c": None}
 
 
-@seeds(range(20), fast=2)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(20))
 def test_order_and_limits_hold_through_random_changes(seed, monkeypatch):
     monkeypatch.setattr(suspects, "FIRST_ISOLATED_ATTEMPT", 1000)
     jobs, random = Jobs(reload_every=25, checked=False), Random(seed)

@@ -8,7 +8,6 @@ from runstate_statemachine.primitives.queues import dispatch, lifecycle, unparki
 from tests.statemachine.support.driver import Driver
 from tests.statemachine.support.money import Money
 from tests.statemachine.support.work import executed_lines
-from tests.tiers import seeds
 
 WORKER = {"holder": "ann", "holder_session": "s"}
 DAY_MS = 86_400_000
@@ -127,7 +126,8 @@ def test_parked_tasks_count_against_the_limit_on_requirements_without_their_keys
     assert shop.send(shop.request("c"), "job", requirements=needs("0.70")).code == "RESOURCE_EXHAUSTED"
 
 
-@seeds(range(16), fast=2)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
 def test_random_traffic_starts_the_same_tasks_as_checking_every_key(seed, monkeypatch):
     """Feature level 3 checks every key in every selection, so it is the model."""
     monkeypatch.setattr(unparking, "AT_ONCE", 1)

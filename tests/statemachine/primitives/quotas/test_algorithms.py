@@ -125,6 +125,7 @@ def test_a_sliding_window_is_exact_while_its_takes_are_few() -> None:
     assert [left(rate, meter, START_MS + 1_000 + number) for number in range(LOG_MAX)] == list(range(1, LOG_MAX + 1))
 
 
+@pytest.mark.slow
 def test_sliding_window_log_is_bounded() -> None:
     rate, meter, now_ms = Rate(SLIDING, 1_000_000, 60_000), Meter(), START_MS
     longest, times = 0, []

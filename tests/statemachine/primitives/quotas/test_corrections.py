@@ -71,6 +71,7 @@ def excess(rate: Rate, takes: list[tuple[int, int]]) -> Fraction:
     return Fraction(worst, WINDOW_MS)
 
 
+@pytest.mark.slow
 @every_mode
 @given(seeds, st.sampled_from([1, 7, 100]))
 def test_refunds_never_let_actual_usage_exceed_the_limit(mode: str, seed: int, limit: int) -> None:
@@ -142,6 +143,7 @@ def histories(mode: str, random: Random) -> Iterator[tuple[Meter, Reference]]:
         yield meter, reference
 
 
+@pytest.mark.slow
 @every_mode
 @given(seeds)
 def test_debt_is_repaid_exactly_by_the_next_free_units(mode: str, seed: int) -> None:

@@ -6,11 +6,12 @@ from collections import Counter
 from random import Random
 from typing import Any
 
+import pytest
+
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import UNSETTLED
 from runstate_statemachine.runs.state import STEP_RECORDS
 from tests.statemachine.support.driver import Driver
-from tests.tiers import seeds
 
 STATES = ["PENDING", "RUNNING", "SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"]
 
@@ -79,7 +80,8 @@ def test_counts_are_correct_as_soon_as_a_large_run_ends() -> None:
     assert sum(message.state in UNSETTLED for message in rows) == 1
 
 
-@seeds(range(6))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(6))
 def test_counts_match_task_states_in_random_histories(seed: int) -> None:
     random, tree = Random(seed), Tree()
     driver, held = tree.driver, []
