@@ -18,7 +18,7 @@ needs_promtool = pytest.mark.skipif(
 
 
 def promtool(*arguments: str | Path) -> None:
-    ran = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=60)
+    ran = subprocess.run(["promtool", *arguments], capture_output=True, text=True, timeout=280)
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from ops.docgen import pages
 
+pytestmark = pytest.mark.timeout(900)  # beside the other slow tests, Sphinx can get less than a sixth of a core
+
 LINK = re.compile(r"\]\(([^()\s]+)\)")
 
 
