@@ -1,6 +1,7 @@
 """OpenTelemetry spans for calls and work."""
 
 import asyncio
+from collections.abc import Iterator
 
 import pytest
 from opentelemetry import trace
@@ -13,12 +14,13 @@ from runstate.testing import Server
 
 
 @pytest.fixture(scope="module")
-def exporter() -> InMemorySpanExporter:
-    """One exporter per process, because the tracer provider is global."""
+def exporter() -> Iterator[InMemorySpanExporter]:
+    """Trace only this file's tests. A global tracer provider cannot be removed, and would affect later files."""
     kept, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(kept))
-    trace.set_tracer_provider(provider)
-    return kept
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trace, "get_tracer", provider.get_tracer)
+        yield kept
 
 
 def children(exporter: InMemorySpanExporter, parent: ReadableSpan) -> list[ReadableSpan]:
