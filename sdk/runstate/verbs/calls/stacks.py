@@ -22,7 +22,7 @@ from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._transport.http import SHED_CODE
 from runstate._transport.retrying import Reply
-from runstate.errors import RunstateError, UnavailableError
+from runstate.errors import LeaseLostError, RunstateError, UnavailableError
 from runstate.verbs.calls.hooks import CallHooks, Scheduler, StackableHooks, StoredResult
 from runstate.verbs.runs import Run
 
@@ -147,15 +147,19 @@ class Stack(Scheduler):
         leases = _adopt(space, group, reply)
         granted, count = group[: len(leases)], 0
         try:
-            context = await self.run.context()
-            for hooks, lease in zip(granted, leases, strict=True):
-                if lease is not None:
-                    await space.leases.begin_after_wait(lease)
-                await hooks.start(context)
-                context, hooks.begun, count = hooks.context, True, count + 1
-        except RunstateError as error:  # such as a lease that expired in transit
-            logger.debug("failed to use a step of a merged request, sending it separately: %s", error)
-            private_loop().spawn(end_together(_abandoning(granted[count:])))
+            try:
+                context = await self.run.context()
+                for hooks, lease in zip(granted, leases, strict=True):
+                    if lease is not None:
+                        await space.leases.begin_after_wait(lease)
+                    await hooks.start(context)
+                    context, hooks.begun, count = hooks.context, True, count + 1
+            except RunstateError as error:
+                logger.debug("failed to use a step of a merged request, sending it separately: %s", error)
+                granted, unusable = granted[:count], granted[count:]
+                refund = private_loop().spawn(end_together(_abandoning(unusable)))
+                if isinstance(error, LeaseLostError):  # it expired in transit
+                    await asyncio.wait([refund])  # or a cap would count both the old reservation and the new one
         except BaseException:
             private_loop().spawn(end_together(_abandoning(granted)))
             raise

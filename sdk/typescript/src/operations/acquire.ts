@@ -8,9 +8,10 @@
 import { hasCode, isOutage, mayHaveApplied } from '../codes.js';
 import { AuthError, ConflictError, LeaseLostError, RunstateError, TimeoutError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
-import { clamp, elapsedSince, type Instant, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { clamp, elapsedSince, type Instant, keepAlive, now, sleep, startIoTimer, uniform } from '../runtime/clock.js';
+import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
-import { type LinkedController, withController } from '../runtime/signals.js';
+import { abortable, type LinkedController, withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
 import type { Operation, Wire } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
@@ -237,8 +238,11 @@ export async function adopt<G extends Granted>(
     return new Acquisition(space, resource, granted, lease);
   } catch (error) {
     const expired = error instanceof LeaseLostError && !signal?.aborted;
-    // Unlike a claim or grant, a hold that expires is charged.
-    if (!expired || resource.withdraw) space.session.background.spawn(() => giveBack(space, resource, granted));
+    if (expired && !resource.withdraw) throw error;
+    const released = detach(() => giveBack(space, resource, granted));
+    space.session.background.spawn(() => released);
+    // Unlike a claim or grant, a hold that expires is charged. Until its refund, a cap could refuse the next request.
+    if (expired) await keepAlive(abortable(released, signal));
     throw error;
   }
 }

@@ -110,6 +110,34 @@ describe('a suspend that outlasts a lease', OPTIONS, () => {
     assert.doesNotMatch((await succeeds(program)).stderr, /was lost/);
     assert.equal(count, delays.length);
   });
+
+  for (const [name, inner] of [
+    ['a hold', '() => 0.0004'],
+    ['a merged hold', "rs.slots('browser', () => 0.0004, { max: 1 })"],
+  ]) {
+    it(`refunds ${name} that expired in transit before it reserves again`, async (t) => {
+      const { server, proxy, env } = await startRun(t);
+      const source = `
+        process.on('SIGUSR2', () => (suspend(60_000), console.log('suspended')));
+        const ask = rs.budget('llm', ${inner}, { limit: 1, reserve: 0.8, onExpiry: 'charge', cost: (usd) => usd });
+        await ask(); // declares the resources
+        await ask();
+        const { spent, reserved } = await rs.scope(await rs.runId()).budget('llm').status();
+        assert.deepEqual([spent, reserved].map(Number), [0.0008, 0]);`;
+      let acquisitions = 0;
+      proxy.fault = async ({ path }) => {
+        if (/\/(holds|begin)$/.test(path) && ++acquisitions === 2) {
+          program.kill('SIGUSR2');
+          await program.printed('suspended');
+        }
+        if (path.endsWith('/renew') && acquisitions === 2) await server.advance(60);
+        if (/holds.*release$/.test(path)) await sleep(300);
+      };
+      const program = startProgram(t, PRELUDE + source, { ...env, RUNSTATE_ENDPOINTS: proxy.url }, NO_WORKERS);
+      await succeeds(program);
+      assert.equal(acquisitions, 3);
+    });
+  }
 });
 
 describe('the renewal thread', OPTIONS, () => {

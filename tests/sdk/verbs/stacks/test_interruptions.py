@@ -133,16 +133,46 @@ def test_a_rejected_request_is_replaced_by_single_ones(path, monkeypatch):
         assert assert_released(w, "acme") == {"taken": 2, "held": 0, "spent": "0.0008", "reserved": "0.00"}
 
 
-def test_a_key_that_expired_in_transit_is_acquired_again(monkeypatch):
+def delay_response(w, seconds):
     async def delay(real):
         reply = await real
-        await private_loop().loop.run_in_executor(None, w.server.advance, 15)
-        return type(reply)(reply.status, reply.body, reply.sent_at - 15)
+        await private_loop().loop.run_in_executor(None, w.server.advance, seconds)
+        return type(reply)(reply.status, reply.body, reply.sent_at - seconds)
 
-    with world() as w:
-        intercept(monkeypatch, "/calls/begin", delay)
+    return delay
+
+
+@pytest.mark.parametrize(("order", "seconds"), [(FOUR, 15), (WITH_HOLDS, 60)])
+def test_a_lease_that_expired_in_transit_is_acquired_again_near_the_cap(order, seconds, monkeypatch):
+    async def refund_slowly(real):
+        await asyncio.sleep(0.3)
+        return await real
+
+    with world(order) as w:
+        w.rival.budget("x", lambda: None, reserve=9.50)()  # leaves room for one reservation
+        intercept(monkeypatch, "/calls/begin", delay_response(w, seconds))
+        intercept(monkeypatch, "/calls/end", refund_slowly)
         assert w.call() == {"pages": 7}
-        assert assert_released(w, "acme")["spent"] == "0.0008"
+        assert assert_released(w, "acme")["spent"] == "9.5008"
+
+
+def test_cancellation_during_the_refund_after_an_expiry_releases_the_outer_steps(monkeypatch):
+    async def main():
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+
+        async def cancelling(real):
+            loop.call_soon_threadsafe(task.cancel)
+            await asyncio.sleep(0.3)
+            return await real
+
+        intercept(monkeypatch, "/calls/begin", delay_response(w, 15))
+        intercept(monkeypatch, "/calls/end", cancelling)
+        await w.function("acme")
+
+    with world(WITH_HOLDS, "async") as w:
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run(main())
+        assert assert_released(w, "acme")["spent"] == "0.0004"
 
 
 def test_ctrl_c_between_two_decorators_releases_the_inner_ones(monkeypatch):
