@@ -14,6 +14,7 @@ import http from 'node:http';
 import https from 'node:https';
 import type { Socket } from 'node:net';
 import tls from 'node:tls';
+import { isDeepStrictEqual } from 'node:util';
 import { parse } from '../json.js';
 import type { Proxy } from '../proxy.js';
 import { outsideCalls } from '../runtime/call-state.js';
@@ -120,9 +121,7 @@ export class HttpClient {
     const secure = new URL(url).protocol === 'https:';
     // Some proxies, such as tinyproxy, close the connection after each relayed response without announcing it.
     const options = { keepAlive: secure || !(url in this.#proxies), timeout: IDLE_MS };
-    if (secure && this.#ca !== undefined) {
-      this.#secureContext ??= tls.createSecureContext({ ca: [...defaultCertificates(), this.#ca] });
-    }
+    if (secure && this.#ca !== undefined) this.#secureContext ??= trustStore(this.#ca);
     const agent = secure
       ? new (url in this.#proxies ? TunnelAgent : https.Agent)({ ...options, secureContext: this.#secureContext })
       : new http.Agent(options);
@@ -242,6 +241,17 @@ function parseBody(chunks: Buffer[]): unknown {
   } catch {
     return undefined;
   }
+}
+
+let lastTrusted: { certificates: string[]; context: tls.SecureContext } | undefined;
+
+/** Returns a context that also trusts `ca`. Clients share it, because parsing Node's roots blocks the event loop. */
+function trustStore(ca: string): tls.SecureContext {
+  const certificates = [...defaultCertificates(), ca];
+  if (lastTrusted === undefined || !isDeepStrictEqual(lastTrusted.certificates, certificates)) {
+    lastTrusted = { certificates, context: tls.createSecureContext({ ca: certificates }) };
+  }
+  return lastTrusted.context;
 }
 
 /** Returns the certificates that Node trusts by default, which the `ca` option would otherwise replace. */

@@ -1,5 +1,7 @@
 import assert from 'node:assert/strict';
+import { writeFileSync } from 'node:fs';
 import { describe, it } from 'node:test';
+import tls from 'node:tls';
 import { startProgram } from '../support/program.js';
 import { eventually, startServer } from '../support/server.js';
 import { caFile, startFront } from '../support/tls.js';
@@ -44,5 +46,20 @@ describe('TLS', { concurrency: true }, () => {
     const server = await startServer(t);
     const endpoints = [await startFront(t, server, 'n2'), await startFront(t, server, 'n1')];
     assert.ok((await server.client({ endpoints, caFile }).scopes.create()).id);
+  });
+});
+
+describe('a trust store', () => {
+  it('is shared by clients with the same CA, and by no others', async (t) => {
+    const server = await startServer(t);
+    const endpoints = await startFront(t, server, 'n1');
+    await server.client({ endpoints, caFile }).scopes.create();
+    const { mock } = t.mock.method(tls, 'createSecureContext');
+    await server.client({ endpoints, caFile }).scopes.create();
+    assert.equal(mock.callCount(), 0);
+
+    const other = `${caFile}.other`;
+    writeFileSync(other, tls.rootCertificates[0]);
+    await assert.rejects(server.client({ endpoints, caFile: other }).scopes.create(), /unable to verify|self.signed/);
   });
 });
