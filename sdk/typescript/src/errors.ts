@@ -109,6 +109,11 @@ export class ConflictError extends RunstateError {
 export class BudgetExceededError extends ConflictError {
   protected static override readonly defaults = { name: 'BudgetExceededError', code: 'INSUFFICIENT_BUDGET' };
   declare name: 'BudgetExceededError';
+
+  /** The name of the budget. */
+  readonly budget = this.details.name as string | undefined;
+  /** The key that lacks the money, if the budget is split. */
+  readonly key = this.details.key as string | undefined;
 }
 
 /** The work waits for itself, directly or through other work. The message names the cycle. */

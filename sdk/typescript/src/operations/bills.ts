@@ -8,6 +8,7 @@ import { describeError } from '../runtime/log.js';
 import type { Space } from '../session/space.js';
 import { type Call, interrupts } from './call.js';
 import { ALONE, type Ending, type SendEnd } from './endings.js';
+import { currentJob, type JobContext } from './job-context.js';
 
 export type Cost = (result: never) => Amount | PromiseLike<Amount>;
 
@@ -35,9 +36,6 @@ const KINDS = {
 
 const reporting = callStorage<readonly Bill[]>();
 
-/** The unpaid bills of one consumer's handlers, which it charges if it shuts down before they end. */
-export const unpaidBills = callStorage<Set<Bill>>();
-
 function max(a: bigint, b: bigint): bigint {
   return a > b ? a : b;
 }
@@ -53,7 +51,7 @@ export class Bill {
   readonly #charge: Account;
   readonly #reserved: bigint;
   readonly #cost: Cost | undefined;
-  readonly #unpaid: Set<Bill> | undefined;
+  readonly #unpaid: JobContext['unpaid'] | undefined;
   #hasReports = false;
 
   constructor(
@@ -68,7 +66,7 @@ export class Bill {
     this.#reserved = reserved;
     this.#cost = cost;
     // Units are settled only once, so a call that outlives its worker keeps its hold, which expires with the estimate.
-    this.#unpaid = charge.kind === 'budget' ? unpaidBills.getStore() : undefined;
+    this.#unpaid = charge.kind === 'budget' ? currentJob()?.unpaid : undefined;
     this.#unpaid?.add(this);
   }
 

@@ -5,7 +5,7 @@ import { ConfigError } from '../errors.js';
 import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from '../handles/events.js';
 import { isPlainObject } from '../json.js';
 import { copyPayload } from '../operations/payloads.js';
-import { handling } from '../operations/queues/deliveries.js';
+import { currentJob } from '../operations/job-context.js';
 import { currentRun, isSameSpace } from './current-run.js';
 import type { Run } from './run.js';
 
@@ -96,7 +96,7 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (!isPlainObject(payload)) {
     throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
   }
-  const [space, received] = [run.space.pin(), handling.getStore()];
+  const [space, received] = [run.space.pin(), currentJob()?.delivery];
   return run.monitor(async () => {
     await space.requireLevel(3, 'emit', signal);
     const { id: scopeId } = await run.join(signal);

@@ -21,7 +21,7 @@ import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
-import { handling, type LeasedMessage } from '../operations/queues/deliveries.js';
+import { currentJob } from '../operations/job-context.js';
 import { RetryLater } from '../operations/queues/retry-later.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
@@ -86,9 +86,6 @@ interface Settings {
 }
 
 type Target = Pick<Wire<'OnceAcquireRequest'>, 'scopeId' | 'key'>;
-
-/** The failed keys that the first attempt of a retried job has reopened. It reopens each only one time. */
-const reopened = new WeakMap<LeasedMessage, Set<string>>();
 
 export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, never>): AnyFunction {
   checkFunction(fn, 'once');
@@ -240,13 +237,11 @@ class OnceCall {
 
   /** Forgets a failed key for a retried job, which would only get the failure again. Returns whether to acquire it. */
   async #reopen(signal: AbortSignal | undefined): Promise<boolean> {
-    const job = handling.getStore();
-    if (job?.message.retryOf === undefined || job.message.attempt > 1) return false;
-    const [keys, key] = [reopened.get(job) ?? new Set<string>(), JSON.stringify(this.#target)];
-    if (keys.has(key)) return false;
-    reopened.set(job, keys);
+    const [job, key] = [currentJob(), JSON.stringify(this.#target)];
+    if (job?.delivery.message.retryOf === undefined || job.delivery.message.attempt > 1) return false;
+    if (job.reopened.has(key)) return false;
     await this.#space.call('POST /once/forget', { body: { ...this.#target, failedOnly: true }, signal });
-    keys.add(key);
+    job.reopened.add(key);
     return true;
   }
 

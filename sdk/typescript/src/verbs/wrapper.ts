@@ -9,7 +9,7 @@ import { type Bill, reportingTo } from '../operations/bills.js';
 import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
 import { holding } from '../operations/deadlocks/tracking.js';
 import { ALONE } from '../operations/endings.js';
-import { handling } from '../operations/queues/deliveries.js';
+import { currentJob } from '../operations/job-context.js';
 import { withController } from '../runtime/signals.js';
 import { context, contexts, isOwnSignal, type RunContext } from './context.js';
 import { currentRun } from './current-run.js';
@@ -134,7 +134,7 @@ async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<u
       signal,
       attempt: hold.attempt ?? outer?.attempt ?? 1,
       key: hold.key ?? outer?.key,
-      jobId: handling.getStore()?.message.taskId,
+      jobId: currentJob()?.taskId,
       throwIfLost() {
         hold.lease?.throwIfLost();
         outer?.throwIfLost();

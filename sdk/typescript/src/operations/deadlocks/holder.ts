@@ -12,7 +12,7 @@ import { detach } from '../../runtime/detached.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
-import type { LeasedMessage } from '../queues/deliveries.js';
+import type { JobContext } from '../job-context.js';
 import type { Awaiting } from './awaiters.js';
 
 /** How long a wait must last to count as stuck. Until then, it may be in a race with a timer. */
@@ -41,17 +41,17 @@ export class Holder {
   /** The description of a cycle through one of its suspected waits. */
   suspectedCycle: string | undefined;
   finished = false;
-  readonly #delivery: LeasedMessage | undefined;
+  readonly #job: JobContext | undefined;
   readonly #waits = new Set<LongWait>();
   #reporting = false;
   #warned = false;
 
-  /** `delivery` is set if the lease is that of a consumer's handler. */
+  /** `job` is set if the lease is that of a consumer's handler. */
   constructor(
     readonly lease: Lease,
-    delivery: LeasedMessage | undefined,
+    job: JobContext | undefined,
   ) {
-    this.#delivery = delivery;
+    this.#job = job;
   }
 
   get isActive(): boolean {
@@ -66,7 +66,7 @@ export class Holder {
   remove(wait: LongWait): void {
     if (!this.#waits.delete(wait) || this.#waits.size > 0) return;
     this.suspectedCycle = undefined;
-    this.#delivery?.blockedOn([]);
+    this.#job?.blockedOn([]);
   }
 
   async #reportWhileBlocked(space: Space): Promise<void> {
@@ -111,7 +111,7 @@ export class Holder {
   #apply(space: Space, { pendingIn, suspected }: Wire<'WaitsReported'>): void {
     const [oldest] = this.#waits;
     if (oldest === undefined) return;
-    this.#delivery?.blockedOn(pendingIn);
+    this.#job?.blockedOn(pendingIn);
     this.suspectedCycle = suspected;
     if (suspected === undefined || this.#warned || now() - oldest.since < STUCK_MS) return;
     this.#warned = true;

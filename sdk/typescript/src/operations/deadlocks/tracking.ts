@@ -6,7 +6,7 @@ import { callStorage } from '../../runtime/call-state.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { LinkedController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
-import { handling } from '../queues/deliveries.js';
+import { currentJob } from '../job-context.js';
 import type { Wait } from '../long-poll.js';
 import { awaiters, inFrame } from './awaiters.js';
 import { Holder, type LongWait, STUCK_MS, type WaitTarget } from './holder.js';
@@ -28,8 +28,8 @@ function activeHolders(): Holder[] {
 
 /** Runs the work that holds a lease. */
 export async function holding<T>(lease: Lease, work: () => T): Promise<Awaited<T>> {
-  const delivery = handling.getStore();
-  const holder = new Holder(lease, delivery?.lease === lease ? delivery : undefined);
+  const job = currentJob();
+  const holder = new Holder(lease, job?.delivery.lease === lease ? job : undefined);
   try {
     return await holders.run([...activeHolders(), holder], () => inFrame(holder.frame, work));
   } finally {

@@ -17,10 +17,10 @@ import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
-import { type Bill, unpaidBills } from '../bills.js';
 import { Call } from '../call.js';
+import { JobContext } from '../job-context.js';
 import { watchCancellation } from './cancellations.js';
-import { handling, type LeasedMessage } from './deliveries.js';
+import type { LeasedMessage } from './deliveries.js';
 import { retryTransient } from '../long-poll.js';
 import { handlerError, RetryLater } from './retry-later.js';
 
@@ -57,8 +57,7 @@ export class Consumer {
   readonly #space: Space;
   readonly #settings: ConsumerSettings;
   readonly #stop: LinkedController;
-  readonly #working = new Map<LeasedMessage, Promise<void>>();
-  readonly #unpaid = new Set<Bill>();
+  readonly #working = new Map<JobContext, Promise<void>>();
   #slotFreed = (): void => {};
   #pause: { refusal: string; wake: LinkedController } | undefined;
   #pauseMs = REFUSAL_PAUSE_MS.first;
@@ -86,7 +85,7 @@ export class Consumer {
 
   #logStop(reason: unknown): void {
     const log = (why: string, requested = false): void => {
-      const count = [...this.#working.keys()].filter(({ lease }) => !lease.ended).length;
+      const count = [...this.#working.keys()].filter(({ delivery }) => !delivery.lease.ended).length;
       const waiting = count === 0 ? '' : `; waiting for ${count} running job${count === 1 ? '' : 's'}`;
       this.#space.session.info(`worker of ${this.#settings.label} is stopping because ${why}${waiting}`, requested);
     };
@@ -124,13 +123,13 @@ export class Consumer {
   }
 
   #start(received: LeasedMessage): void {
-    received.onSlotChange = () => this.#slotFreed();
-    const working = handling.run(received, () => unpaidBills.run(this.#unpaid, () => this.#work(received)));
-    this.#working.set(received, working);
+    const job = new JobContext(received, () => this.#slotFreed());
+    const working = job.enter(() => this.#work(received));
+    this.#working.set(job, working);
     const unwatch = watchCancellation(received);
     void working.then(() => {
       unwatch();
-      this.#working.delete(received);
+      this.#working.delete(job);
       this.#slotFreed();
     });
   }
@@ -172,9 +171,9 @@ export class Consumer {
   }
 
   /** Resolves if a handler keeps waiting for tasks that this worker no longer takes. */
-  async #whenStarved(received: LeasedMessage, signal: AbortSignal): Promise<void> {
+  async #whenStarved(job: JobContext, signal: AbortSignal): Promise<void> {
     const isStarved = (): boolean =>
-      received.pendingIn.some((id) => id === received.mailboxId || this.#settings.served?.has(id));
+      job.pendingIn.some((id) => id === job.delivery.mailboxId || this.#settings.served?.has(id));
     let wasStarved;
     do {
       wasStarved = isStarved();
@@ -185,11 +184,11 @@ export class Consumer {
   async #shutDown(): Promise<void> {
     const { shutdownMs, force, label } = this.#settings;
     const waiting = new LinkedController([force]);
-    const handlers = [...this.#working].map(([received, working]) =>
+    const handlers = [...this.#working].map(([job, working]) =>
       Promise.race([
         working,
-        whenAborted(received.lease.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal)),
-        this.#whenStarved(received, waiting.signal),
+        whenAborted(job.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal)),
+        this.#whenStarved(job, waiting.signal),
       ]),
     );
     let why = `the shutdown timeout of ${shutdownMs / 1000} s has passed`;
@@ -200,8 +199,9 @@ export class Consumer {
     waiting.unlink();
 
     // Charge first, because returning a job frees its reservation for other workers.
-    await waitAtMost(Promise.all([...this.#unpaid].map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
-    const returns = [...this.#working.keys()].map((received) => {
+    const unpaid = [...this.#working.keys()].flatMap((job) => [...job.unpaid]);
+    await waitAtMost(Promise.all(unpaid.map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
+    const returns = [...this.#working.keys()].map(({ delivery: received }) => {
       if (!received.lease.ended && !received.lease.isLost) {
         this.#space.session.warn(`returning ${received.description} to ${label}, because ${because}`);
       }

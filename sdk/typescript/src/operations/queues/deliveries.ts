@@ -8,7 +8,6 @@
 import { hasCode, isOutage } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
-import { callStorage } from '../../runtime/call-state.js';
 import { type Instant, now, sleep, uniform } from '../../runtime/clock.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
 import { TimeSlice } from '../../runtime/turns.js';
@@ -38,22 +37,14 @@ export type Message = Wire<'ReceivedMessage'> &
       | 'partition'
       | 'perPartition'
     >
-  >;
+  > & { originId?: string; retriedAt?: string };
 
 export type Nack = Omit<Wire<'MessagesNackRequest'>, 'token'>;
-
-/** The delivery whose handler is running. The consumer sets it. */
-export const handling = callStorage<LeasedMessage>();
 
 /** A message or task that this client holds until it reports one outcome. */
 export class LeasedMessage {
   /** A task's state after the outcome that was reported. */
   state: string | undefined;
-  /** The IDs of the queues with tasks that the handler waits for, and that no worker has started. */
-  pendingIn: readonly string[] = [];
-  /** Called when `occupiesSlot` may have changed. */
-  onSlotChange = (): void => {};
-  readonly #slotVacatedFor = new Set<unknown>();
   readonly #params: { messageId: string };
   readonly #token: string;
   readonly #slice: TimeSlice;
@@ -77,23 +68,6 @@ export class LeasedMessage {
   get description(): string {
     const { id, taskId, label, taskKey } = this.message;
     return taskId === undefined ? `message ${id}` : `job ${taskId} (${label ?? taskKey})`;
-  }
-
-  /** Whether the handler counts against its consumer's concurrency. */
-  get occupiesSlot(): boolean {
-    return this.#slotVacatedFor.size === 0;
-  }
-
-  /** Lets the consumer start another handler for as long as any reason applies. */
-  vacateSlot(reason: unknown, vacated: boolean): void {
-    this.#slotVacatedFor[vacated ? 'add' : 'delete'](reason);
-    this.onSlotChange();
-  }
-
-  /** Records `pendingIn`, and vacates the slot while that includes the handler's own queue. */
-  blockedOn(mailboxIds: readonly string[]): void {
-    this.pendingIn = mailboxIds;
-    this.vacateSlot('blocked', mailboxIds.includes(this.mailboxId));
   }
 
   /** Starts automatic renewal as the work begins. Throws `LeaseLostError` if the lease is already lost. */
@@ -196,22 +170,6 @@ export class LeasedMessage {
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;
-  }
-}
-
-/**
- * Runs a wait for tasks of a queue.
- *
- * A handler that waits for its own queue vacates its concurrency slot, because the tasks might otherwise never start.
- */
-export async function waitingForQueue<T>(mailboxId: string, wait: () => Promise<T>): Promise<T> {
-  const received = handling.getStore();
-  if (received?.mailboxId !== mailboxId) return wait();
-  received.vacateSlot(wait, true);
-  try {
-    return await wait();
-  } finally {
-    received.vacateSlot(wait, false);
   }
 }
 

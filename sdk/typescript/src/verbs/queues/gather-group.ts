@@ -12,7 +12,7 @@
 import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import { retryWhileBusy, sendBatch, sendInBulk } from '../../operations/batch.js';
-import { handling } from '../../operations/queues/deliveries.js';
+import { currentJob } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
 import { debug } from '../../runtime/log.js';
@@ -88,7 +88,7 @@ export class GatherGroup {
     if (this.#name !== undefined) await space.requireLevel(3, 'gather with name', this.#signal);
     const level = await space.featureLevel(this.#signal);
     this.#hasBulk = level >= 2;
-    const callerTaskId = threshold === undefined && level >= 2 ? handling.getStore()?.message.taskId : undefined;
+    const callerTaskId = threshold === undefined && level >= 2 ? currentJob()?.taskId : undefined;
     const body = {
       parentScopeId,
       mailboxId,

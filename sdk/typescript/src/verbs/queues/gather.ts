@@ -5,7 +5,7 @@ import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { waitingForQueue } from '../../operations/queues/deliveries.js';
+import { waitingForQueue } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, withController } from '../../runtime/signals.js';

@@ -17,7 +17,7 @@ import {
 import type { EventPage } from '../../handles/events.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { waitingForQueue } from '../../operations/queues/deliveries.js';
+import { waitingForQueue } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
@@ -275,6 +275,12 @@ export class TaskFailedError<I = unknown, R = unknown> extends RunstateError {
   readonly attempts: number;
   /** The worker's stack trace of the last error. */
   readonly traceback: string | undefined;
+  /** The code of a budget's refusal that failed the job, such as `INSUFFICIENT_BUDGET`. Needs feature level 4. */
+  readonly causeCode = this.details.code as string | undefined;
+  /** The name of that budget. */
+  readonly budget = this.details.budget as string | undefined;
+  /** Its key, if the budget is split. */
+  readonly key = this.details.key as string | undefined;
 
   constructor(message: string, fields: TaskFailedFields<I, R> = {}) {
     super(message, fields);
