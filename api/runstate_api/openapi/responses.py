@@ -43,6 +43,7 @@ _200_OR_201 = {
     "permits.create",
     "schedules.declare",
     "scopes.create",
+    "tasks.reopen",
     "tasks.retry",
     "tasks.submit",
     "work-limits.create",

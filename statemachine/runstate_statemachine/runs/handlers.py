@@ -29,9 +29,10 @@ from runstate_statemachine.runs.state import (
     effective,
     end,
     find,
+    has_tag,
     is_hidden,
-    lineage,
     own_state,
+    parse_tag,
     require_active,
     require_child_allowed,
     tags_of,
@@ -287,9 +288,7 @@ def list_some(view: View, request: ListScopes) -> Scopes:
         index, group = IN_STATE, (view.space, request.state or ACTIVE)
     else:
         index, group = IN_SPACE, view.space
-    tag, equals, value = (request.tag or "").partition("=")
-    if request.tag is not None and not equals:
-        raise ApiError(VALIDATION_FAILED, "tag: must have the form name=value, such as customer=acme")
+    tag = None if request.tag is None else parse_tag(request.tag)
     after_ms, before_ms, newest = _ms(request.created_after), _ms(request.created_before), request.order == "newest"
 
     def too_old(run: Run) -> bool:
@@ -306,7 +305,7 @@ def list_some(view: View, request: ListScopes) -> Scopes:
             and not (request.exclude_groups and run.belongs_to_group)
             and not (too_old(run) or too_new(run))
             and (request.effective is None or request.effective == effective(view, run))
-            and (request.tag is None or any((tag, value) in (one.tags or ()) for one in lineage(view, run)))
+            and (tag is None or has_tag(view, run, tag))
             and not is_hidden(view, run.id)
         )
 

@@ -431,6 +431,19 @@ def tags_of(view: View, run: Run) -> dict[str, str]:
     return dict(sorted(tag for ancestor in lineage(view, run) for tag in ancestor.tags or ()))
 
 
+def parse_tag(text: str) -> tuple[str, str]:
+    """Return the name and value of a `tag` filter. Raises VALIDATION_FAILED."""
+    name, equals, value = text.partition("=")
+    if not equals:
+        raise ApiError(VALIDATION_FAILED, "tag: must have the form name=value, such as customer=acme")
+    return name, value
+
+
+def has_tag(view: View, run: Run, tag: tuple[str, str]) -> bool:
+    """Return whether the run has or inherits this name and value."""
+    return any(tag in (one.tags or ()) for one in lineage(view, run))
+
+
 def nearest_keyed(view: View, run: Run) -> Run:
     """Return the nearest run that has a key among this one and its ancestors, or else the top-level run."""
     return next(one for one in lineage(view, run) if one.key is not UNSET or one.parent_id is None)

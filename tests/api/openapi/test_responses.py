@@ -66,6 +66,9 @@ async def test_an_endpoint_with_several_success_statuses_returns_each_of_them(ap
     await call("POST", "/tasks/admit", holder | queue)
     await call("POST", f"/messages/{task['messageId']}/nack", {"token": task["token"], "retry": False})
     await twice("POST", f"/tasks/{task['taskId']}/retry", {})
+    task = await call("POST", "/tasks/admit", holder | queue)
+    await call("POST", f"/messages/{task['messageId']}/nack", {"token": task["token"], "retry": False})
+    await twice("POST", f"/tasks/{task['taskId']}/reopen", {"retriedAt": "2999-01-01T00:00:00Z"})
     await twice("POST", "/schedules", {**in_run, **queue, "name": "nightly", "cron": "0 3 1 1 *"})
     group = await twice(
         "POST", "/task-groups", {"parentScopeId": run, **queue, "condition": "ALL_TERMINAL", "name": "notes"}

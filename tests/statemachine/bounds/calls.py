@@ -112,6 +112,7 @@ def _variants(service, made, key):
             queue["dead"] | {"reason": "none"},
         ],
         "tasks.retry": [{"task_id": made["failed"]["taskId"]}],
+        "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
         "tasks.retry-many tasks.list-failed": [{}, run],
         "tasks.cancel tasks.get tasks.join tasks.detach": [{}, {"task_id": service.shared_task}],
         "tasks.list": [{}, {"state": "EXPIRED"}, root | {"include_descendants": True, "state": "EXPIRED"}],

@@ -30,25 +30,26 @@ _ALWAYS_PUBLIC = re.compile(r"id|space|state|(?!.*(token|secret|session)).*_(id|
 
 _PUBLIC_NAMES = """
 accept_earlier accepted action address after agents_at_once aggregate_type allow_overrun amount arrival_key arrived at
-attempt attempts auto_purge available awaits backlog_limit bounds budget budgets bytes calls cancelled cancels_as
-changed charge_on_expiry charged checkpoint child_limit claim_key complete_once condition consumptions cooldown_until
-count count_max counts created cron currency current cursor dead_letter deadline debt deleted depth discard_input
-dry_run effective ended ends_as epoch error_code estimated event_count event_days exact expected expected_members
-fail_once failed_only feature_level final firings floor following freed_bytes freed_records generation generation_floor
-grants handed_back has_requirements head head_needs hold holder holder_session inbox incarnation include_descendants
-index input_tokens keep_position keeps_tasks key_released key_update kind lapses last_event last_key last_task_key
-latest lease lease_floor leave lengths limit line log lost max_attempts max_bytes max_lapses max_outstanding max_records
-max_tasks message message_ids messages meter min_ended missed mode model name named nearly_full needs next_cursor now
-number observation_bytes of on_expiry once once_key operation operations operations_per_month output_tokens outstanding
-overall part partition parts path payload_bytes peer_address pending per_partition period permissions place plan pool
-pools position postponed previous_end previous_holder previous_max_outstanding previous_units price_list price_lists
-priority probed provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold
-release_once released remaining renew_once replaces requirements reservations reserve reserved reset_every resets
-result_days results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session
-settings settle_by settle_hold settle_reservation since size skipped slot soft_limit spaces spent spread status steps
+attempt attempts auto_purge available awaits backlog_limit bounds budget budgets by_group bytes calls cancelled
+cancels_as cause changed charge_on_expiry charged checkpoint child_limit claim_key code complete_once condition
+consumptions cooldown_until count count_max counts created cron currency current cursor dead_letter deadline debt
+deleted depth discard_input dry_run effective ended ends_as epoch error_code estimated event_count event_days exact
+exhausted expected expected_members fail_once failed_before failed_only feature_level final firings floor following
+freed_bytes freed_records generation generation_floor grants handed_back has_requirements head head_needs hold holder
+holder_session inbox incarnation include_descendants index input_tokens keep_position keeps_tasks key_released
+key_update kind lapses last_event last_key last_task_key latest lease lease_floor leave lengths limit line log lost
+max_attempts max_bytes max_lapses max_outstanding max_records max_tasks message message_ids messages meter min_ended
+missed mode model name named nearly_full needs next_cursor now number observation_bytes of on_expiry once once_key
+operation operations operations_per_month orphaned output_tokens outstanding overall owner_key part partition parts path
+payload_bytes peer_address pending per_partition period permissions place plan pool pools position postponed
+previous_end previous_holder previous_max_outstanding previous_units price_list price_lists priority private probed
+provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once released
+remaining renew_once replaces requirements resent reservations reserve reserved reset_every resets result_days
+results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
+settle_by settle_hold settle_reservation since size skipped slot soft_limit spaces spent spread status steps
 stored_state suspect suspected suspended target task task_key task_state tasks terms threshold through time_zone
-transient turn type uncharged undelivered under unheard units units_limit units_total update use_run used verdict
-void_reservation waiter waiter_ids waits window_start woken work_key work_limit
+transient turn type uncharged undelivered under unheard units units_limit units_total unneeded update use_run used
+verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 """
 
 _KINDS = {

@@ -457,6 +457,7 @@ export interface components {
             messageId: string;
             token: string;
             result?: components["schemas"]["MessageResult"] | null;
+            finishScopeId?: string | null;
         };
         CompleteOnceStep: {
             scopeId: string;
@@ -588,11 +589,24 @@ export interface components {
             retryable: boolean;
             obstacle?: string;
             runKey?: string;
+            cause?: components["schemas"]["FailureCauseView"];
         };
         FailedTasks: {
             tasks: components["schemas"]["FailedTask"][];
-            total: number;
+            total?: number;
             nextCursor: string | null;
+        };
+        FailureCause: {
+            code: string;
+            budget?: string | null;
+            key?: string | null;
+            exhausted?: boolean;
+        };
+        FailureCauseView: {
+            code: string;
+            exhausted: boolean;
+            budget?: string;
+            key?: string;
         };
         FiredTimer: {
             id: string;
@@ -635,6 +649,7 @@ export interface components {
             scopeId: string;
             state: "FINALIZED" | "OPEN" | "SEALED";
             created?: boolean;
+            ownerKey?: string;
         };
         GroupSubmitted: {
             taskId: string;
@@ -673,6 +688,8 @@ export interface components {
             ttlMs?: number | null;
             name?: string | null;
             fingerprint?: string | null;
+            ownerKey?: string | null;
+            ownerId?: string | null;
         };
         GroupsJoinRequest: {
             taskId: string;
@@ -694,6 +711,8 @@ export interface components {
             partition?: string | null;
             perPartition?: number | null;
             keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
         };
         HandlerRun: {
             id: string;
@@ -958,6 +977,7 @@ export interface components {
         MessagesCompleteRequest: {
             token: string;
             result?: components["schemas"]["MessageResult"] | null;
+            finishScopeId?: string | null;
         };
         MessagesCompleted: {
             messages: components["schemas"]["Completion"][];
@@ -975,6 +995,7 @@ export interface components {
             delayMs?: number | null;
             traceback?: string | null;
             discardInput?: boolean;
+            cause?: components["schemas"]["FailureCause"] | null;
         };
         MessagesPostponeRequest: {
             token: string;
@@ -1048,6 +1069,8 @@ export interface components {
             partition?: string | null;
             perPartition?: number | null;
             keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
@@ -1066,6 +1089,8 @@ export interface components {
             partition?: string | null;
             perPartition?: number | null;
             keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
         };
         OnceAcquireRequest: {
             scopeId: string;
@@ -1107,6 +1132,7 @@ export interface components {
             key: string;
             fingerprint?: string | null;
             failedOnly?: boolean;
+            failedBefore?: string | null;
         };
         OnceForgotten: {
             state: "ABSENT" | "FORGOTTEN" | "HELD" | "MISMATCH";
@@ -1614,6 +1640,8 @@ export interface components {
             run?: components["schemas"]["HandlerRun"];
             partition?: string;
             perPartition?: number;
+            originId?: string;
+            retriedAt?: string;
         };
         TaskEvent: {
             eventId: string;
@@ -1668,6 +1696,10 @@ export interface components {
             perPartition?: number;
             postponed?: boolean;
             lastEvent?: components["schemas"]["TaskEvent"];
+            originId?: string;
+            retriedAt?: string;
+            resent?: boolean;
+            cause?: components["schemas"]["FailureCauseView"];
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1699,6 +1731,7 @@ export interface components {
         TasksCancelRequest: {
             reason?: string | null;
             discardInput?: boolean;
+            byGroup?: boolean;
         };
         TasksDetachRequest: {
             subscriberId: string;
@@ -1707,11 +1740,16 @@ export interface components {
             subscriberId: string;
             scopeId: string;
         };
+        TasksReopenRequest: {
+            retriedAt?: string | null;
+            input?: unknown;
+        };
         TasksRetryManyRequest: {
             scopeId?: string | null;
             mailboxId?: string | null;
             limit?: number;
             cursor?: string | null;
+            tag?: string | null;
         };
         TasksSubmitManyRequest: {
             scopeId: string;
@@ -1734,6 +1772,8 @@ export interface components {
             partition?: string | null;
             perPartition?: number | null;
             keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
@@ -2102,6 +2142,7 @@ export interface components {
                     mailboxId?: string;
                     limit?: number;
                     cursor?: string;
+                    tag?: string;
                 };
                 response: components["schemas"]["FailedTasks"];
             };
@@ -2529,6 +2570,10 @@ export interface components {
             "POST /tasks/{taskId}/join": {
                 body: components["schemas"]["TasksJoinRequest"];
                 response: components["schemas"]["TaskView"];
+            };
+            "POST /tasks/{taskId}/reopen": {
+                body: components["schemas"]["TasksReopenRequest"];
+                response: components["schemas"]["TaskRetried"];
             };
             "POST /tasks/{taskId}/retry": {
                 response: components["schemas"]["TaskRetried"];

@@ -206,15 +206,20 @@ def settle(context: Context, request: Settle) -> Settled:
     A partial charge leaves the remainder reserved. Charging all of it, or more, ends the reservation. Fails with
     CONFLICT if the reservation has ended, or if the amount exceeds the remainder and `allowOverrun` is not set. With
     `final`, the amount is charged in full, even above the budget's limit, and the remainder is freed; this fails with
-    CONFLICT only if the reservation is already settled.
+    CONFLICT only if the reservation is already settled. A task's reservation that ended with its lease still accepts
+    partial charges.
     """
     budget, amount = _budget_and_amount(context, request)
     reservation = reservations.find(context, budget, request.reservation_id)
     stored = reservations.find_response(context, reservation.id, SETTLE, request.work_key)
-    if stored is None:
+    if stored is None and not request.final and reservations.expired_as_orphan(context, reservation):
+        _require_covered(context, budget, reservation.amount - reservation.charged, amount, request.allow_overrun)
+        stored = reservations.settle_orphaned(context, reservation, amount, request.work_key)
+    elif stored is None:
         if not request.final or not reservation.accepts_final:
             _require_active(context, reservation)
-            _require_covered(context, budget, reservation, amount, request.allow_overrun)
+            _require_covered(context, budget, reservation.left, amount, request.allow_overrun)
+            _require_part_allowed(reservation, amount)
         stored = reservations.settle(context, reservation, amount, request.work_key, final=request.final)
         if request.transient:
             reservations.keep_for_retries(context, reservation.id)
@@ -263,17 +268,21 @@ def charge(context: Context, request: Charge) -> Settled:
     later_fields={"transient": 3},
 )
 def void(context: Context, request: Void) -> Voided:
-    """Void a reservation and free its uncharged amount. Fails with CONFLICT if the reservation has ended."""
+    """Void a reservation and free its uncharged amount.
+
+    Fails with CONFLICT if the reservation has ended, unless it ended with the lease of its task.
+    """
     budget = budgets.find(context, request.budget_id)
     reservation = reservations.find(context, budget, request.reservation_id)
     stored = reservations.find_response(context, reservation.id, VOID, request.work_key)
-    if stored is None:
+    if stored is None and not reservations.expired_as_orphan(context, reservation):
         _require_active(context, reservation)
         stored = reservations.void(context, reservation, request.work_key)
         if request.transient:
             reservations.keep_for_retries(context, reservation.id)
-    exact = amounts.exact(context, budget.scale, released=stored.released)
-    return Voided(stored.reservation_id, "VOIDED", str(amounts.round_up(stored.released)), **exact)
+    released = 0 if stored is None else stored.released
+    exact = amounts.exact(context, budget.scale, released=released)
+    return Voided(reservation.id, "VOIDED", str(amounts.round_up(released)), **exact)
 
 
 def _budget_and_amount(context: Context, request: Reserve | Settle) -> tuple[Budget, int]:
@@ -311,14 +320,17 @@ def _require_active(context: Context, reservation: Reservation) -> None:
         raise ApiError(CONFLICT, f"reservation {reservation.id} is {state}", state=state)
 
 
-def _require_covered(context: Context, budget: Budget, reservation: Reservation, amount: int, overrun: bool) -> None:
-    if amount > reservation.left and not overrun:
-        left = amounts.text(reservation.left, budget.scale)
+def _require_covered(context: Context, budget: Budget, remaining: int, amount: int, overrun: bool) -> None:
+    if amount > remaining and not overrun:
+        left = amounts.text(remaining, budget.scale)
         raise ApiError(
             CONFLICT,
             f"only {left} {budget.currency} of the reservation is left; set `allowOverrun` to charge more",
-            **amounts.facts(context, budget.scale, remaining=reservation.left),
+            **amounts.facts(context, budget.scale, remaining=remaining),
         )
+
+
+def _require_part_allowed(reservation: Reservation, amount: int) -> None:
     if amount < reservation.left and reservation.parts >= PARTS_MAX:
         raise ApiError(
             CONFLICT,

@@ -8,6 +8,9 @@ reservations, so it always agrees with the records.
 A reservation can ask to be charged instead of released when it expires, because a provider bills a caller that has
 crashed. That charge is provisional: one final settlement replaces it.
 
+A reservation is *orphaned* if its delivery ended without a report from the worker. It expires with that lease, but the
+worker can still settle it in parts, as if it were active.
+
 After a run ends, it accepts no new reservations, but existing ones can still be settled or voided. A cost that has no
 reservation left is a direct charge: an empty reservation that one operation creates and settles.
 
@@ -66,6 +69,7 @@ class Reservation(Record, frozen=True):
         charge_key: The work key of the direct charge that created this reservation.
         key: The key, in a split budget.
         estimated: The spending report counts the provisional charge as an estimate, as it does from feature level 3.
+        orphaned: It expires early, and accepts partial settlements after that. Set only from feature level 4.
     """
 
     id: str
@@ -91,6 +95,7 @@ class Reservation(Record, frozen=True):
     charge_key: str | UnsetType = UNSET
     key: str | UnsetType = UNSET
     estimated: bool | UnsetType = UNSET
+    orphaned: bool | UnsetType = UNSET
 
     @property
     def account_id(self) -> str:
@@ -116,7 +121,7 @@ class Reservation(Record, frozen=True):
     @property
     def accepts_final(self) -> bool:
         """Whether a final settlement is still possible."""
-        return self.state != SETTLED or self.provisional_minor is not UNSET
+        return self.state != SETTLED or self.provisional_minor is not UNSET or self.orphaned is True
 
     @property
     def is_late(self) -> bool:
@@ -300,6 +305,15 @@ def settle(
     return store_response(context, StoredResponse(after.id, SETTLE, work_key, after.space, after.state, **fields))
 
 
+def settle_orphaned(context: Context, reservation: Reservation, amount: int, work_key: str) -> StoredResponse:
+    """Charge a part of an orphaned reservation that has expired, regardless of the limit."""
+    stored = settle(context, reservation, amount, work_key, final=True)
+    after = context.rows(RESERVATIONS).get(reservation.id)
+    if after is not None and after.charged < after.amount and after.parts < PARTS_MAX:
+        context.rows(RESERVATIONS).put(msgspec.structs.replace(after, orphaned=True))
+    return stored
+
+
 def charge(
     context: Context,
     reservation: Reservation,
@@ -418,6 +432,7 @@ def _end(context: Context, reservation: Reservation, state: str, **changes: Any)
     forget_at_ms = now_ms + effective_retention_ms(
         context, RELEASED_RETENTION_MS if state == RELEASED else ENDED_RETENTION_MS
     )
+    changes["orphaned"] = reservation.orphaned if state == RELEASED else UNSET
     ended = msgspec.structs.replace(
         reservation, state=state, ended_at_ms=now_ms, forget_at_ms=forget_at_ms, **amounts.stored(left=0), **changes
     )
@@ -497,6 +512,11 @@ def state(view: View, reservation: Reservation) -> str:
     """Return the effective state: an overdue reservation is RELEASED, even before the sweep processes it."""
     by_ms = reservation.release_at_ms
     return RELEASED if by_ms is not None and by_ms <= view.wall_now_ms else reservation.state
+
+
+def expired_as_orphan(view: View, reservation: Reservation) -> bool:
+    """Return whether the reservation ended with a lease, so that its client may still take it for active."""
+    return reservation.orphaned is True and state(view, reservation) != ACTIVE
 
 
 def reserved(view: View, budget: Budget) -> int:

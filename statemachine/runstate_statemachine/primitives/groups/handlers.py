@@ -134,6 +134,8 @@ class CreateGroup(Request, frozen=True):
     ttl_ms: TtlMs | None = None
     name: Name | None = None
     fingerprint: Name | None = None
+    owner_key: Key | None = None
+    owner_id: Id | None = None
 
 
 class SubmitToGroup(NewTask, frozen=True):
@@ -164,13 +166,14 @@ class GetGroup(Request, frozen=True):
 class GroupCreated(Response, frozen=True):
     """A task group. `scopeId` is the group's own run, in which its tasks are submitted.
 
-    `created` is present for a named group, and is false if it already existed.
+    `created` is present for a named group, and is false if it already existed. `ownerKey` is its creator's.
     """
 
     group_id: str
     scope_id: str
     state: State
     created: bool | UnsetType = UNSET
+    owner_key: str | UnsetType = UNSET
 
 
 class GroupSubmitted(Response, frozen=True):
@@ -194,7 +197,7 @@ class GroupSubmittedMany(Response, frozen=True):
     "POST /task-groups",
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("scope.created", "group.created"),
-    later_fields={"caller_task_id": 2, "ttl_ms": 3, "name": 3, "fingerprint": 3},
+    later_fields={"caller_task_id": 2, "ttl_ms": 3, "name": 3, "fingerprint": 3, "owner_key": 4, "owner_id": 4},
 )
 def create(context: Context, request: CreateGroup) -> GroupCreated:
     """Create a task group, with its own run for its tasks.
@@ -209,13 +212,17 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
 
     If the parent already has a group with this `name`, in any state, the response is that group. Fails with CONFLICT if
     its queue, condition, threshold, expected members or `fingerprint` differ.
+
+    With a `name`, a handler passes its task's `taskKey` and `originId` as `ownerKey` and `ownerId`. If the group of
+    that name has the same `ownerKey` but another `ownerId`, the handler gets a group of its own.
     """
     _validate_threshold(request)
+    owner = _owner(request)
     parent = None if request.parent_scope_id is None else runs.require_active(context, request.parent_scope_id)
     if request.name is not None:
         if parent is None:
             raise ApiError(VALIDATION_FAILED, "name: requires parentScopeId")
-        if (existing := groups.find_by_name(context, parent.id, request.name)) is not None:
+        if (existing := groups.find_by_name(context, parent.id, request.name, owner)) is not None:
             _require_same(existing, request)
             return _created(context, existing, False)
     elif request.fingerprint is not None:
@@ -234,13 +241,22 @@ def create(context: Context, request: CreateGroup) -> GroupCreated:
         ttl_ms=request.ttl_ms,
         name=request.name,
         fingerprint=request.fingerprint,
+        owner=owner,
     )
     context.mark_created()
     return _created(context, group, request.name is not None or UNSET)
 
 
 def _created(view: View, group: Group, created: bool | UnsetType) -> GroupCreated:
-    return GroupCreated(group.id, group.scope_id, effective_status(view, group).state, created)  # type: ignore[arg-type]
+    return GroupCreated(group.id, group.scope_id, effective_status(view, group).state, created, group.owner_key)  # type: ignore[arg-type]
+
+
+def _owner(request: CreateGroup) -> groups.Owner | None:
+    if request.owner_key is None and request.owner_id is None:
+        return None
+    if request.owner_key is None or request.owner_id is None or request.name is None:
+        raise ApiError(VALIDATION_FAILED, "ownerKey and ownerId: each requires the other, and name")
+    return groups.Owner(request.owner_key, request.owner_id)
 
 
 def _require_same(group: Group, request: CreateGroup) -> None:

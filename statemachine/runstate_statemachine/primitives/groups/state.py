@@ -19,7 +19,7 @@ Members are separate records (`members`), so while any is unsettled, changing on
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -90,7 +90,10 @@ class Group(Record, frozen=True):
         name: Identifies the group in its parent run, for as long as its results are kept.
         fingerprint: The creator's summary of the members of a named group.
         idle_since_ms: Wall time from which the age of an undecided group counts, unless a member is unsettled. Set only
-            from feature level 4.
+            from feature level 4, as are the following fields.
+        owner_key: The key of the task that created a named group.
+        owner_id: The first generation of that task.
+        private: The name finds the group only for its owner, because an earlier task with that key has used it.
     """
 
     id: str
@@ -113,11 +116,21 @@ class Group(Record, frozen=True):
     name: str | UnsetType = UNSET
     fingerprint: str | UnsetType = UNSET
     idle_since_ms: int | UnsetType = UNSET
+    owner_key: str | UnsetType = UNSET
+    owner_id: str | UnsetType = UNSET
+    private: bool | UnsetType = UNSET
 
     @property
     def owning_run_id(self) -> str:
         """ID of the run with which the group is purged."""
         return self.scope_id if self.parent_id is None else self.parent_id
+
+
+class Owner(NamedTuple):
+    """A task with all its generations."""
+
+    key: str
+    origin_id: str
 
 
 class GroupStatus(Record, frozen=True):
@@ -172,13 +185,17 @@ def create(
     ttl_ms: int | None = None,
     name: str | None = None,
     fingerprint: str | None = None,
+    owner: Owner | None = None,
 ) -> Group:
     """Create a group and its gate. The parent, if there is one, must be active and able to take another child.
 
     With a `name`, `find_by_name` must have returned None.
     """
-    if parent is not None and (old := context.rows(GROUPS).find(BY_NAME, (parent.id, name))) is not None:
-        context.rows(GROUPS).put(msgspec.structs.replace(old, name=UNSET))
+    private_to = None
+    if parent is not None and name is not None:
+        private_to = owner.origin_id if owner is not None and find_by_name(context, parent.id, name) else None
+        if (old := context.rows(GROUPS).find(BY_NAME, (parent.id, name, private_to))) is not None:
+            context.rows(GROUPS).put(msgspec.structs.replace(old, name=UNSET))
     gate = runs.add(context, None, deadline_ms, parent=parent, cancels_as=GROUP_FINALIZED, ends_as=COMPLETED)
     if name is not None:
         context.rows(RUNS).put(msgspec.structs.replace(gate, keeps_tasks=True))
@@ -199,6 +216,9 @@ def create(
             ttl_ms=UNSET if ttl_ms is None else ttl_ms,
             name=name or UNSET,
             fingerprint=fingerprint or UNSET,
+            owner_key=UNSET if owner is None else owner.key,
+            owner_id=UNSET if owner is None else owner.origin_id,
+            private=private_to is not None or UNSET,
         )
     )
     facts = {"condition": condition, "threshold": threshold, "expectedMembers": expected}
@@ -417,9 +437,21 @@ def find(view: View, group_id: str) -> Group:
     return group
 
 
-def find_by_name(view: View, parent_id: str, name: str) -> Group | None:
-    """Return the run's group with this name, unless its results have been purged."""
-    group = view.rows(GROUPS).find(BY_NAME, (parent_id, name))
+def find_by_name(view: View, parent_id: str, name: str, owner: Owner | None = None) -> Group | None:
+    """Return the run's group with this name, unless its results have been purged.
+
+    A task does not get the group of an earlier task with its key, because it was sent in order to get new results.
+    """
+    if owner is not None and (private := _find_named(view, parent_id, name, owner.origin_id)) is not None:
+        return private
+    group = _find_named(view, parent_id, name, None)
+    if group is not None and owner is not None and group.owner_key == owner.key and group.owner_id != owner.origin_id:
+        return None
+    return group
+
+
+def _find_named(view: View, parent_id: str, name: str, private_to: str | None) -> Group | None:
+    group = view.rows(GROUPS).find(BY_NAME, (parent_id, name, private_to))
     if group is None or group.purged or group.scope_id not in view.rows(RUNS) or runs.is_hidden(view, group.scope_id):
         return None
     return group
@@ -451,7 +483,9 @@ def _on_wall_deadline(context: Context, group: Group) -> None:
         context.rows(GROUPS).put(msgspec.structs.replace(group, forget_at_ms=context.wall_now_ms + 1, purged=purged))
 
 
-BY_NAME: Unique[Group] = Unique(by=lambda g: None if g.name is UNSET else (g.parent_id, g.name))
+BY_NAME: Unique[Group] = Unique(
+    by=lambda g: None if g.name is UNSET else (g.parent_id, g.name, g.owner_id if g.private else None)
+)
 BY_GATE: Unique[Group] = Unique(by=lambda g: g.scope_id)
 IN_RUN: Ordered[Group] = Ordered(group=lambda g: g.owning_run_id, order=lambda g: g.id)
 UNDATED: Ordered[Group] = Ordered(
@@ -463,7 +497,7 @@ GROUPS = Table(
     Group,
     key=lambda g: g.id,
     space=lambda g: g.space,
-    weight=lambda g: 512 + len(g.name or "") + len(g.fingerprint or ""),
+    weight=lambda g: 512 + len(g.name or "") + len(g.fingerprint or "") + len(g.owner_key or ""),
     indexes=(BY_NAME, BY_GATE, IN_RUN, UNDATED),
     due=(
         Due(

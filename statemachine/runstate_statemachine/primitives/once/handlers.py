@@ -43,9 +43,11 @@ from runstate_statemachine.schema.types import (
     Payload,
     Request,
     Response,
+    Time,
     Token,
     TtlMs,
     WaitMs,
+    time_ms,
     time_text,
 )
 from runstate_statemachine.store.tables import Topic
@@ -121,12 +123,16 @@ class ReleaseOnce(Request, frozen=True):
 
 
 class ForgetOnce(Request, frozen=True):
-    """Forget a key. With `failedOnly`, a key that has not failed permanently is left as it is."""
+    """Forget a key. With `failedOnly`, a key that has not failed permanently is left as it is.
+
+    With `failedBefore`, so is one that failed at or after that time.
+    """
 
     scope_id: Id
     key: Key
     fingerprint: Name | None = None
     failed_only: bool = False
+    failed_before: Time | None = None
 
 
 class OnceAcquired(Response, frozen=True):
@@ -336,6 +342,7 @@ def release(context: Context, request: ReleaseOnce) -> OnceTried:
     always_stored=True,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED),
     events=("once.forgotten", "once.lapsed", "once.exhausted"),
+    later_fields={"failed_before": 4},
 )
 def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
     """Clear the result or the failed attempts of a `once` key, so that the next caller runs the work again.
@@ -352,6 +359,10 @@ def forget(context: Context, request: ForgetOnce) -> OnceForgotten:
         return OnceForgotten("MISMATCH", fingerprint=once.fingerprint)
     now = once_state.effective_record(context, once)
     if (request.failed_only and now.state != FAILED) or (now.state == OPEN and not now.attempts and not now.lapses):
+        return OnceForgotten("ABSENT")
+    if request.failed_before is not None and (
+        once.state != FAILED or once.outcome_at_ms >= time_ms(request.failed_before)
+    ):
         return OnceForgotten("ABSENT")
     if now.state == HELD:
         return OnceForgotten("HELD")

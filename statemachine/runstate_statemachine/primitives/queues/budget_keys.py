@@ -12,17 +12,19 @@ A task that waiting cannot help fails instead, and can be retried.
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context
 from runstate_statemachine.primitives.budgets import accounts, reservations
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
 from runstate_statemachine.primitives.queues import lifecycle, resources
+from runstate_statemachine.primitives.queues.causes import FailureCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import DISPATCH, Message, awaiting_place
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs.state import RUNS
-from runstate_statemachine.schema.errors import ApiError
+from runstate_statemachine.schema.errors import INSUFFICIENT_BUDGET, VALIDATION_FAILED, ApiError, ErrorCode
 
 AWAITED_MAX = 1_000  # buckets of tasks that await a key, per queue and run tree, at feature level 3
 REASON = "budget_refused"
@@ -37,7 +39,8 @@ def resolve(context: Context, task: Message, wanted: ResourceRequirements) -> Re
         try:
             account = accounts.for_run(context, budget, context.rows(RUNS)[task.scope_id])
         except ApiError:
-            _fail(context, task, budget, f"needs the tag '{budget.by_tag}'; send the job from a run that has it")
+            text = f"needs the tag '{budget.by_tag}'; send the job from a run that has it"
+            _fail(context, task, budget, text, VALIDATION_FAILED)
             return None
         if account.per_run and reservations.is_exhausted(context, account, amount):
             _fail(context, task, account, "has too little left; raise this run's limit, and retry the job")
@@ -59,6 +62,11 @@ def _await_key(context: Context, task: Message, account: Budget) -> None:
         _fail(context, task, account, "is short, and too many keys have waiting jobs; retry the job later")
 
 
-def _fail(context: Context, task: Message, account: Budget, cause: str) -> None:
-    """`cause` is stored, so it uses neither the text of an `ApiError` nor `repr`, which depends on Unicode tables."""
-    lifecycle.give_up(context, task, f"{REASON}: budget '{account.full_name}' {cause}")
+def _fail(context: Context, task: Message, account: Budget, text: str, error: ErrorCode = INSUFFICIENT_BUDGET) -> None:
+    """`text` is stored, so it uses neither the text of an `ApiError` nor `repr`, which depends on Unicode tables."""
+    cause = (
+        FailureCause(error.code, account.name, account.key, exhausted=True).stored()
+        if context.feature_level >= 4
+        else UNSET
+    )
+    lifecycle.give_up(context, task, f"{REASON}: budget '{account.full_name}' {text}", cause=cause)

@@ -16,6 +16,7 @@ from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import lifecycle
 from runstate_statemachine.primitives.queues import resources as queue_resources
+from runstate_statemachine.primitives.queues.causes import StoredCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     ATTEMPTS,
@@ -124,6 +125,7 @@ def fail(
     retry: bool,
     error: str | None,
     traceback: str | UnsetType,
+    cause: StoredCause | UnsetType,
     delay_ms: int | None,
     discard_input: bool,
     returned: bytes,
@@ -131,7 +133,13 @@ def fail(
     """End a failed delivery. With `retry`, schedule another attempt if the run is active and attempts remain."""
     assert message.state == LEASED, message
     reason = f"handler_error: {error}" if error else ""
-    report: dict[str, Any] = {"error": error, "traceback": traceback, "returned": returned, "suspect": UNSET}
+    report: dict[str, Any] = {
+        "error": error,
+        "traceback": traceback,
+        "cause": cause,
+        "returned": returned,
+        "suspect": UNSET,
+    }
     if (pending := cancellation_reason(context, message)) is not None:
         return lifecycle.finish(context, message, CANCELLED, pending, **report)
     queue = context.rows(QUEUES)[message.mailbox_id]

@@ -37,6 +37,7 @@ from runstate_statemachine.primitives.queues.records import (
     DISCARDED,
     EXPIRED,
     FAILED,
+    GROUP_FINALIZED,
     HELD_IN_RUN,
     IN_RUN,
     INDEXES,
@@ -125,7 +126,7 @@ def _expire_lease(context: Context, message: Message) -> None:
     report: dict[str, Any] = {}
     if context.feature_level >= 3:
         suspect = suspects.is_suspect(message, max_attempts) or UNSET
-        report = {"error": lease_expiry_error(message.lease), "traceback": UNSET, "suspect": suspect}
+        report = {"error": lease_expiry_error(message.lease), "traceback": UNSET, "cause": UNSET, "suspect": suspect}
     if (pending := cancellation_reason(context, message)) is not None:
         finish(context, message, CANCELLED, pending)
     elif message.attempt >= max_attempts:
@@ -136,7 +137,7 @@ def _expire_lease(context: Context, message: Message) -> None:
 
 def put_back(context: Context, message: Message, delay_ms: int, **changes: Any) -> Message:
     """End the delivery and return the message to its original queue position, to be redelivered after the delay."""
-    _end_delivery(context, message)
+    _end_delivery(context, message, changes)
     state, due_ms = (DELAYED, context.lease_now_ms + delay_ms) if delay_ms else (READY, 0)
     return transition(
         context, msgspec.structs.replace(message, state=state, due_ms=due_ms, grants=(), reservations=(), **changes)
@@ -149,7 +150,7 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
         return finish(context, message, FAILED, reason, **changes)
     if not context.rows(QUEUES)[message.mailbox_id].keeps_dead_letters:
         return finish(context, message, DISCARDED, reason, **changes)
-    _end_delivery(context, message)
+    _end_delivery(context, message, changes)
     dead = context.rows(MESSAGES).put(
         msgspec.structs.replace(
             message,
@@ -173,6 +174,13 @@ def give_up(context: Context, message: Message, reason: str, **changes: Any) -> 
 def cancel(context: Context, message: Message, reason: str, *, keep_input: bool = False) -> Message:
     """Cancel an unsettled message, even if it is leased. A task that keeps its input can be retried."""
     return finish(context, message, CANCELLED, reason, keep_input=keep_input)
+
+
+def cancel_for_group(context: Context, task: Message) -> Message:
+    """Cancel an unsettled task as the end of its group's run would. A running one can still be completed."""
+    if task.state == LEASED:
+        return context.rows(MESSAGES).put(msgspec.structs.replace(task, unneeded=True))
+    return cancel(context, task, GROUP_FINALIZED)
 
 
 def expire(context: Context, message: Message) -> Message:
@@ -216,7 +224,7 @@ def finish(
     # A failed task keeps both, for inspection and for a retry.
     if not keep_input and (state != FAILED or context.feature_level < 2):
         changes |= {"payload": b"", "traceback": UNSET}
-    _end_delivery(context, message, succeeded=state in (COMPLETED, SUCCEEDED))
+    _end_delivery(context, message, changes, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)
     ended = transition(
@@ -251,11 +259,15 @@ def _is_long_reason(view: View, message: Message, reason: str) -> bool | UnsetTy
     return (len(reason) > SHORT_REASON_MAX and view.feature_level >= 4) or UNSET
 
 
-def _end_delivery(context: Context, message: Message, *, succeeded: bool = False) -> None:
+def _end_delivery(context: Context, message: Message, changes: dict[str, Any], *, succeeded: bool = False) -> None:
     """Release the resources of the current delivery, if there is one, and record queue activity."""
-    queue_resources.release(context, message.grants, message.reservations)
-    if message.state == LEASED and message.lease is not None:
-        length_ms = context.lease_now_ms - message.lease.acquired_at_ms if succeeded else None
+    lease = message.lease if message.state == LEASED else None
+    lease_left_ms = None
+    if lease is not None and not changes.get("returned") and context.feature_level >= 4:  # the worker may be dead
+        lease_left_ms = max(lease.deadline_ms - context.lease_now_ms, 0)
+    queue_resources.release(context, message.grants, message.reservations, lease_left_ms)
+    if lease is not None:
+        length_ms = context.lease_now_ms - lease.acquired_at_ms if succeeded else None
         queue_activity.record_activity(context, message.mailbox_id, length_ms)
 
 

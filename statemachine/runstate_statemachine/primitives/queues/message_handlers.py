@@ -21,6 +21,7 @@ from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.primitives.queues import backlog, deliveries, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.causes import FailureCause
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END_GROUP_EVENTS
 from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
@@ -170,6 +171,7 @@ class CompleteMessage(Request, frozen=True):
     message_id: Id
     token: Token
     result: MessageResult | None = None
+    finish_scope_id: Id | None = None
 
 
 class CompleteMessages(Request, frozen=True):
@@ -185,6 +187,7 @@ class NackMessage(Request, frozen=True):
     delay_ms: DelayMs | None = None
     traceback: str | None = None
     discard_input: bool = False
+    cause: FailureCause | None = None
 
 
 class PostponeMessage(Request, frozen=True):
@@ -300,11 +303,13 @@ def send(context: Context, request: SendMessage) -> MessageSent:
     urgent=True,
     errors=(STALE_CLAIM,),
     events=COMPLETE_EVENTS,
+    later_fields={"finish_scope_id": 4},
 )
 def complete(context: Context, request: CompleteMessage) -> MessageSettled:
     """Acknowledge a message or task as successfully processed.
 
-    For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored.
+    For a task, `result.payload` becomes the outcome. For a plain message, `result` is ignored. If `finishScopeId` is
+    the message's run or an ancestor, that run is completed in the same operation.
     """
     return _complete(context, request)
 
@@ -317,6 +322,10 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
         message = deliveries.complete(
             context, _require_leased(context, message), outcome if message.task else None, digest
         )
+        if request.finish_scope_id is not None and request.finish_scope_id in message.path:
+            run = runs.find(context, request.finish_scope_id)
+            if runs.effective(context, run) == runs.ACTIVE:
+                runs.end(context, run, runs.COMPLETED)
     return _settled_response(message)
 
 
@@ -327,6 +336,7 @@ def _complete(context: Context, request: CompleteMessage) -> MessageSettled:
     urgent=True,
     events=COMPLETE_EVENTS,
     since=2,
+    later_fields={"messages.finishScopeId": 4},
 )
 def complete_many(context: Context, request: CompleteMessages) -> MessagesCompleted:
     """Acknowledge up to 256 messages or tasks, each as `POST /messages/{messageId}/complete` does.
@@ -361,7 +371,7 @@ def complete_many(context: Context, request: CompleteMessages) -> MessagesComple
         *RELEASE_EVENTS,
         *TASK_END_GROUP_EVENTS,
     ),
-    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2},
+    later_fields={"delay_ms": 2, "traceback": 2, "discard_input": 2, "cause": 4},
 )
 def nack(context: Context, request: NackMessage) -> MessageSettled:
     """Report that processing a message or task failed.
@@ -369,7 +379,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     With `retry: true`, the message is redelivered after `delayMs` or `delaySeconds`, by default after the queue's
     backoff. With `retry: false`, or after the last attempt, a task becomes FAILED and a plain message becomes a dead
     letter. `error` is truncated to 4,096 characters, and `traceback` to its last 8 KiB. A task that fails keeps its
-    input for a retry, unless `discardInput` is true.
+    input for a retry, unless `discardInput` is true. Readers of the task get `cause` until its next attempt fails.
     """
     error = None if request.error is None else request.error[:ERROR_LENGTH_MAX]
     traceback = (request.traceback or "").encode()[-TRACEBACK_BYTES_MAX:].decode(errors="ignore")
@@ -377,7 +387,8 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
     later: tuple[object, ...] = (traceback, delay_ms, request.discard_input)
     if later == ("", None, False):
         later = ()  # the digests of feature level 1 must not change
-    digest = _digest("nack", request.retry, error, request.delay_seconds, *later)
+    cause = UNSET if request.cause is None else request.cause.stored()
+    digest = _digest("nack", request.retry, error, request.delay_seconds, *later, *(cause or ()))
     if delay_ms is None and request.delay_seconds is not None:
         delay_ms = request.delay_seconds * 1000
     message = _find_by_token(context, request.message_id, request.token)
@@ -388,6 +399,7 @@ def nack(context: Context, request: NackMessage) -> MessageSettled:
             retry=request.retry,
             error=error,
             traceback=traceback or UNSET,
+            cause=cause,
             delay_ms=delay_ms,
             discard_input=request.discard_input,
             returned=digest,

@@ -20,6 +20,7 @@ from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import leases
 from runstate_statemachine.leasing.leases import Lease
 from runstate_statemachine.primitives.budgets.state import split_id
+from runstate_statemachine.primitives.queues.causes import StoredCause
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import NEVER_MS, RUNS
@@ -116,7 +117,13 @@ class Message(Record, frozen=True):
         last_event: The latest application event that a worker emitted for the task.
         awaits: The account of a split budget that was short when admission last selected the task (see `budget_keys`).
         parked: From feature level 4, a sequence number drawn at that time, or 0 once the task is no longer parked.
-        long_reason: Whether `reason` counts towards the weight. Set only from feature level 4.
+        long_reason: Whether `reason` counts towards the weight. This and the following fields are set only from feature
+            level 4.
+        origin_id: The task ID of the first generation, if that is another task.
+        retried_at_ms: Wall time of the retry for which the task works. Its handler reopens work that failed before.
+        resent: Whether the task is a successor that serves only a group, and so does not have its key.
+        unneeded: Whether its group no longer needs the running task, which is therefore cancelled unless it completes.
+        cause: The refusal that failed the last attempt.
     """
 
     id: str
@@ -170,6 +177,11 @@ class Message(Record, frozen=True):
     awaits: str | UnsetType = UNSET
     parked: int | UnsetType = UNSET
     long_reason: bool | UnsetType = UNSET
+    origin_id: str | UnsetType = UNSET
+    retried_at_ms: int | UnsetType = UNSET
+    resent: bool | UnsetType = UNSET
+    unneeded: bool | UnsetType = UNSET
+    cause: StoredCause | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -370,6 +382,8 @@ def weight(message: Message) -> int:
         size += len(message.last_event.data)
     if message.long_reason:
         size += len(message.reason)
+    if message.cause is not UNSET:
+        size += len(message.cause[1]) + len(message.cause[2])
     return size + (RESULT_BYTES if message.task and message.state in UNSETTLED else 0)
 
 
@@ -619,8 +633,8 @@ def effective_status(view: View, message: Message) -> MessageStatus:
 
 
 def cancellation_reason(view: View, message: Message) -> str | None:
-    """Return the reason for cancelling the message when it is not leased, or None while its run is active."""
-    return _end_of_run(view, message)[0]
+    """Return the reason for cancelling the message when it is not leased, or None while it is needed."""
+    return _end_of_run(view, message)[0] or (GROUP_FINALIZED if message.unneeded else None)
 
 
 def _end_of_run(view: View, message: Message) -> tuple[str | None, int]:

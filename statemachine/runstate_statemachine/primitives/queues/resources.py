@@ -30,7 +30,7 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Topic
 
-RESERVED_AFTER_MS = 3_600_000  # wall time for which a budget reservation outlives its delivery
+RESERVED_AFTER_MS = 3_600_000  # wall time for which a budget reservation outlives a delivery that its worker ended
 
 
 class ResourceRequirements(Record, frozen=True):
@@ -282,11 +282,17 @@ def renew(context: Context, grants: tuple[str, ...], seconds: int) -> None:
             pools.renew(context, grant, pools.extend_lease(context, grant, seconds))
 
 
-def release(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...]) -> None:
-    """Release a delivery's pool units. Its budget reservations are released too unless settled within an hour."""
+def release(context: Context, grants: tuple[str, ...], reserved: tuple[str, ...], lease_left_ms: int | None) -> None:
+    """Release a delivery's pool units. Its budget reservations are released too unless settled within an hour.
+
+    If the worker did not end the delivery, they end with the lease instead, so that they cannot block the next attempt.
+    """
     for grant_id in grants:
         pools.release(context, grant_id)
     for reservation_id in reserved:
         reservation = context.rows(reservations.RESERVATIONS).get(reservation_id)
         if reservation is not None and reservations.state(context, reservation) == ACTIVE:
-            reservations.settle_within(context, reservation, RESERVED_AFTER_MS)
+            if lease_left_ms is None:
+                reservations.settle_within(context, reservation, RESERVED_AFTER_MS)
+            else:
+                reservations.settle_within(context, replace(reservation, orphaned=True), lease_left_ms)

@@ -89,6 +89,9 @@ class TaskAdmitted(Response, frozen=True):
     grants, quota consumptions and budget reservations acquired with it. `label` names the task for people, and
     `retryOf` is the failed task that it replaces. In a bulk admission, a task with `reservations` also has the
     `requirements` that were applied. `run` is present if the task was submitted with `useRun`.
+
+    From feature level 4, `originId` is the task's first generation. If the task works for a retry, `retriedAt` is the
+    time of that retry, with which its handler can reopen earlier failures.
     """
 
     task_id: str
@@ -109,6 +112,8 @@ class TaskAdmitted(Response, frozen=True):
     run: HandlerRun | UnsetType = UNSET
     partition: str | UnsetType = UNSET
     per_partition: int | UnsetType = UNSET
+    origin_id: str | UnsetType = UNSET
+    retried_at: str | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -260,6 +265,8 @@ def _admit(
         run=run,
         partition=task.partition,
         per_partition=task.per_partition,
+        origin_id=(task.origin_id or task.task_id) if context.feature_level >= 4 else UNSET,
+        retried_at=UNSET if task.retried_at_ms is UNSET else time_text(task.retried_at_ms),
     )
 
 

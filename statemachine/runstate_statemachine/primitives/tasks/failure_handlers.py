@@ -15,6 +15,7 @@ from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
 from runstate_statemachine.primitives.queues import backlog, counts, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
+from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
 from runstate_statemachine.primitives.queues.dead_letters import BATCH_MAX, ManyChanged
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -39,7 +40,19 @@ from runstate_statemachine.schema.errors import (
     VALIDATION_FAILED,
     ApiError,
 )
-from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
+from runstate_statemachine.schema.types import (
+    LIST_LIMIT_DEFAULT,
+    Cursor,
+    Id,
+    Limit,
+    Name,
+    Payload,
+    Request,
+    Response,
+    Time,
+    time_ms,
+    time_text,
+)
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor, page
 from runstate_statemachine.store.tables import Ordered
 from runstate_statemachine.tenancy import spaces
@@ -53,20 +66,31 @@ class RetryTask(Request, frozen=True):
     task_id: Id
 
 
+class ReopenTask(Request, frozen=True):
+    task_id: Id
+    retried_at: Time | None = None
+    input: Payload | UnsetType = UNSET
+
+
 class ListFailedTasks(Request, frozen=True):
     scope_id: Id | None = None
     mailbox_id: Id | None = None
     limit: Limit = LIST_LIMIT_DEFAULT
     cursor: Cursor | None = None
+    tag: Name | None = None
 
 
 class RetryFailedTasks(Request, frozen=True):
-    """Request to retry up to `limit` failed tasks. `scopeId` includes the run's descendants."""
+    """Request to retry up to `limit` failed tasks. `scopeId` includes the run's descendants.
+
+    `tag` selects the runs that have or inherit a tag, given as `name=value`.
+    """
 
     scope_id: Id | None = None
     mailbox_id: Id | None = None
     limit: Annotated[int, Meta(ge=1, le=BATCH_MAX)] = BATCH_MAX
     cursor: Cursor | None = None
+    tag: Name | None = None
 
 
 class TaskRetried(Response, frozen=True):
@@ -84,7 +108,7 @@ class FailedTask(Response, frozen=True):
     `queue` is the name of its queue. `runId` and `runName` identify the run in which a retry would start it, which
     differs from `scopeId` for a member of a task group. `attempt` is the number of its last attempt, and `error` says
     why that attempt failed. `retryable` is false if a retry would fail with CONFLICT, and `obstacle` then says why.
-    `runKey` is present if that run has a key.
+    `runKey` is present if that run has a key, and `cause` if a budget refused the last attempt.
     """
 
     id: str
@@ -102,13 +126,14 @@ class FailedTask(Response, frozen=True):
     retryable: bool
     obstacle: str | UnsetType = UNSET
     run_key: str | UnsetType = UNSET
+    cause: FailureCauseView | UnsetType = UNSET
 
 
-class FailedTasks(Response, frozen=True):
-    """A page of failed tasks. `total` counts the matching tasks on all pages."""
+class FailedTasks(Response, frozen=True, kw_only=True):
+    """A page of failed tasks. `total` counts the matching tasks on all pages, and is absent with `tag`."""
 
     tasks: list[FailedTask]
-    total: int
+    total: int | UnsetType = UNSET
     next_cursor: str | None
 
 
@@ -129,10 +154,12 @@ def _select(view: View, request: ListFailedTasks | RetryFailedTasks) -> Selectio
         *_, root = runs.lineage(view, runs.find(view, scope_id))
         sources.append((FAILED_IN_TREE, root.id))
     index, group = min(sources, key=lambda source: rows.count(*source))
+    tag = None if request.tag is None else runs.parse_tag(request.tag)
 
     def matches(task: Message) -> bool:
         selected = mailbox_id in (None, task.mailbox_id) and (scope_id is None or scope_id in task.path)
-        return selected and runs.is_visible(view, task)
+        selected = selected and runs.is_visible(view, task)
+        return selected and (tag is None or runs.has_tag(view, view.rows(RUNS)[task.scope_id], tag))
 
     return Selection(index, group, matches)
 
@@ -141,14 +168,15 @@ def _select(view: View, request: ListFailedTasks | RetryFailedTasks) -> Selectio
 def list_failed(view: View, request: ListFailedTasks) -> FailedTasks:
     """List the failed tasks that have not been retried, in the order of their submission.
 
-    Filter by run (`scopeId`, with its descendants) and by queue (`mailboxId`). `GET /tasks/{taskId}` returns the input
-    and the traceback of each. A page has fewer than `limit` tasks if their inputs are large.
+    Filter by run (`scopeId`, with its descendants), by queue (`mailboxId`) and by a `tag` of the run, given as
+    `name=value`. `GET /tasks/{taskId}` returns the input and the traceback of each. A page has fewer than `limit` tasks
+    if their inputs are large, or if few tasks match.
     """
     selected = _select(view, request)
     rows = view.rows(MESSAGES)
     found, cursor = page(rows, selected.source, selected.group, request.limit, request.cursor, selected.matches)
-    total = counts.failed(view, request.scope_id, request.mailbox_id)
-    return FailedTasks([_failed_task_view(view, task) for task in found], total, cursor)
+    total = counts.failed(view, request.scope_id, request.mailbox_id) if request.tag is None else UNSET
+    return FailedTasks(tasks=[_failed_task_view(view, task) for task in found], total=total, next_cursor=cursor)
 
 
 def _failed_task_view(view: View, task: Message) -> FailedTask:
@@ -171,6 +199,7 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
         ended_at=time_text(task.ended_at_ms),
         retryable=obstacle is None,
         obstacle=obstacle or UNSET,
+        cause=cause_view(task.cause),
     )
 
 
@@ -196,7 +225,35 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     From feature level 3, a task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any
     other state, the run has ended, the task's deadline has passed, or its input was not kept, as at feature level 1.
     """
-    successor, created = retries.retry(context, lifecycle.find_task(context, request.task_id))
+    return _retried(context, *retries.retry(context, lifecycle.find_task(context, request.task_id)))
+
+
+@operation(
+    "tasks.reopen",
+    "POST /tasks/{taskId}/reopen",
+    since=4,
+    idempotent=True,
+    errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
+    events=RETRY_EVENTS,
+)
+def reopen(context: Context, request: ReopenTask) -> TaskRetried:
+    """Retry a task on behalf of a caller that waits for it.
+
+    A handler passes the `retriedAt` of its own task, and can reopen a failed task that was submitted before then. The
+    new task inherits that time. Reopening the same task again returns its successor.
+
+    The caller of a group also passes the member's `input`, and can then reopen one that the group cancelled. The new
+    task is `resent`: it is in the group's parent run, but does not take the key there.
+
+    Fails with CONFLICT for any other task, such as one that a client cancelled.
+    """
+    retried_at_ms = None if request.retried_at is None else time_ms(request.retried_at)
+    input_ = None if request.input is UNSET else bytes(request.input)
+    task = lifecycle.find_task(context, request.task_id)
+    return _retried(context, *retries.reopen(context, task, retried_at_ms, input_))
+
+
+def _retried(context: Context, successor: Message, created: bool) -> TaskRetried:
     if created:
         context.mark_created()
     return TaskRetried(successor.task_id, state_of(context, successor), successor.generation or 1, created)
@@ -210,6 +267,7 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
     always_stored=True,
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
+    later_fields={"tag": 4},
 )
 def retry_many(context: Context, request: RetryFailedTasks) -> ManyChanged:
     """Retry up to 100 failed tasks, and skip those that cannot be retried.

@@ -33,7 +33,7 @@ from runstate_statemachine.primitives.queues.records import (
     message_id_of,
 )
 from runstate_statemachine.primitives.queues.state import Queue
-from runstate_statemachine.primitives.tasks import bulk, subscriptions
+from runstate_statemachine.primitives.tasks import bulk, retries, subscriptions
 from runstate_statemachine.primitives.tasks import submission as task_submission
 from runstate_statemachine.primitives.tasks.submission import NewTask
 from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
@@ -111,6 +111,7 @@ class CancelTask(Request, frozen=True):
     task_id: Id
     reason: Text | None = None
     discard_input: bool = False
+    by_group: bool = False
 
 
 class WakeTask(Request, frozen=True):
@@ -235,13 +236,16 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     urgent=True,
     errors=(NOT_FOUND,),
     events=task_submission.ENDED_EVENTS,
-    later_fields={"discard_input": 3},
+    later_fields={"discard_input": 3, "by_group": 4},
 )
 def cancel(context: Context, request: CancelTask) -> TaskView:
     """Cancel a task immediately, even if it is running.
 
     A task that has already ended is unchanged. From feature level 3, the task keeps its input for a retry, unless
     `discardInput` is true.
+
+    `byGroup` is for a caller that has decided its group. It affects only a task in a group's run or a `resent` one, and
+    acts like the finalization of the group: a running task can still be completed, and the task can be reopened.
     """
     if request.reason in RESERVED_REASONS:
         raise ApiError(
@@ -249,7 +253,10 @@ def cancel(context: Context, request: CancelTask) -> TaskView:
             f"reason: {request.reason!r} is reserved for cancellations by the cluster; use another reason",
         )
     task = lifecycle.catch_up(context, lifecycle.find_task(context, request.task_id))
-    if task.state in UNSETTLED:
+    if task.state in UNSETTLED and request.by_group:
+        if retries.serves_group(context, task):
+            task = lifecycle.cancel_for_group(context, task)
+    elif task.state in UNSETTLED:
         keep_input = context.feature_level >= 3 and not request.discard_input
         task = lifecycle.cancel(context, task, request.reason or CANCELLED_BY_CALLER, keep_input=keep_input)
     return task_view(context, task)

@@ -13,6 +13,11 @@ group keeps its member and its outcome. That ancestor may already use the key, a
 - A task whose TTL has passed gives up the key.
 
 Subscriptions stay with the generation that was subscribed to.
+
+From feature level 4, a retry also reaches the work that its task waits for. The cluster does not know what that is, so
+the new task carries the time of the retry, and its handler *reopens* each older failure that it meets. Reopened tasks
+inherit the time, so one retry reopens each failure once, at any depth. A member that its group's caller reopens is
+*resent*: it does not take the key, so that caller can cancel it without affecting anyone else.
 """
 
 from __future__ import annotations
@@ -29,6 +34,7 @@ from runstate_statemachine.primitives.queues.records import (
     BY_KEY,
     CANCELLED,
     FAILED,
+    GROUP_FINALIZED,
     SUCCEEDED,
     TASKS_IN_QUEUE,
     UNSETTLED,
@@ -50,7 +56,28 @@ event_types(task_resubmitted="a failed or cancelled task was retried; `retriedAs
 _SUBMIT_AGAIN = "submit its input again with another key or in a new run"
 
 
-def retry(context: Context, task: Message) -> tuple[Message, bool]:
+def reopen(context: Context, task: Message, retried_at_ms: int | None, input_: bytes | None) -> tuple[Message, bool]:
+    """Like `retry`, for a caller that waits for the task. Only the caller of a group passes the task's input."""
+    if task.retried_as is not UNSET:
+        return _successor(context, task, task.retried_as), False
+    task = lifecycle.catch_up(context, task)
+    resends = input_ is not None and serves_group(context, task)
+    is_old_failure = task.state == FAILED and retried_at_ms is not None and task.created_at_ms < retried_at_ms
+    if not is_old_failure and not (resends and (task.state, task.reason) == (CANCELLED, GROUP_FINALIZED)):
+        raise ApiError(
+            CONFLICT,
+            f"failed to reopen task {task.task_id}: it is neither a failure from before retriedAt, nor cancelled by "
+            "its group and given with its input; retry it instead",
+            state=state_of(context, task),
+        )
+    run = destination(context, task.scope_id)
+    if input_ is None or not resends or run is None or _is_past_deadline(context, task):
+        return retry(context, task, retried_at_ms)
+    runs.require_active(context, run.id)
+    return _create(context, run, task, [task], 0, retried_at_ms, resend=input_), True
+
+
+def retry(context: Context, task: Message, retried_at_ms: int | None = None) -> tuple[Message, bool]:
     """Retry a failed task. Return its successor, and whether this call created it.
 
     Raises CONFLICT, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
@@ -65,18 +92,38 @@ def retry(context: Context, task: Message) -> tuple[Message, bool]:
     if (cause := obstacle(context, task)) is not None:
         raise ApiError(CONFLICT, f"failed to retry task {task.task_id}: {cause}", state=state_of(context, task))
     assert run is not None, task
+    if task.resent or (holder is not None and _is_too_old_for_group(context, holder, task)):
+        return _create(context, run, task, [task], 0, retried_at_ms, resend=task.payload), True
     if holder is not None and submission.has_expired(context, holder):
-        return _create(context, run, task, [task], submission.release_key(context, run, task.key)), True
+        return _create(context, run, task, [task], submission.release_key(context, run, task.key), retried_at_ms), True
     if holder is not None and (holder.state in UNSETTLED or holder.state == SUCCEEDED):
         lifecycle.extend_retention(context, holder)
         _link(context, task, holder.id, run, holder.generation or 1)
         return holder, False
     floor = run.generation_floor if context.feature_level >= 3 else 0
-    return _create(context, run, task, [task] if holder is None else [holder, task], floor), True
+    return _create(context, run, task, [task] if holder is None else [holder, task], floor, retried_at_ms), True
 
 
-def _create(context: Context, run: Run, task: Message, replaced: list[Message], floor: int) -> Message:
-    """Add a task's next generation to an active run, in place of the `replaced` tasks. Its leases exceed `floor`."""
+def _is_too_old_for_group(view: View, holder: Message, task: Message) -> bool:
+    """Return whether a member of a named group would get a result from before it was sent, as its successor's."""
+    is_member = view.feature_level >= 4 and view.rows(RUNS)[task.scope_id].keeps_tasks is True
+    return is_member and holder.state == SUCCEEDED and (holder.ended_at_ms or 0) < task.created_at_ms
+
+
+def _create(
+    context: Context,
+    run: Run,
+    task: Message,
+    replaced: list[Message],
+    floor: int,
+    retried_at_ms: int | None,
+    *,
+    resend: bytes | None = None,
+) -> Message:
+    """Add a task's next generation to an active run, in place of the `replaced` tasks. Its leases exceed `floor`.
+
+    With `resend`, which is its input, it does not take the key.
+    """
     queue = context.rows(QUEUES)[task.mailbox_id]
     backlog.require_capacity(context, queue, task.priority)
     runs.require_active(context, run.id)  # a task that ended in this operation may have finalized a group above it
@@ -88,7 +135,7 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message], 
             run,
             task=True,
             key=task.key,
-            payload=task.payload,
+            payload=resend or task.payload,
             priority=task.priority,
             deadline_ms=task.deadline_ms,
             wanted=requirements_of(context, task),
@@ -103,6 +150,14 @@ def _create(context: Context, run: Run, task: Message, replaced: list[Message], 
         retry_of=task.id,
         lease_floor=max(floor, *[old.last_lease_generation for old in replaced]),
     )
+    if context.feature_level >= 4:
+        successor = msgspec.structs.replace(
+            successor,
+            origin_id=task.origin_id or task.task_id,
+            retried_at_ms=context.wall_now_ms if retried_at_ms is None else retried_at_ms,
+            resent=resend is not None or UNSET,
+            key_released=resend is not None or UNSET,
+        )
     for old in replaced:  # first, because one of them holds the key
         _link(context, old, successor.id, run, generation)
     successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
@@ -154,6 +209,11 @@ def destination(view: View, scope_id: str) -> Run | None:
     return next((run for run in lineage if not run.belongs_to_group), None)
 
 
+def serves_group(view: View, task: Message) -> bool:
+    """Return whether the task was submitted to a group, or resent for one."""
+    return task.resent is True or view.rows(RUNS)[task.scope_id].belongs_to_group
+
+
 def can_retry_in(view: View, scope_id: str) -> bool:
     """Return whether the tasks of a run have an active run to be retried in."""
     run = destination(view, scope_id)
@@ -162,6 +222,11 @@ def can_retry_in(view: View, scope_id: str) -> bool:
 
 def obstacle(view: View, task: Message) -> str | None:
     """Return why a task that has no successor cannot be retried, with the remedy, or None if it can."""
+    if (task.state, task.reason) == (CANCELLED, GROUP_FINALIZED):
+        return (
+            "its group cancelled it; retry the job that called `gather`, or repeat that call, which sends it again if "
+            "it is still needed"
+        )
     if task.state == CANCELLED and not task.payload:
         cause = RUN_END_TEXTS.get(task.reason, "its input was not kept")
         return f"it is CANCELLED, and {cause}; {_SUBMIT_AGAIN}"
@@ -176,17 +241,21 @@ def obstacle(view: View, task: Message) -> str | None:
         return "its task group has no parent run to retry it in; submit its input in an active run"
     if (state := runs.effective(view, run)) != ACTIVE:
         return f"run {run.name or run.id!r} is {state}; submit its input in an active run"
-    if task.deadline_ms is not None and task.deadline_ms <= view.wall_now_ms:
+    if _is_past_deadline(view, task):
         return f"its deadline has passed; {_SUBMIT_AGAIN}"
     if key_is_taken(view, task):
         return f"run {run.name or run.id!r} uses its key for a task in another queue; {_SUBMIT_AGAIN}"
     return None
 
 
+def _is_past_deadline(view: View, task: Message) -> bool:
+    return task.deadline_ms is not None and task.deadline_ms <= view.wall_now_ms
+
+
 def key_is_taken(view: View, task: Message) -> bool:
-    """Return whether the run in which the task would be retried uses its key in another queue."""
+    """Return whether the task's retry needs its key in a run that uses it in another queue."""
     rows, run = view.rows(MESSAGES), destination(view, task.scope_id)
-    holder_id = None if run is None else rows.find_key(BY_KEY, (run.id, task.key))
+    holder_id = None if run is None or task.resent else rows.find_key(BY_KEY, (run.id, task.key))
     return holder_id is not None and not rows.is_in_group(TASKS_IN_QUEUE, task.mailbox_id, holder_id)
 
 

@@ -27,6 +27,7 @@ from runstate_statemachine.schema.types import (
     NULL,
     DelayMs,
     DelaySeconds,
+    Id,
     Key,
     Name,
     Payload,
@@ -46,8 +47,17 @@ LATER_SUBMIT_FIELDS = {
     "partition": 3,
     "per_partition": 3,
     "keep_position": 3,
+    "retried_at": 4,
+    "origin_id": 4,
 }
-LATER_BULK_FIELDS = {"tasks.useRun": 3, "tasks.partition": 3, "tasks.perPartition": 3, "tasks.keepPosition": 3}
+LATER_BULK_FIELDS = {
+    "tasks.useRun": 3,
+    "tasks.partition": 3,
+    "tasks.perPartition": 3,
+    "tasks.keepPosition": 3,
+    "tasks.retriedAt": 4,
+    "tasks.originId": 4,
+}
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
     "task.cancelled",
@@ -65,7 +75,8 @@ class NewTask(Request, frozen=True, kw_only=True):
     """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
-    `POST /tasks` describes the other fields.
+    A handler passes the `retriedAt` of its own task on. An import passes `originId`. `POST /tasks` describes the other
+    fields.
     """
 
     task_key: Key
@@ -81,6 +92,8 @@ class NewTask(Request, frozen=True, kw_only=True):
     partition: Name | None = None
     per_partition: PerPartition | None = None
     keep_position: bool = False
+    retried_at: Time | None = None
+    origin_id: Id | None = None
 
 
 def check_partition(queue: Queue, new: NewTask) -> None:
@@ -177,6 +190,8 @@ def submit(
         use_run=new.use_run or UNSET,
         partition=new.partition or UNSET,
         per_partition=new.per_partition or UNSET,
+        retried_at_ms=UNSET if new.retried_at is None else time_ms(new.retried_at),
+        origin_id=new.origin_id or UNSET,
     )
     task = lifecycle.add(context, replace(task, ready_ms=context.lease_now_ms) if new.keep_position else task)
     dispatch.check_bucket_limit(context, queue, task.path[0])

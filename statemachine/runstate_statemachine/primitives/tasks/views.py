@@ -9,6 +9,7 @@ from msgspec import UNSET, Raw, UnsetType
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import cursor_of
 from runstate_statemachine.primitives.queues import budget_keys, requirements
+from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
 from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     LEASED,
@@ -65,6 +66,11 @@ class TaskView(Response, frozen=True):
     `startedAt` and `lastHolder` describe the current or last attempt. `ttlMs`, `useRun`, `partition` and `perPartition`
     are as submitted. `postponed` is true if the worker asked for the current delay. `lastEvent` is the latest
     application event.
+
+    From feature level 4:
+    `originId` is the first generation, if that is another task. `retriedAt` is the time of the retry for which the task
+    works. `resent` is true for a successor that serves only its group. `cause` is the refusal that failed the last
+    attempt.
     """
 
     id: str
@@ -101,6 +107,10 @@ class TaskView(Response, frozen=True):
     per_partition: int | UnsetType = UNSET
     postponed: bool | UnsetType = UNSET
     last_event: TaskEvent | UnsetType = UNSET
+    origin_id: str | UnsetType = UNSET
+    retried_at: str | UnsetType = UNSET
+    resent: bool | UnsetType = UNSET
+    cause: FailureCauseView | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -170,6 +180,10 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         per_partition=task.per_partition,
         postponed=task.postponed if status.state == DELAYED else UNSET,
         last_event=UNSET if task.last_event is UNSET else _event_view(task.last_event),
+        origin_id=task.origin_id,
+        retried_at=UNSET if task.retried_at_ms is UNSET else time_text(task.retried_at_ms),
+        resent=task.resent,
+        cause=cause_view(task.cause),
     )
 
 
