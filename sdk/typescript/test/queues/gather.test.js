@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { ConfigError, context, StoppedError } from 'runstate-cluster-sdk';
 import { aborted, deferred, eventually, range } from '../support/server.js';
 import { forever, start } from './helpers.js';
@@ -54,6 +55,7 @@ describe('gather', { concurrency: true }, () => {
     const { echo, nothingLeft } = await startEcho(t);
     assert.deepEqual(await echo.gather(new Set([0, 'bad', null, false, 2n ** 63n])), [0, null, false, 2n ** 63n]);
     assert.deepEqual(await echo.gather([]), []);
+    for (const need of [0, 1, 3]) assert.deepEqual(await echo.gather([], { name: 'notes', need }), []);
     await nothingLeft();
   });
 
@@ -97,6 +99,35 @@ describe('gather', { concurrency: true }, () => {
       range(15).map((index) => [index + 1, 15]),
     );
     await nothingLeft();
+  });
+
+  for (const need of ['all', 4]) {
+    it(`calls a slow progress in order, one call at a time, before it returns ${need} results`, async (t) => {
+      const { echo, states } = await startEcho(t);
+      const written = [];
+      const allEnded = async () => (await states()).every((state) => state === 'SUCCEEDED');
+      const progress = async (done) => {
+        if (done === 1) await eventually(allEnded).then(() => sleep(200));
+        written.push(done);
+      };
+      await echo.gather([1, 2, 3, 4], { need, progress });
+      assert.deepEqual(written, [1, 2, 3, 4]);
+    });
+  }
+
+  it('follows a failed job that is retried while it waits for the others', async (t) => {
+    const { rs, serve } = await start(t);
+    const [retried, calls] = [deferred(), []];
+    const handler = (input) => {
+      if (input === 'slow') return retried.promise;
+      return calls.push(input) === 1 ? assert.fail('a bad deploy') : input;
+    };
+    const page = rs.queue('page', handler, { attempts: 1, concurrency: 2 });
+    serve();
+    const results = page.gather(['flaky', 'slow']);
+    await eventually(() => page.retryFailed());
+    retried.resolve('slow');
+    assert.deepEqual(await results, ['flaky', 'slow']);
   });
 
   it('does not wait for a slow accept when other results are enough', async (t) => {

@@ -1,12 +1,8 @@
 /**
- * The task group of one `gather` call.
+ * The task group of one `gather` call, and the iterator of its ended jobs.
  *
- * Jobs are submitted in bulk. A call that only needs all jobs to end long-polls the group, and then lists them. A call
- * that evaluates each result watches the group's events in one long poll. At feature level 2, the events carry the
- * results. The verdicts go in one final batch, which also cancels the rest.
- *
- * A named group outlives its callers. Each submits all jobs, and reads those that already existed. It waits for a member
- * that was retried through its latest generation, which is in a run above the group's.
+ * A call that only needs all jobs to end long-polls the group, and then lists them. Any other watches the group's
+ * events, which carry the results. A member that was retried is replaced by its successor, in the group's parent run.
  */
 
 import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../../errors.js';
@@ -17,133 +13,119 @@ import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
 import { debug } from '../../runtime/log.js';
 import type { Space } from '../../session/space.js';
-import {
-  type BodyOf,
-  operation,
-  type RequestParts,
-  type ResponseOf,
-  type Route,
-  type Wire,
-} from '../../transport/routes.js';
+import { operation, type RequestParts, type ResponseOf, type Route, type Wire } from '../../transport/routes.js';
 import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields, type JobRequest } from './jobs.js';
 import { byEnd, joinNamedGroup } from './named-groups.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
-const MAX_SINGLE_READS = 10; // more jobs than this are read by listing the group's tasks
+const MAX_SINGLE_READS = 10; // more members than this are read by listing the group's tasks
 const PAGE_SIZE = 100; // small, because results may be large
 const RUN_ENDED = 'scope_cancelled';
 const EVENT_TYPES = 'task.succeeded,task.failed,task.cancelled,task.expired,group.finalized';
 
-/** The IDs of pending jobs that may have ended, each with its task if the response included that. */
-type Candidates = ReadonlyMap<string, Task | undefined>;
+/** One job, and the positions of the inputs that share it. */
+export interface Member {
+  request: JobRequest;
+  indexes: number[];
+}
+
+export interface GroupPlan {
+  members: readonly Member[];
+  name: string | undefined;
+  /** The number of accepted jobs that decides the group. By default, it waits for all jobs. */
+  threshold: number | undefined;
+  ttlMs: number | undefined;
+  /** Whether each job is reported as it ends, instead of all when the group is finalized. */
+  incremental: boolean;
+}
 
 export class GatherGroup {
-  /** The IDs of the jobs that `waitFinished` has not returned yet. */
-  readonly pending = new Set<string>();
+  /** Set when `submit` has created the group. */
+  id = '';
   readonly #space: Space;
-  readonly #name: string | undefined;
-  readonly #incremental: boolean;
+  readonly #plan: GroupPlan;
   readonly #signal: AbortSignal;
-  #useEvents: boolean;
-  #groupId = '';
+  /** The members that have not been seen to end, by the ID of their latest generation. */
+  readonly #pending = new Map<string, Member>();
+  /** The pending jobs whose end the next wait could miss. */
+  readonly #unread = new Set<string>();
+  readonly #successors = new Set<string>();
   #scopeId = '';
-  /** The parent run, if another caller may cancel the group's run because its numeric `need` is decided. */
-  #sharedIn: string | undefined;
-  /** The jobs that existed before this call, and may have ended before its cursor. */
-  readonly #unread: string[] = [];
-  /** The IDs of the later generations of members. They are not members themselves. */
-  readonly #retried = new Set<string>();
-  /** The run of those generations. */
-  #retriedIn: string | undefined;
+  #parentId = '';
+  #level = 1;
   #cursor: string | undefined;
+  #canWatch = true;
   #finalized = false;
-  #hasBulk = false;
-  #sawFailure = false;
-  #readingDetails: Promise<unknown> = Promise.resolve();
-  #maxSingleReads = MAX_SINGLE_READS;
 
-  /** With `incremental`, each job is reported as it ends, instead of all when the group is finalized. */
-  constructor(space: Space, name: string | undefined, incremental: boolean, signal: AbortSignal) {
+  constructor(space: Space, plan: GroupPlan, signal: AbortSignal) {
     this.#space = space;
-    this.#name = name;
-    this.#incremental = this.#useEvents = incremental;
+    this.#plan = plan;
     this.#signal = signal;
   }
 
-  /** The group's ID, once `submit` has created it. */
-  get id(): string {
-    return this.#groupId;
-  }
-
-  /** Creates or rejoins the group, and submits the jobs. Without `threshold`, the group waits for all jobs. */
-  async submit(
-    address: Address,
-    jobs: readonly JobRequest[],
-    threshold: number | undefined,
-    ttlMs: number | undefined,
-  ): Promise<void> {
-    const [space, { scopeId: parentScopeId, mailboxId }] = [this.#space, address];
-    const condition = threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED';
-    if (this.#name !== undefined) await space.requireLevel(3, 'gather with name', this.#signal);
-    const level = await space.featureLevel(this.#signal);
-    this.#hasBulk = level >= 2;
-    const callerTaskId = threshold === undefined && level >= 2 ? currentJob()?.taskId : undefined;
+  /** Creates or rejoins the group, and submits all jobs, because an earlier caller may have died halfway. */
+  async submit(address: Address): Promise<void> {
+    const [space, signal, { members, name, threshold, ttlMs, incremental }] = [this.#space, this.#signal, this.#plan];
+    if (name !== undefined) await space.requireLevel(3, 'gather with name', signal);
+    [this.#level, this.#parentId] = [await space.featureLevel(signal), address.scopeId];
+    const requests = members.map(({ request }) => request);
     const body = {
-      parentScopeId,
-      mailboxId,
-      expectedMembers: jobs.length,
-      condition,
+      parentScopeId: address.scopeId,
+      mailboxId: address.mailboxId,
+      expectedMembers: members.length,
+      condition: threshold === undefined ? 'ALL_TERMINAL' : 'N_ACCEPTED',
       threshold,
-      callerTaskId,
+      callerTaskId: threshold === undefined && this.#level >= 2 ? currentJob()?.taskId : undefined,
     } as const;
     const undo = ({ scopeId }: Wire<'GroupCreated'>): Promise<unknown> =>
       space.call('POST /scopes/{scopeId}/cancel', { params: { scopeId } });
-    const { groupId, scopeId } =
-      this.#name === undefined
-        ? (await createOrUndo(space, 'POST /task-groups', { body: { ...body, ttlMs } }, undo, this.#signal)).body
-        : await joinNamedGroup(space, { ...body, name: this.#name }, jobs, this.#signal);
-    [this.#groupId, this.#scopeId] = [groupId, scopeId];
-    if (this.#name !== undefined && threshold !== undefined) this.#sharedIn = parentScopeId;
-    if (this.#useEvents) await this.#watch(0); // get a cursor before any job can end
-    const submitted = await this.#submitTasks(jobs.map((job) => jobFields(job, address, level)));
-    for (const { taskId, created } of submitted) {
-      this.pending.add(taskId);
-      if (!created && this.#incremental) this.#unread.push(taskId);
+    const created =
+      name === undefined
+        ? (await createOrUndo(space, 'POST /task-groups', { body: { ...body, ttlMs } }, undo, signal)).body
+        : await joinNamedGroup(space, { ...body, name }, requests, signal);
+    [this.id, this.#scopeId] = [created.groupId, created.scopeId];
+    if (incremental) await this.#watch(); // get a cursor before any job can end
+    const submitted = await this.#submitTasks(requests.map((job) => jobFields(job, address, this.#level)));
+    submitted.forEach(({ taskId, created }, index) => {
+      this.#pending.set(taskId, members[index]!);
+      if (!created && incremental) this.#unread.add(taskId);
+    });
+  }
+
+  /** Yields the latest generation of each member, in the order of their ends. Throws `StoppedError` if the run ends. */
+  async *ended(): AsyncGenerator<[Task, Member], void> {
+    while (this.#pending.size > 0) {
+      const ended: [Task, Member][] = [];
+      do {
+        for (const task of await this.#nextTasks()) {
+          const member = this.#pending.get(task.id);
+          if (member === undefined || isUnfinished(task)) continue;
+          this.#pending.delete(task.id);
+          if (task.retriedAs === undefined) ended.push([task, member]);
+          else this.#replace(member, task.retriedAs);
+        }
+      } while (this.#unread.size > 0);
+      const cancelled = ended.filter(([task]) => task.outcomeReason === RUN_ENDED);
+      if (cancelled.length > 0) await this.#throwIfRunEnded();
+      for (const [task] of cancelled) task.outcomeReason = 'group_finalized';
+      yield* ended.sort(([a], [b]) => byEnd(a, b));
     }
-    this.#maxSingleReads = Math.max(MAX_SINGLE_READS, jobs.length / PAGE_SIZE);
   }
 
-  /** Waits once, and returns the pending jobs that have ended. Throws `StoppedError` if the run has ended. */
-  async waitFinished(): Promise<Task[]> {
-    const candidates = await this.#nextCandidates();
-    const fetched = await this.#fetchTasks(new Set([...candidates.keys()].filter((id) => !candidates.get(id))));
-    const included = [...candidates.values()].filter((task) => task !== undefined);
-    const ended = [...included, ...fetched].filter((task) => !isUnfinished(task));
-    const finished = this.#name === undefined ? ended : await this.#rejoined(ended);
-    // The first failure becomes the cause of the call's error, so it needs its stack trace.
-    const failed = this.#sawFailure ? -1 : finished.findIndex(({ state }) => state === 'FAILED');
-    if (failed >= 0) [finished[failed], this.#sawFailure] = [await this.withDetails(finished[failed]!), true];
-    finished.forEach(({ id }) => this.pending.delete(id));
-    return finished;
-  }
-
-  /** Returns a job with its stack trace, which a list of tasks omits. Jobs are read one at a time. */
-  withDetails(job: Task): Promise<Task> {
-    if (job.state !== 'FAILED' || 'input' in job) return Promise.resolve(job);
-    const reading = this.#readingDetails.then(() => this.#read('GET /tasks/{taskId}', { params: { taskId: job.id } }));
-    this.#readingDetails = reading;
-    return reading;
+  /** Returns a job with its stack trace, which events and lists omit. */
+  async withDetails(job: Task): Promise<Task> {
+    return job.state !== 'FAILED' || 'input' in job ? job : this.#readTask(job.id);
   }
 
   /** Sends the verdicts and cancels the remaining jobs, unless the group is named and not `decided`. Never throws. */
   async close(verdicts: ReadonlyMap<string, boolean>, decided: boolean): Promise<void> {
-    if (this.#groupId === '' || (this.#finalized && verdicts.size === 0)) return;
-    if (this.#name !== undefined && !decided) return;
-    const ofMembers = [...verdicts].filter(([taskId]) => !this.#retried.has(taskId));
+    if (this.id === '' || (this.#finalized && verdicts.size === 0)) return;
+    if (this.#plan.name !== undefined && !decided) return;
+    const ofMembers = [...verdicts].filter(([taskId]) => !this.#successors.has(taskId));
     const writes = ofMembers.map(([taskId, accepted]) =>
       operation(`POST /task-groups/{groupId}/tasks/{taskId}/${accepted ? 'accept' : 'reject'}`, {
-        params: { groupId: this.#groupId, taskId },
+        params: { groupId: this.id, taskId },
       }),
     );
     writes.push(operation('POST /scopes/{scopeId}/cancel', { params: { scopeId: this.#scopeId } }));
@@ -154,34 +136,9 @@ export class GatherGroup {
     );
   }
 
-  /** Replaces ended jobs by their latest generations, and returns those that have ended, in that order. */
-  async #rejoined(ended: readonly Task[]): Promise<Task[]> {
-    const finished: Task[] = [];
-    for (let task of ended) {
-      while (task.retriedAs !== undefined) {
-        this.#retried.add(task.retriedAs);
-        this.pending.add(task.retriedAs).delete(task.id);
-        task = await this.#read('GET /tasks/{taskId}', { params: { taskId: task.retriedAs } });
-        this.#retriedIn = task.scopeId;
-      }
-      if (!isUnfinished(task)) finished.push(task);
-    }
-    const cancelled = finished.filter(({ outcomeReason }) => outcomeReason === RUN_ENDED);
-    await this.#throwIfRunEnded(cancelled[0]?.outcomeReason);
-    for (const task of cancelled) task.outcomeReason = 'group_finalized';
-    return finished.sort(byEnd);
-  }
-
-  async #throwIfRunEnded(reason: string | null | undefined): Promise<void> {
-    if (reason !== RUN_ENDED) return;
-    const scopeId = this.#sharedIn;
-    if (scopeId && (await this.#read('GET /scopes/{scopeId}', { params: { scopeId } })).effective === 'ACTIVE') return;
-    throw new StoppedError('gather: the run ended before enough results arrived');
-  }
-
-  #submitTasks(jobs: BodyOf<'POST /task-groups/{groupId}/tasks'>[]): Promise<Wire<'GroupSubmitted'>[]> {
-    const [space, params, signal] = [this.#space, { groupId: this.#groupId }, this.#signal];
-    if (!this.#hasBulk) {
+  #submitTasks(jobs: ReturnType<typeof jobFields>[]): Promise<Wire<'GroupSubmitted'>[]> {
+    const [space, params, signal] = [this.#space, { groupId: this.id }, this.#signal];
+    if (this.#level < 2) {
       const writes = jobs.map((body) => operation('POST /task-groups/{groupId}/tasks', { params, body }));
       return sendBatch(space, writes, signal);
     }
@@ -192,78 +149,101 @@ export class GatherGroup {
     });
   }
 
-  get #allPending(): Candidates {
-    return new Map([...this.pending].map((id) => [id, undefined]));
+  #replace(member: Member, successorId: string): void {
+    this.#pending.set(successorId, member);
+    this.#successors.add(successorId);
+    this.#unread.add(successorId);
   }
 
-  async #nextCandidates(): Promise<Candidates> {
-    if (this.#unread.length > 0) return new Map(this.#unread.splice(0).map((id) => [id, undefined]));
-    return this.#useEvents ? this.#watch(HOLD_MS) : this.#poll();
+  /** Call this if the group's run was cancelled. Another caller of a named group does that when it has enough results. */
+  async #throwIfRunEnded(): Promise<void> {
+    const [{ name, threshold }, params] = [this.#plan, { scopeId: this.#parentId }];
+    const isShared = name !== undefined && threshold !== undefined;
+    if (isShared && (await this.#read('GET /scopes/{scopeId}', { params })).effective === 'ACTIVE') return;
+    throw new StoppedError('gather: the run ended before enough results arrived');
   }
 
-  async #poll(): Promise<Candidates> {
-    const waitMs = this.#incremental ? POLL_INTERVAL_MS : HOLD_MS;
-    if (this.#finalized) {
-      // A poll of the group would return at once, so wait for one of the jobs that outlast it.
-      const [taskId = ''] = this.pending;
-      const task = await this.#read('GET /tasks/{taskId}', { params: { taskId }, query: { waitMs } }, waitMs);
-      return this.#incremental ? this.#allPending : new Map([[taskId, task]]);
-    }
-    const group = await this.#read(
-      'GET /task-groups/{groupId}',
-      { params: { groupId: this.#groupId }, query: { waitMs } },
-      waitMs,
-    );
-    this.#finalized = group.state === 'FINALIZED';
-    await this.#throwIfRunEnded(group.outcomeReason);
-    return this.#incremental || this.#finalized ? this.#allPending : new Map();
+  /** Waits once, unless there are unread jobs. Returns the jobs that may have ended. */
+  async #nextTasks(): Promise<Task[]> {
+    const watches = this.#canWatch && (this.#plan.incremental || this.#successors.size > 0);
+    const included = this.#unread.size > 0 ? [] : await (watches ? this.#watch() : this.#poll());
+    return included.concat(await this.#readUnread());
   }
 
-  async #watch(waitMs: number): Promise<Candidates> {
+  /** Returns the tasks that the response includes, and marks the others that may have ended as unread. */
+  async #watch(): Promise<Task[]> {
+    const [cursor, inParent] = [this.#cursor, this.#successors.size > 0];
+    const holdMs = cursor === undefined ? 0 : HOLD_MS;
     const query = {
-      scopeId: this.#retriedIn ?? this.#scopeId,
+      scopeId: inParent ? this.#parentId : this.#scopeId,
       types: EVENT_TYPES,
       limit: 1000,
-      waitSeconds: waitMs / 1000,
-      cursor: this.#cursor,
-      includeTasks: (this.#hasBulk && !this.#retriedIn) || undefined, // that run also has the results of other callers
+      waitSeconds: holdMs / 1000,
+      cursor,
+      includeTasks: (this.#level >= 2 && !inParent) || undefined, // the parent also has the results of other callers
     };
+    const included: Task[] = [];
     try {
-      const { events, nextCursor } = await this.#read('GET /watch', { query }, waitMs);
+      const { events, nextCursor } = await this.#read('GET /watch', { query }, holdMs);
       this.#cursor = nextCursor;
-      for (const { aggregate, payload } of events) {
-        if (aggregate.id === this.#groupId) await this.#throwIfRunEnded((payload as { reason?: string }).reason);
+      if (cursor === undefined) this.#markAllUnread();
+      for (const { aggregate, payload, task } of events) {
+        if (aggregate.id === this.id && (payload as { reason?: string }).reason === RUN_ENDED)
+          await this.#throwIfRunEnded();
+        if (task !== undefined) included.push(task);
+        else if (this.#pending.has(aggregate.id)) this.#unread.add(aggregate.id);
       }
-      const ours = events.filter(({ aggregate }) => this.pending.has(aggregate.id));
-      return new Map(ours.map(({ aggregate, task }) => [aggregate.id, task]));
     } catch (error) {
-      if (error instanceof CursorExpiredError) {
-        this.#cursor = undefined;
-        await this.#watch(0);
-        return this.#allPending;
-      }
-      if (!(error instanceof AuthError)) throw error;
-      debug('gather: failed to watch events, polling the jobs instead: %s', error.message);
-      this.#useEvents = false;
-      return new Map();
+      if (!(error instanceof CursorExpiredError || error instanceof AuthError)) throw error;
+      debug('gather: failed to watch events, reading the jobs instead: %s', error.message);
+      [this.#cursor, this.#canWatch] = [undefined, error instanceof CursorExpiredError];
     }
+    return included;
   }
 
-  async #fetchTasks(ids: ReadonlySet<string>): Promise<Task[]> {
-    if (ids.size <= this.#maxSingleReads) {
-      return Promise.all([...ids].map((taskId) => this.#read('GET /tasks/{taskId}', { params: { taskId } })));
+  /** Like `#watch`, without events. */
+  async #poll(): Promise<Task[]> {
+    const { incremental } = this.#plan;
+    const query = { waitMs: incremental ? POLL_INTERVAL_MS : HOLD_MS };
+    if (this.#finalized) {
+      // A poll of the group would return at once, so wait for one of the jobs that outlast it.
+      const [taskId = ''] = this.#pending.keys();
+      const task = await this.#read('GET /tasks/{taskId}', { params: { taskId }, query }, query.waitMs);
+      if (!incremental) return [task];
+    } else {
+      const params = { groupId: this.id };
+      const group = await this.#read('GET /task-groups/{groupId}', { params, query }, query.waitMs);
+      this.#finalized = group.state === 'FINALIZED';
+      if (group.outcomeReason === RUN_ENDED) await this.#throwIfRunEnded();
     }
-    const tasks: Task[] = [];
-    let cursor: string | undefined;
-    do {
-      const page = await this.#read('GET /tasks', { query: { scopeId: this.#scopeId, limit: PAGE_SIZE, cursor } });
-      tasks.push(...page.tasks.filter(({ id }) => ids.has(id)));
-      cursor = page.nextCursor ?? undefined;
-    } while (cursor !== undefined);
-    for (const taskId of ids) {
-      if (this.#retried.has(taskId)) tasks.push(await this.#read('GET /tasks/{taskId}', { params: { taskId } }));
+    if (incremental || this.#finalized) this.#markAllUnread();
+    return [];
+  }
+
+  #markAllUnread(): void {
+    for (const id of this.#pending.keys()) this.#unread.add(id);
+  }
+
+  async #readUnread(): Promise<Task[]> {
+    const [unread, tasks] = [this.#unread, [] as Task[]];
+    const members = [...unread].filter((id) => !this.#successors.has(id));
+    if (members.length > Math.max(MAX_SINGLE_READS, this.#plan.members.length / PAGE_SIZE)) {
+      let cursor: string | undefined;
+      do {
+        const page = await this.#read('GET /tasks', { query: { scopeId: this.#scopeId, limit: PAGE_SIZE, cursor } });
+        tasks.push(...page.tasks.filter(({ id }) => unread.delete(id)));
+        cursor = page.nextCursor ?? undefined;
+      } while (cursor !== undefined);
     }
+    for (const ids = [...unread]; ids.length > 0;) {
+      tasks.push(...(await Promise.all(ids.splice(0, MAX_SINGLE_READS).map((id) => this.#readTask(id)))));
+    }
+    unread.clear();
     return tasks;
+  }
+
+  #readTask(taskId: string): Promise<Task> {
+    return this.#read('GET /tasks/{taskId}', { params: { taskId } });
   }
 
   /** Retries through any outage, because the jobs continue in the meantime. */

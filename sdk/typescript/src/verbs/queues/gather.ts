@@ -11,8 +11,8 @@ import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
-import { GatherGroup } from './gather-group.js';
-import { type Address, Job, jobError, jobResult, type JobRequest, TaskFailedError } from './jobs.js';
+import { GatherGroup, type Member } from './gather-group.js';
+import { type Address, jobResult, type JobRequest, taskFailed, TaskFailedError } from './jobs.js';
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
@@ -27,7 +27,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   accept?: ((result: R, input: I) => unknown) | undefined;
   /** The maximum wait. By default, there is no limit. */
   timeout?: Duration | undefined;
-  /** Called after each job ends. It may be async. */
+  /** Called after each job ends. It may be async: the calls are made one at a time, and `gather` waits for them. */
   progress?: ((done: number, total: number) => unknown) | undefined;
   /** Returns one item for each input, with a `TaskFailedError` for a failed or rejected job. Needs `need: 'all'`. */
   returnExceptions?: boolean | undefined;
@@ -42,199 +42,155 @@ interface Source {
 }
 
 export async function gather(queue: Source, given: Iterable<unknown>, options: GatherOptions): Promise<unknown[]> {
-  const {
-    name,
-    need = 'all',
-    accept,
-    progress,
-  } = checkOptions(options, ['name', 'need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
-  if (!isList(given)) {
-    throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
-  }
+  checkOptions(options, ['name', 'need', 'accept', 'timeout', 'progress', 'returnExceptions', 'signal'], 'gather');
+  const { name, accept, progress, need: wanted = 'all' } = options;
+  if (!isList(given)) throw new ConfigError(`gather: expected an array of inputs, not ${show(given)}`);
   if (name !== undefined) checkName(name, 'name');
   checkCallback(accept, 'accept');
   checkCallback(progress, 'progress');
-  if (options.returnExceptions && need !== 'all') {
+  if (options.returnExceptions && wanted !== 'all') {
     throw new ConfigError('gather: returnExceptions waits for every job, so omit need');
   }
   const [inputs, ms] = [[...given], timeoutMs(options.timeout)];
-  const threshold = need === 'all' ? undefined : checkCount(need, 'need', 1, Math.max(inputs.length, 1));
   if (inputs.length === 0) return [];
+  const need = wanted === 'all' ? undefined : checkCount(wanted, 'need', 1, inputs.length);
 
-  // Inputs with the same key share one job.
-  const byKey = new Map<string, { request: JobRequest; indexes: number[] }>();
+  const byKey = new Map<string, Member>();
   inputs.forEach((input, index) => {
     const request = queue.request(input);
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
   });
-  const jobs = [...byKey.values()];
+  const [members, space, until] = [[...byKey.values()], queue.run.space.pin(), now() + ms];
+  const [threshold, incremental] = [need && fewestJobs(members, need), (need ?? accept ?? progress) !== undefined];
 
   return withController([options.signal], async (controller) => {
     const { signal } = controller;
-    const rest =
-      name === undefined
-        ? ', so the remaining jobs were cancelled'
-        : `. Its jobs continue, and the name '${name}' rejoins them`;
-    const timeout =
-      `gather: not enough results within ${ms / 1000} s${rest}. ` +
-      'Check that a worker serves the queue, or raise timeout.';
-    const until = now() + ms;
-    const cancelTimer = startTimer(ms, () => controller.abort(new TimeoutError(timeout)));
-    const space = queue.run.space.pin();
-    const group = new GatherGroup(space, name, (threshold ?? accept ?? progress) !== undefined, signal);
-    const tally = new Tally(space, group, inputs, threshold, options, signal);
+    const cancelTimer = startTimer(ms, () => controller.abort(timeoutError(ms, name)));
+    const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.ttlMs, incremental }, signal);
+    const tally = new Tally(space, group, inputs, need, options, signal);
+    const target = (): WaitTarget => ({
+      groupId: group.id,
+      minEnded: Math.min((threshold ?? Infinity) + tally.unusableJobs, members.length),
+    });
+    const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
     try {
-      return await queue.submitting(signal, (address) => {
-        const requests = jobs.map(({ request }) => request);
-        return waitingForQueue(address.mailboxId, async () => {
-          const fewest = threshold && fewestJobs(jobs, threshold);
-          await group.submit(address, requests, fewest, queue.ttlMs);
-          const target = (): WaitTarget => ({
-            groupId: group.id,
-            minEnded: Math.min((fewest ?? Infinity) + tally.unusableJobs, jobs.length),
-          });
-          const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
-          return waiting(space, wait, (ending) => abortable(tally.collect(byKey), ending));
-        });
-      });
+      return await queue.submitting(signal, (address) =>
+        waitingForQueue(address.mailboxId, async () => {
+          await group.submit(address);
+          return waiting(space, wait, (ending) => abortable(tally.collect(), ending));
+        }),
+      );
     } finally {
       cancelTimer();
       controller.abort();
       const close = (): Promise<void> => group.close(tally.verdicts, tally.decided);
-      if (options.signal?.aborted) queue.run.space.session.background.spawn(close);
+      if (options.signal?.aborted) space.session.background.spawn(close);
       else await close();
     }
   });
 }
 
 /** Returns the fewest jobs that can supply `need` results. A higher threshold could fail the group too early. */
-function fewestJobs(jobs: readonly { indexes: number[] }[], need: number): number {
-  const sizes = jobs.map(({ indexes }) => indexes.length).sort((a, b) => b - a);
+function fewestJobs(members: readonly Member[], need: number): number {
+  const sizes = members.map(({ indexes }) => indexes.length).sort((a, b) => b - a);
   let results = 0;
   return sizes.findIndex((size) => (results += size) >= need) + 1;
 }
 
-/** Evaluates the jobs of one call as they end. */
+function timeoutError(ms: number, name: string | undefined): TimeoutError {
+  const rest = name
+    ? `. Its jobs continue, and the name '${name}' rejoins them`
+    : ', so the remaining jobs were cancelled';
+  return new TimeoutError(
+    `gather: not enough results within ${ms / 1000} s${rest}. Check that a worker serves the queue, or raise timeout.`,
+  );
+}
+
+/** Evaluates and counts the jobs of one call as they end. */
 class Tally {
   readonly verdicts = new Map<string, boolean>();
   /** The number of jobs that failed or were rejected. */
   unusableJobs = 0;
-  /** Whether `need` has been reached, or can no longer be. */
+  /** Whether `need` has been reached or missed, without an error in a callback. */
   decided = false;
-  readonly #space: Space;
-  readonly #group: GatherGroup;
-  readonly #inputs: readonly unknown[];
-  readonly #need: number | undefined;
-  readonly #options: GatherOptions;
-  readonly #signal: AbortSignal;
-  readonly #accepted: { index: number; result: unknown }[] = []; // in order of acceptance
-  readonly #failures = new Map<number, TaskFailedError>(); // by input index, in order of arrival
-  readonly #rejections = new Map<number, TaskFailedError>(); // only with `returnExceptions`
-  #finished = 0;
+  // These are by input index, in order of arrival.
+  readonly #accepted = new Map<number, unknown>();
+  readonly #unusable = new Map<number, Task>();
+  #reported: Promise<unknown> = Promise.resolve();
+  #counting = true;
 
   constructor(
-    space: Space,
-    group: GatherGroup,
-    inputs: readonly unknown[],
-    need: number | undefined,
-    options: GatherOptions,
-    signal: AbortSignal,
-  ) {
-    this.#space = space;
-    this.#group = group;
-    this.#inputs = inputs;
-    this.#need = need;
-    this.#options = options;
-    this.#signal = signal;
-  }
+    private readonly space: Space,
+    private readonly group: GatherGroup,
+    private readonly inputs: readonly unknown[],
+    private readonly need: number | undefined,
+    private readonly options: GatherOptions,
+    private readonly signal: AbortSignal,
+  ) {}
 
   /**
    * Returns the value of `gather`. A slow `accept` delays neither polling nor other results, except in a named call with
    * a numeric `need`: that evaluates one job at a time, so that a later call chooses the same results.
    */
-  async collect(byKey: ReadonlyMap<string, { indexes: number[] }>): Promise<unknown[]> {
-    const group = this.#group;
-    const inOrder = this.#options.name !== undefined && this.#need !== undefined;
+  async collect(): Promise<unknown[]> {
+    const inOrder = this.options.name !== undefined && this.need !== undefined;
     await new Promise<void>((resolve, reject) => {
-      const evaluate = async (job: Task): Promise<void> => {
-        await this.#evaluate(job, byKey.get(job.taskKey)!.indexes);
-        if (!this.#needsMore()) resolve();
-      };
-      const poll = async (): Promise<void> => {
-        while (group.pending.size > 0) {
-          for (const job of await group.waitFinished()) {
-            if (!inOrder) evaluate(job).catch(reject);
-            else if (this.decided || this.#signal.aborted) return;
-            else await evaluate(job);
-          }
+      const follow = async (): Promise<void> => {
+        for await (const [job, { indexes }] of this.group.ended()) {
+          const counted = this.#count(job, indexes).then(() => this.#counting || resolve());
+          if (inOrder) await counted;
+          else counted.catch(reject);
+          if (!this.#counting || this.signal.aborted) return;
         }
       };
-      poll().catch(reject);
+      follow().catch(reject);
+    }).finally(() => {
+      this.#counting = false;
+      return this.#reported;
     });
-    const chosen = this.#accepted.slice(0, this.#need).sort((a, b) => a.index - b.index);
-    if (this.#options.returnExceptions) {
-      const results = new Map(chosen.map(({ index, result }) => [index, result]));
-      return this.#inputs.map(
-        (_, index) => this.#failures.get(index) ?? this.#rejections.get(index) ?? results.get(index),
+    this.decided = true;
+    return this.#value();
+  }
+
+  async #count(job: Task, indexes: readonly number[]): Promise<void> {
+    const [{ accept, progress }, total, succeeded] = [this.options, this.inputs.length, job.state === 'SUCCEEDED'];
+    const result = succeeded ? jobResult(job) : undefined;
+    const good = succeeded && (accept === undefined || Boolean(await accept(result, this.inputs[indexes[0]!])));
+    if (!this.#counting || this.signal.aborted) return;
+    if (succeeded && (accept ?? this.need) !== undefined) this.verdicts.set(job.id, good);
+    if (!good) this.unusableJobs++;
+    indexes.forEach((index) => (good ? this.#accepted.set(index, result) : this.#unusable.set(index, job)));
+    const [accepted, unusable] = [this.#accepted.size, this.#unusable.size];
+    const { need } = this;
+    this.#counting = need === undefined ? accepted + unusable < total : accepted < need && total - unusable >= need;
+    await (this.#reported = this.#reported.then(() => this.signal.aborted || progress?.(accepted + unusable, total)));
+  }
+
+  async #value(): Promise<unknown[]> {
+    const { space, inputs, need } = this;
+    const error = async ([index, job]: [number, Task]): Promise<TaskFailedError> =>
+      taskFailed(space, await this.group.withDetails(job), inputs[index]);
+    if (this.options.returnExceptions) {
+      const items = new Map(this.#accepted);
+      for (const entry of this.#unusable) items.set(entry[0], await error(entry));
+      return inputs.map((_, index) => items.get(index));
+    }
+    const failures = [...this.#unusable].filter(([, { state }]) => state !== 'SUCCEEDED');
+    const [first] = failures;
+    if (need !== undefined && this.#accepted.size < need) {
+      const cause = first && (await error(first));
+      const why = cause?.message ?? 'too many results were not accepted';
+      const message = `gather: failed to reach need ${need} (accepted so far: ${this.#accepted.size}): ${why}`;
+      throw new TaskFailedError(message, { reason: cause?.reason ?? why, cause });
+    }
+    if (need === undefined && first !== undefined) {
+      space.session.warn(
+        `gather: ${failures.length} of ${inputs.length} inputs failed and have no item in the result. ` +
+          `Pass returnExceptions: true to get one item for each input. The first error: ${taskFailed(space, first[1]).message}`,
       );
     }
-    if (this.#need === undefined && this.#firstFailure !== undefined) {
-      this.#space.session.warn(
-        `gather: ${this.#failures.size} of ${this.#inputs.length} inputs failed and have no item in the result. ` +
-          `Pass returnExceptions: true to get one item for each input. The first error: ${this.#firstFailure.message}`,
-      );
-    }
-    return chosen.map(({ result }) => result);
-  }
-
-  get #firstFailure(): TaskFailedError | undefined {
-    const [first] = this.#failures.values();
-    return first;
-  }
-
-  async #evaluate(job: Task, indexes: number[]): Promise<void> {
-    const { accept, progress, returnExceptions } = this.#options;
-    const input = this.#inputs[indexes[0]!];
-    if (job.state === 'SUCCEEDED') {
-      const result = jobResult(job);
-      const good = accept === undefined || Boolean(await accept(result, input));
-      this.#signal.throwIfAborted();
-      if (good) indexes.forEach((index) => this.#accepted.push({ index, result }));
-      else if (returnExceptions) {
-        const fields = {
-          jobId: job.id,
-          job: new Job(this.#space, job.id, { id: job.mailboxId }),
-          label: job.label,
-          attempts: job.attempt,
-          input,
-        };
-        const error = new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
-        indexes.forEach((index) => this.#rejections.set(index, error));
-      }
-      if (!good) this.unusableJobs++;
-      if ((accept ?? this.#need) !== undefined) this.verdicts.set(job.id, good);
-    } else {
-      const error = jobError(this.#space, returnExceptions ? await this.#group.withDetails(job) : job, input);
-      if (!(error instanceof TaskFailedError)) throw error;
-      indexes.forEach((index) => this.#failures.set(index, error));
-      this.unusableJobs++;
-    }
-    this.#finished += indexes.length;
-    await progress?.(this.#finished, this.#inputs.length);
-  }
-
-  /** Throws `TaskFailedError` if `need` can no longer be reached. */
-  #needsMore(): boolean {
-    const [accepted, unfinished] = [this.#accepted.length, this.#inputs.length - this.#finished];
-    const reachable = accepted + unfinished >= (this.#need ?? 0);
-    this.decided = !reachable || (this.#need === undefined ? unfinished === 0 : accepted >= this.#need);
-    if (reachable) return !this.decided;
-    const cause = this.#firstFailure;
-    const why = cause?.message ?? 'too many results were not accepted';
-    throw new TaskFailedError(`gather: failed to reach need ${this.#need} (accepted so far: ${accepted}): ${why}`, {
-      reason: cause?.reason ?? why,
-      cause,
-    });
+    const chosen = [...this.#accepted].slice(0, need);
+    return chosen.sort(([a], [b]) => a - b).map(([, result]) => result);
   }
 }

@@ -303,13 +303,19 @@ function keptInput({ input }: Task): unknown {
 }
 
 /** Returns the error for a job that ended without a result. */
-export function jobError(space: Space, task: Task, input = keptInput(task)): StoppedError | TaskFailedError {
+export function jobError(space: Space, task: Task): StoppedError | TaskFailedError {
+  if (task.outcomeReason !== 'scope_cancelled') return taskFailed(space, task);
+  return new StoppedError(`job ${task.id} was cancelled because its run ended; send it again in a new run`);
+}
+
+/** Like `jobError`, if the run has not ended. A job that succeeded is one whose result `gather` has rejected. */
+export function taskFailed(space: Space, task: Task, input = keptInput(task)): TaskFailedError {
   const { id: jobId, state, outcomeReason, label, attempt: attempts, traceback } = task;
-  const reason = outcomeReason ?? state.toLowerCase();
-  if (reason === 'scope_cancelled') {
-    return new StoppedError(`job ${jobId} was cancelled because its run ended; send it again in a new run`);
+  const fields = { jobId, job: new Job(space, jobId, { id: task.mailboxId }), input, label, attempts };
+  if (state === 'SUCCEEDED') {
+    return new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
   }
+  const reason = outcomeReason ?? state.toLowerCase();
   const message = state === 'FAILED' ? failureText(task) : `job ${jobId} is ${state}: ${reason}`;
-  const job = new Job(space, jobId, { id: task.mailboxId });
-  return new TaskFailedError(message, { jobId, reason, job, input, label, attempts, traceback });
+  return new TaskFailedError(message, { ...fields, reason, traceback });
 }
