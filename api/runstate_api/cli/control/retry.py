@@ -25,7 +25,9 @@ def register(commands: "Commands") -> None:
         description="Run failed tasks again. Each gets a new task with the same key and input and all its attempts, "
         "and the failed task stays as a record. Retrying the same task twice creates only one new task. Tasks of a "
         "run that has ended cannot be retried: naming one is an error, and --all skips them. From feature level 3, a "
-        "task that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled.",
+        "task that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
+        "From feature level 4, a retried task also reopens the work that it waits for: failed tasks and once keys, and "
+        "the tasks that its named gather cancelled. --all does not count the tasks that a worker reopens first.",
     )
     retry.add_argument(
         "tasks",
@@ -33,7 +35,9 @@ def register(commands: "Commands") -> None:
         nargs="*",
         help="ID, label or key of a task from `runstate failed`, or ID of a cancelled task",
     )
-    retry.add_argument("--all", action="store_true", help="retry every failed task that matches --queue and --run")
+    retry.add_argument(
+        "--all", action="store_true", help="retry every failed task that matches --queue, --run and --tag"
+    )
     add_failure_options(retry, "retry")
     configure_command(retry, _run)
 

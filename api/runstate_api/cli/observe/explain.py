@@ -11,6 +11,7 @@ from datetime import datetime
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.settings import add_connection_options
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import age, relative, with_relative_times
@@ -37,7 +38,8 @@ CHILDREN_SEARCHED = 20
 def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
     """Explain a task, message or waiter.
 
-    Return the `/ops/explain` response, with `task` and `attempts` added for a task, and the lines to print.
+    Return the `/ops/explain` response, and the lines to print. For a task, the response also has `task`, `attempts`
+    and, if it was retried, `latestRetry`.
     """
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
@@ -49,7 +51,11 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
         if task["state"] == "FAILED" and reported_error(task.get("outcomeReason", "")):  # it has its own section
             count = f"{task['attempt']} attempt{'s' * (task['attempt'] != 1)}"
             lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
-        lines += detail_lines(task, response["attempts"], now)
+        lines += detail_lines(task, response["attempts"], now, space.feature_level)
+        if (latest := _latest_retry(space, task)) is not None:
+            response["latestRetry"] = latest
+            summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
+            lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
         lacking.append(response["name"])
@@ -59,6 +65,19 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
         elif pool["name"] in lacking:
             lines += ["", *_pool_lines(pool, now)]
     return response, [sanitize(line) for text in lines for line in text.split("\n")]
+
+
+def _latest_retry(space: SpaceReader, task: Row) -> Row | None:
+    """Return the latest generation that replaces the task, or None if there is none or it has been purged."""
+    latest = task
+    while "retriedAs" in latest:
+        try:
+            latest = space.get(f"/tasks/{latest['retriedAs']}")
+        except ApiResponseError as error:
+            if error.code != "NOT_FOUND":
+                raise
+            return None
+    return None if latest is task else latest
 
 
 def _summary(response: Row, now: datetime) -> str:
@@ -123,6 +142,8 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
         lines.append(f"Tags: {format_tags(run)}")
     if run["deadline"] is not None and run["effective"] == "ACTIVE":
         lines.append(f"Its deadline is {relative(run['deadline'], now)}")
+    if counts["FAILED"] and space.feature_level >= 2:
+        lines.append(f"List its failed tasks with `runstate failed --run {run['id']}`")
     fields = ("waiting", "waitingAllowances", "waitingClaims", "waitingBudgets")
     waiting = [waiter for field in fields for waiter in response.get(field, ())]
     if waiting:
@@ -183,7 +204,8 @@ def register(commands: "Commands") -> None:
         help="explain why work is waiting, or why a task failed",
         description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
         "it needs. For a task, also show its partition, attempts, last error and latest application event, and if it "
-        "failed, its input and traceback. For a run or queue, show its status and what blocks its next task.",
+        "failed, its input, traceback and latest retry. For a run or queue, show its status and what blocks its next "
+        "task.",
     )
     explain.add_argument(
         "what",

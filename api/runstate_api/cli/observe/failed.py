@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age
-from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.observe.listing import (
     SHOWN_NAMES_MAX,
     Row,
@@ -14,6 +14,7 @@ from runstate_api.cli.observe.listing import (
     add_run_option,
     find_queue,
     first_line,
+    run_tag,
     show,
 )
 from runstate_api.cli.observe.run_lookup import find_run
@@ -43,11 +44,23 @@ def add_failure_options(parser: argparse.ArgumentParser, verb: str) -> None:
     """Add the flags that `failure_filter` reads."""
     parser.add_argument("--queue", metavar="QUEUE", help=f"{verb} only tasks in this queue (name or ID)")
     add_run_option(parser, f"{verb} only tasks in this run and its descendants")
+    parser.add_argument(
+        "--tag",
+        type=run_tag,
+        action="append",  # to reject a second one, which would otherwise replace the first
+        metavar="NAME=VALUE",
+        help=f"{verb} only tasks whose run has or inherits this tag (requires feature level 4)",
+    )
 
 
 def failure_filter(arguments: argparse.Namespace, space: SpaceReader) -> Row:
-    """Convert `--queue` and `--run` to API parameters."""
+    """Convert `--queue`, `--run` and `--tag` to API parameters."""
     filters = {}
+    if arguments.tag:
+        if len(arguments.tag) > 1:
+            raise CommandError("failed tasks can be selected by only one tag; pass --tag once", EXIT_USAGE)
+        space.require_feature_level(4, "selecting failed tasks with --tag")
+        filters["tag"] = "=".join(arguments.tag[0])
     if arguments.queue is not None:
         filters["mailboxId"] = find_queue(space.get("/mailboxes")["mailboxes"], arguments.queue)
     if (run_id := find_run(space, arguments.of_run)) is not None:

@@ -95,3 +95,11 @@ def positive_integer(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)
+
+
+def run_tag(text: str) -> tuple[str, str]:
+    """An argparse `type` for a run's tag. Return its name and value."""
+    name, _, value = text.partition("=")
+    if not (name and value):
+        raise argparse.ArgumentTypeError(f"{text!r} is not of the form NAME=VALUE, such as customer=acme")
+    return name, value

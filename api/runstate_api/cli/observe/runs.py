@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age, relative, time_or_age
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, run_tag, show
 from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def register(commands: "Commands") -> None:
     runs.add_argument("--key", type=_key, metavar="KEY", help="show only child runs with this key")
     runs.add_argument(
         "--tag",
-        type=_tag,
+        type=run_tag,
         action="append",
         metavar="NAME=VALUE",
         help="show only runs that have or inherit this tag; repeat it to require several",
@@ -113,10 +113,3 @@ def _key(text: str) -> str:
     if not text:
         raise argparse.ArgumentTypeError("the key is empty")
     return text
-
-
-def _tag(text: str) -> tuple[str, str]:
-    name, _, value = text.partition("=")
-    if not (name and value):
-        raise argparse.ArgumentTypeError(f"{text!r} is not of the form NAME=VALUE, such as customer=acme")
-    return name, value

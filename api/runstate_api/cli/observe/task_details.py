@@ -14,6 +14,7 @@ from runstate_api.cli.core.table import table, terminal_width
 from runstate_api.cli.observe.listing import Row, first_line
 
 HANDLER_ERROR = "handler_error: "
+GATHER_ENDED = "group_finalized"
 INPUT_CHARACTERS_MAX = 2_000
 INLINE_CHARACTERS_MAX = 100
 EVENT_PAGES_MAX = 100  # each page examines a bounded number of the space's events
@@ -73,7 +74,7 @@ def _events(space: SpaceReader, task: Row) -> Iterator[Row]:
         cursor = page["nextCursor"]
 
 
-def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]:
+def detail_lines(task: Row, attempts: list[Row], now: datetime, feature_level: int) -> Iterator[str]:
     """Yield the lines that describe a task from `GET /tasks/{id}`. The caller sanitizes them."""
     if "partition" in task:
         limit = f", which runs at most {task['perPartition']} at a time" if "perPartition" in task else ""
@@ -84,6 +85,9 @@ def detail_lines(task: Row, attempts: list[Row], now: datetime) -> Iterator[str]
         yield f"It is generation {task['generation']}, a retry of {task['retryOf']}"
     if "retriedAs" in task:
         yield f"It was retried as {task['retriedAs']}"
+    elif task.get("outcomeReason") == GATHER_ENDED:
+        advice = "; if the gather has a name and failed, retrying the task that called it runs this one again"
+        yield "Its gather ended before it did" + advice * (feature_level >= 4)
     if "input" in task:
         yield from _block("Input", _format_json(task["input"]))
     if event := task.get("lastEvent"):

@@ -4,6 +4,9 @@ import json
 
 import pytest
 
+import runstate.testing
+from runstate_api.cli.client.space_writer import SpaceWriter
+
 
 def failed_task(space, run, queue, key, **more):
     space.submit(run, queue, key, input=f"page {key}", **more)
@@ -56,6 +59,44 @@ def test_all_follows_the_cursor_within_its_filter(space):
     untouched = failed_task(space, run, other, "x")
     assert json.loads(space.run("retry", "--all", "--queue", "crawl", "--json").out) == {"changed": 101, "skipped": 0}
     assert failures(space) == [untouched]
+
+
+def test_a_tag_selects_one_customers_failures_within_the_other_filters(space):
+    service, crawl, other = space.scope("service"), space.queue("crawl"), space.queue("other")
+    acme, globex = (space.child(service, name, customer=name) for name in ("acme", "globex"))
+    untouched = [failed_task(space, globex, crawl, str(number)) for number in range(101)]  # a page without a match
+    places = (acme, crawl), (space.child(acme), other), (space.child(space.scope("batch"), customer="acme"), crawl)
+    ids = [failed_task(space, run, queue, "a") for run, queue in places]
+    tag = ("--tag", "customer=acme", "--json")
+    assert [task["id"] for task in json.loads(space.run("failed", *tag, "--limit", "3").out)] == ids
+    narrowed = space.run("retry", "--all", *tag, "--queue", "crawl", "--run", "service")
+    assert json.loads(narrowed.out) == {"changed": 1, "skipped": 0}
+    assert [task["id"] for task in json.loads(space.run("failed", *tag).out)] == ids[1:]
+    assert json.loads(space.run("retry", "--all", *tag).out) == {"changed": 2, "skipped": 0}
+    assert [task["id"] for task in json.loads(space.run("failed", "--limit", "200", "--json").out)] == untouched
+
+
+@pytest.mark.parametrize("command", [("failed",), ("retry", "--all")])
+def test_rejects_a_second_tag_and_a_tag_below_level_4(space, command):
+    twice = space.run(*command, "--tag", "customer=acme", "--tag", "plan=free")
+    assert (twice.status, "pass --tag once" in twice.err) == (64, True)
+    with runstate.testing.server(feature_level=3) as space.server:
+        assert "--tag requires feature level 4" in space.run(*command, "--tag", "customer=acme").err
+
+
+def test_all_neither_counts_nor_skips_a_task_that_a_worker_reopens_between_pages(space, monkeypatch):
+    run, queue = space.scope(), space.queue()
+    *_, step, _ = (failed_task(space, run, queue, str(number)) for number in range(102))
+    change = SpaceWriter.change
+
+    def change_and_reopen(*arguments):
+        page = change(*arguments)
+        space.do("POST", f"/tasks/{step}/reopen", {"retriedAt": "2100-01-01T00:00:00Z"})
+        return page
+
+    monkeypatch.setattr(SpaceWriter, "change", change_and_reopen)
+    assert space.run("retry", "--all").out == "retried 101 tasks\n"
+    assert space.do("GET", f"/mailboxes/{queue}")["ready"] == 102
 
 
 @pytest.mark.parametrize("arguments", [(), ("--queue", "q"), ("tsk_1", "--all")])

@@ -133,3 +133,25 @@ def test_a_task_that_waits_for_its_partition_has_its_position_there(space: Space
     assert "partition '\\n2026-01-01T00:00:00Z' has 1 running job" in why
     assert position.startswith("It is 2nd in its partition")
     assert tasks[1] in also
+
+
+def test_a_failed_run_and_its_first_task_lead_to_the_latest_retry(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    first = latest = space.submit(run, queue)
+    for _ in range(2):
+        space.fail_next(run, queue)
+        assert f"`runstate failed --run {run}`" in space.run("explain", run).out
+        latest = space.do("POST", f"/tasks/{latest}/retry")["taskId"]
+    space.admit(run, queue, "ann")
+    expected = f"Its latest retry, {latest} (generation 3):\nThe task 't' is running: 'ann' holds the lease"
+    assert expected in space.run("explain", first).out
+    assert json.loads(space.run("explain", first, "--json").out)["latestRetry"]["id"] == latest
+
+
+def test_a_task_that_its_gather_cancelled_says_which_task_to_retry(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    settings = {"mailboxId": queue, "parentScopeId": run, "condition": "N_ACCEPTED", "threshold": 2}
+    group = space.do("POST", "/task-groups", settings | {"expectedMembers": 2})
+    _, cancelled = (space.do("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": key}) for key in "ab")
+    space.fail_next(group["scopeId"], queue)
+    assert "retrying the task that called it runs this one again" in space.run("explain", cancelled["taskId"]).out
