@@ -81,6 +81,20 @@ def test_retry_all_follows_the_cursor_and_says_why_it_skips(console: Screen, ser
     assert swarm.do("GET", f"/mailboxes/{swarm.queues['crawl']}")["ready"] == 106
 
 
+def test_a_job_that_its_gather_cancelled_says_which_job_to_retry(console: Screen, server: Server, swarm: Swarm) -> None:
+    where = {"mailboxId": swarm.queues["crawl"], "parentScopeId": swarm.runs["nightly"]}
+    group = swarm.do("POST", "/task-groups", where | {"condition": "N_ACCEPTED", "threshold": 2, "expectedMembers": 2})
+    _, cancelled = (swarm.do("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": key}) for key in "ab")
+    swarm.runs["gather"] = group["scopeId"]
+    swarm.settle(swarm.admit("crawler-1", "crawl", "gather"), "nack", retry=False, error=ERROR)
+    console.sign_in(server.api_key)
+    console.open("tasks", cancelled["taskId"])
+    expect(console.main).to_contain_text(
+        "Its gather ended before it did. If the gather has a name and failed, retrying"
+    )
+    expect(console.button("Retry…")).to_have_count(0)
+
+
 def test_long_labels_errors_and_run_ids_stay_in_their_columns(console: Screen, server: Server, swarm: Swarm) -> None:
     swarm.runs["child"] = swarm.do("POST", "/scopes", {"parentId": swarm.runs["nightly"]})["id"]
     failed = swarm.fail("u" * 5000, "crawl", "child", "e" * 900, traceback="t" * 900)

@@ -1,6 +1,6 @@
 // Failed jobs that have not been retried: the list that several pages show, and the actions that retry them.
 // A `filter` is {scopeId, mailboxId}. Either can be absent.
-import { at, change, find, get, hasLevel2, hasLevel3, hasPermission } from '../lib/api.js';
+import { at, change, find, get, hasLevel2, hasLevel3, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago } from '../lib/clock.js';
 import { capitalize, joinNames, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -73,6 +73,7 @@ export function failedJobs(failures) {
 }
 
 const RETRY_EFFECT = 'A retry is a new task with the same input and a fresh count of attempts.';
+const REOPENS = 'It reopens the failed steps that it waits for, and those that its named gather cancelled.';
 const FIX_FIRST = 'If the cause is in the code, fix it and restart the workers first.';
 
 async function retryJob(taskId) {
@@ -82,6 +83,7 @@ async function retryJob(taskId) {
     title: `Retry ${name}?`,
     what: [
       RETRY_EFFECT,
+      hasLevel4() && REOPENS,
       task.lastError && `Last error: “${shorten(task.lastError, ERROR_LENGTH)}”.`,
       task.partition && 'It goes to the back of its partition.',
       task.state === 'FAILED' && FIX_FIRST,
@@ -137,6 +139,7 @@ async function retryFailed(filter) {
     title: `Retry ${complete ? '' : 'up to '}${pluralize(complete ? ready.length : total, 'failed job')} in ${where}?`,
     what: [
       RETRY_EFFECT,
+      hasLevel4() && REOPENS,
       errors && among(`the errors were ${errors}.`),
       FIX_FIRST,
       blocked.length > 0 && among(`${pluralize(blocked.length, 'job')} will be skipped: ${obstacles(blocked)}.`),

@@ -12,6 +12,8 @@ export const hasPermission = (permission) => session.whoami?.permissions.include
 export const hasLevel2 = () => session.featureLevel >= 2;
 /** Whether runs can have keys and tags, queues can have schedules, and tasks can be woken. */
 export const hasLevel3 = () => session.featureLevel >= 3;
+/** Whether a retried job reopens the failed and cancelled work that it waits for. */
+export const hasLevel4 = () => session.featureLevel >= 4;
 
 export class ApiError extends Error {
   constructor(status, { code, message, requestId, details }) {

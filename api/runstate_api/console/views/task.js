@@ -1,5 +1,5 @@
 // Task and message pages: status, latest event, input, error, attempts, generations, result and requirements.
-import { at, exactNumbers, find, get, hasPermission } from '../lib/api.js';
+import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -46,7 +46,9 @@ const load =
 
 const REASONS = {
   attempts_exhausted: 'No attempts are left.', rejected: 'The worker rejected it without an error message.',
+  group_finalized: 'Its gather ended before it did.',
 };
+const REOPEN_ADVICE = ' If the gather has a name and failed, retrying the job that called it runs this one again.';
 const reasonText = (reason) => REASONS[reason] ?? reason.replace(/^handler_error: /, '');
 
 const ENDS = {
@@ -56,7 +58,7 @@ const ENDS = {
   dead: ['FAILED', 'dead-lettered', (p) => reasonText(p.reason)],
   succeeded: ['SUCCEEDED', 'succeeded', () => 'The result was recorded.'],
   completed: ['SUCCEEDED', 'succeeded', () => 'The worker acknowledged the message.'],
-  cancelled: ['CANCELLED', 'cancelled', (p) => p.reason ?? ''],
+  cancelled: ['CANCELLED', 'cancelled', (p) => reasonText(p.reason ?? '')],
   expired: ['EXPIRED', 'expired', () => 'The deadline passed.'],
 };
 
@@ -153,7 +155,8 @@ function outcomeBanner(work) {
   if (!reason) return null;
   const failed = /FAILED|DEAD/.test(work.state);
   const error = reason === 'attempts_exhausted' && (work.lastError ?? work.error);
-  const text = reasonText(reason) + (error ? ` Last error: ${error}` : '');
+  const reopens = hasLevel4() && reason === 'group_finalized' && !work.retriedAs;
+  const text = reasonText(reason) + (error ? ` Last error: ${error}` : '') + (reopens ? REOPEN_ADVICE : '');
   return banner(h`<b>${failed ? 'Error' : 'Reason'}:</b> <span class="lines">${text}</span>`,
     failed ? 'bad' : 'off');
 }
