@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from itertools import chain, repeat
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from runstate._runtime.loop import private_loop
+from runstate._session.retry import retry
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply
 from runstate.errors import RunstateError, UnavailableError, is_transient
 
-RETRY_SECONDS = (1.0, 5.0, 30.0, 120.0, 600.0)
-CHARGE_RETRY_SECONDS = (1.0, 5.0, 30.0)  # the last one repeats
+PAUSES = (1.0, 30.0)
+RELEASE_SECONDS = 900.0  # how long a release is retried
 LASTING_CODES = ("OPERATIONS_EXHAUSTED", "SPACE_SUSPENDED")  # these end too, but too late for a caller that waits
 
 logger = logging.getLogger("runstate")
@@ -70,23 +70,13 @@ async def create_or_undo(
     return reply
 
 
-async def send_with_retries(call: Call, failure: str, pauses: Sequence[float] = RETRY_SECONDS) -> None:
+async def send_with_retries(call: Call, failure: str) -> None:
     """Make an idempotent call once, and retry it in the background if the cluster is unavailable.
 
-    Args:
-        call: Sends the request.
-        failure: The start of the warning that is logged, instead of raising, if the call finally fails.
-        pauses: The delay before each retry, in seconds.
+    `failure` is the start of the warning that is logged, instead of raising, if the call finally fails.
     """
-    try:
-        await call()
-    except UnavailableError as error:
-        if pauses and is_transient(error):
-            private_loop().spawn(_retry_later(call, failure, pauses))
-        else:
-            logger.warning("%s: %s", failure, error)
-    except RunstateError as error:
-        logger.warning("%s: %s", failure, error)
+    until = asyncio.get_running_loop().time() + RELEASE_SECONDS
+    await _send(call, failure, lambda error: isinstance(error, UnavailableError) and is_transient(error), until)
 
 
 async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failure: str) -> None:
@@ -98,33 +88,33 @@ async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failu
     """
     in_doubt = False
 
-    async def attempt() -> RunstateError | None:
-        """Return the error if the call must be retried."""
+    def is_temporary(error: RunstateError) -> bool:
         nonlocal in_doubt
-        try:
-            await call(in_doubt)
-        except RunstateError as error:
-            in_doubt |= isinstance(error, UnavailableError) and error.outcome_unknown
-            if is_transient(error) or error.code in LASTING_CODES:
-                return error
-            logger.warning("%s: %s", failure, error)
-        return None
+        in_doubt |= isinstance(error, UnavailableError) and error.outcome_unknown
+        return is_transient(error) or error.code in LASTING_CODES
 
-    async def retry() -> None:
+    if (error := await _send(lambda: call(in_doubt), failure, is_temporary, math.inf)) is not None:
+        logger.warning("%s, retrying while the client is open: %s", failure, error)
+
+
+async def _send(call: Call, failure: str, when: Callable[[RunstateError], bool], until: float) -> RunstateError | None:
+    """Make the first attempt. Return its error if retries follow in the background."""
+
+    async def resend() -> None:
         try:
-            for seconds in chain(CHARGE_RETRY_SECONDS, repeat(CHARGE_RETRY_SECONDS[-1])):
-                await private_loop().pause(seconds)
-                if await attempt() is None:
-                    return
+            await private_loop().pause(PAUSES[0])
+            await retry(call, when, PAUSES, until)
+        except RunstateError as error:
+            logger.warning("%s: %s", failure, error)
         except asyncio.CancelledError:
             logger.warning("%s: the process is exiting", failure)
             raise
 
-    if (error := await attempt()) is not None:
-        logger.warning("%s, retrying while the client is open: %s", failure, error)
-        private_loop().spawn(retry())
-
-
-async def _retry_later(call: Call, failure: str, pauses: Sequence[float]) -> None:
-    await asyncio.sleep(pauses[0])
-    await send_with_retries(call, failure, pauses[1:])
+    try:
+        await call()
+    except RunstateError as error:
+        if when(error):
+            private_loop().spawn(resend())
+            return error
+        logger.warning("%s: %s", failure, error)
+    return None

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Generic, TypedDict, TypeVar, cast
 
-from runstate._operations.long_poll import retry_transient
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event, forward_event
+from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate.signals import Flag
 

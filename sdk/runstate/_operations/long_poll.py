@@ -6,44 +6,17 @@ Transient errors do not end the wait, because the awaited work continues on othe
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import random
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
+from runstate._session.retry import retry_transient
 from runstate._session.session import Space
-from runstate.errors import RunstateError, is_transient
-
-T = TypeVar("T")
 
 LONG_POLL_SECONDS = 30.0  # the server's limit on a long poll
 EARLY_SECONDS = 0.5  # a long poll that returns this much too early came from a node that is shutting down
-BACKOFF_SECONDS = (0.25, 10.0)  # initial and maximum delay after a transient error
-
-logger = logging.getLogger("runstate")
-
-
-async def retry_transient(
-    send: Callable[[], Coroutine[Any, Any, T]], until: float = math.inf, warn: Callable[[str], None] = logger.warning
-) -> T:
-    """Return the result of an idempotent request, retrying transient errors with exponential backoff.
-
-    The error is raised if the next retry would start after the loop time `until`.
-    """
-    time = asyncio.get_running_loop().time
-    pause, longest = BACKOFF_SECONDS
-    while True:
-        try:
-            return await send()
-        except RunstateError as error:
-            wait = (error.retry_after or pause) * random.uniform(1.0, 1.25)
-            if not is_transient(error) or time() + wait > until:
-                raise
-            warn(f"request failed while waiting, retrying: {error}")
-            await asyncio.sleep(wait)
-            pause = min(2 * pause, longest)
 
 
 async def poll_while(

@@ -11,11 +11,13 @@ import math
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.endings import send_end
+from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import private_loop
 from runstate._session.lease import Lease
 from runstate._session.session import Space
@@ -23,7 +25,6 @@ from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import LeaseLostError
 
 ATTEMPTS_MAX = 1_000_000  # the most that the cluster accepts
-WAIT_SECONDS = 25.0  # default duration of a long poll for the result
 
 Body = Mapping[str, Any]  # a `target` is the body that names a key: `scopeId` and `key`
 
@@ -66,11 +67,14 @@ async def acquire(
             raise
 
 
-async def wait_while_held(space: Space, target: Body, seconds: float = WAIT_SECONDS, *, has_ttl: bool = False) -> Body:
-    """Long-poll a key one time, and return its state. With `has_ttl`, that includes an outcome that just expired."""
-    query = {**target, "waitMs": math.ceil(seconds * 1000), **drop_none(includeExpired="true" if has_ttl else None)}
+async def wait_while_held(space: Space, target: Body, until: float = math.inf, *, has_ttl: bool = False) -> Body:
+    """Return a key's state after one successful long poll. With `has_ttl`, that includes an outcome that just expired.
+
+    The poll is retried through an outage, and ends at the loop time `until` at the latest.
+    """
+    query = {**target, **drop_none(includeExpired="true" if has_ttl else None)}
     with deadlocks.waiting(space, {"scopeId": target["scopeId"], "onceKey": target["key"]}):
-        return (await space.request("GET", "/once", query=query, long_poll_seconds=seconds)).body
+        return await poll_while(space, "/once", lambda _: False, until, **query)
 
 
 def parse_last_error(state: Body) -> tuple[str, int]:
@@ -103,9 +107,17 @@ class HeldKey:
             state = (await self.space.request("GET", "/once", query=self._target)).body
             self.last_error, self.unstarted = parse_last_error(state)
 
+    async def report(self, action: str, **fields: Any) -> Body:
+        """Send `complete` or `fail` through `LeaseRenewer.finish`. After an error, the key may still be held."""
+        send = partial(self._send, action, fields)
+        return await self.space.leases.finish(self.lease, send, is_result=action == "complete")
+
     async def finish(self, action: str, **fields: Any) -> Body:
-        """Stop renewing the lease, and send the holder's last request, such as `complete`."""
+        """Stop renewing the lease, and send the last request of a holder that has no result."""
         self.space.leases.end(self.lease)
+        return await self._send(action, fields)
+
+    async def _send(self, action: str, fields: Body) -> Body:
         return await send_end(self.space, f"{action}Once", f"/once/{action}", {**self.lease.body, **fields})
 
     async def fail(self, error: str, attempts: int, *, started: bool = True) -> Body:

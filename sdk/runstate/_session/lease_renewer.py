@@ -13,17 +13,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
 
 from runstate._runtime import clock
 from runstate._runtime.deadline_heap import DeadlineHeap
 from runstate._runtime.reporting import report
 from runstate._session.cancellations import CancellationPoller
 from runstate._session.lease import VALID_SHARE, Lease, Renewal
+from runstate._session.retry import retry
 from runstate._transport.retrying import Reply, Transport
 from runstate.codes import refusal
-from runstate.errors import LeaseLostError, NotFoundError, RunstateError, StoppedError, UnsupportedError
+from runstate.errors import (
+    InternalError,
+    LeaseLostError,
+    NotFoundError,
+    RunstateError,
+    StoppedError,
+    UnsupportedError,
+    is_transient,
+)
+
+T = TypeVar("T")
 
 logger = logging.getLogger("runstate")
 
@@ -33,6 +44,7 @@ BATCH_OPERATIONS = 256
 TICK_SECONDS = 1.0
 RETRY_SECONDS = (0.05, 1.0)  # minimum and maximum delay before retrying a renewal
 ATTEMPT_SECONDS = (0.25, 2.5)
+FINISH_PAUSES = (0.25, 1.0)
 
 
 class LeaseRenewer:
@@ -95,6 +107,39 @@ class LeaseRenewer:
         """Mark a released or abandoned lease as ended, and stop tracking it."""
         lease.end()
         self.untrack(lease)
+
+    async def finish(self, lease: Lease, send: Callable[[], Awaitable[T]], *, is_result: bool) -> T:
+        """Send the idempotent request that reports the outcome of a lease's work, and end the lease.
+
+        Renewal continues in the meantime. A result is retried through an outage for as long as the lease is valid.
+        Raises LeaseLostError if it is lost. After any other error, the lease is still held.
+        """
+
+        def can_retry(error: RunstateError) -> bool:
+            if not is_result or not is_transient(error) or isinstance(error, InternalError):
+                return False
+            lease.raise_if_lost()
+            logger.warning("failed to record the completion of %s, retrying: %s", lease.label, error)
+            return True
+
+        async def attempt() -> T:
+            try:
+                response = await send()
+            except LeaseLostError as error:
+                lease.lose(error)
+                self.end(lease)
+                raise lease.lost_error() from error
+            self.end(lease)
+            return response
+
+        resume = self.begin if lease in self._renewing else self.let_expire
+        lease.finishing = True
+        try:
+            return await retry(attempt, can_retry, FINISH_PAUSES)
+        finally:
+            lease.finishing = False
+            if not lease.ended:
+                resume(lease)  # reports a loss that was ignored in the meantime
 
     async def renew(self, lease: Lease, seconds: int | None = None) -> None:
         """Renew a lease now. `seconds` also sets the duration of later renewals.
@@ -179,7 +224,9 @@ class LeaseRenewer:
                 self._arm(first[0])
 
     def _expire(self, lease: Lease, stalled_seconds: float) -> None:
-        if lease not in self._renewing:
+        if lease.finishing:
+            self.untrack(lease)
+        elif lease not in self._renewing:
             self._lose(lease, LeaseLostError("the lease was not renewed in time"))
         elif stalled_seconds < lease.seconds * RENEW_SHARE:
             why, removal = "the lease could not be renewed in time", self.transport.explain_removal()
@@ -252,7 +299,7 @@ class LeaseRenewer:
                 self._watch(lease)
             if lease in self._renewing:
                 self._schedule_next(lease)
-        elif _is_final(outcome) and lease.outlives_run and lease in self._deadlines:
+        elif _is_final(outcome) and (lease.finishing or lease.outlives_run) and lease in self._deadlines:
             self.let_expire(lease)
         elif _is_final(outcome):
             self._lose(lease, outcome)

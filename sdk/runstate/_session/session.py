@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 import weakref
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -18,9 +18,10 @@ from runstate import _native
 from runstate._runtime import loop, tracing
 from runstate._runtime.single_flight import SingleFlightCache
 from runstate._session.lease_renewer import LeaseRenewer
+from runstate._session.retry import BUSY_CODES, retry_busy
 from runstate._transport.retrying import Body, Reply, Transport
 from runstate.config import Config, Options, process_holder, resolve
-from runstate.errors import ConfigError, RunstateError
+from runstate.errors import ConfigError, RunstateError, TimeoutError
 
 CLOSE_SECONDS = 3.0  # how long closing a client waits for background releases
 
@@ -175,28 +176,29 @@ class Space:
 
     async def request(self, method: str, path: str, body: Body | None = None, **options: Any) -> Reply:
         """Call `Transport.request` with a path relative to the space."""
-        return await self._send(self._transport.request, method, path, body, **options)
-
-    async def request_with_backoff(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
-        """Like `request`, but retry while the cluster is busy, up to the client's `timeout`."""
-        timeout = self.session.config.timeout
-        return await self._send(self._transport.request_with_backoff, method, path, body, retry_seconds=timeout)
-
-    async def _send(
-        self,
-        send: Callable[..., Awaitable[Reply]],
-        method: str,
-        path: str,
-        body: Body | None,
-        **options: Any,
-    ) -> Reply:
         key = None
         if method != "GET" and options.get("idempotency_key") is None:
             key = options["idempotency_key"] = self.new_key()
         with tracing.call_span(method, path):
-            reply = await send(method, f"/v1/spaces/{self.id}{path}", body, **options)
+            reply = await self._transport.request(method, f"/v1/spaces/{self.id}{path}", body, **options)
         if key is not None:
             self.acknowledge(key)
+        return reply
+
+    async def request_with_backoff(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Reply:
+        """Like `request`, but retry while the cluster is busy. Raises TimeoutError after the client's `timeout`."""
+        space, timeout = self.pin(), self.session.config.timeout
+        key = space.new_key()
+        try:
+            reply = await retry_busy(
+                lambda until: space.request(method, path, body, idempotency_key=key, busy_until=until), timeout
+            )
+        except RunstateError as error:
+            if error.code not in BUSY_CODES:
+                raise
+            message = f"the cluster is still too busy after {timeout:g} s: {error.message}"
+            raise TimeoutError(f"{message}; retry later or increase the client's timeout") from error
+        space.acknowledge(key)
         return reply
 
     def new_key(self) -> str:

@@ -40,7 +40,6 @@ from runstate.config import Config
 from runstate.errors import (
     ConfigError,
     RunstateError,
-    TimeoutError,
     UnavailableError,
     UnsupportedError,
     ValidationError,
@@ -55,7 +54,6 @@ RETRY_QUEUE_MS = 2_000  # the same after it was shed, so that it outlasts new re
 QUEUE_SHARE = 0.8  # of an attempt's timeout at most, so that the 429 arrives before it
 SHED_PAUSE_SECONDS = 1.0  # if the response has no Retry-After
 LAST_ATTEMPT_SECONDS = 0.25  # with less time left, a retry would probably turn a 429 into an unknown outcome
-BUSY_CODES = frozenset({"RATE_LIMITED", SHED_CODE, "CONCURRENCY_LIMITED", "BACKLOG_FULL"})
 
 _TRANSIENT_STATUSES = frozenset({502, 503, 504})
 # A node can send these without consulting the log, so they say nothing about an earlier attempt.
@@ -197,39 +195,6 @@ class Transport:
     def _require_open(self) -> None:
         if self._http.closed:
             raise UnavailableError("failed to send the request: the client is closed; create a new client")
-
-    async def request_with_backoff(
-        self,
-        method: str,
-        path: str,
-        body: Mapping[str, Any] | None = None,
-        *,
-        retry_seconds: float,
-        idempotency_key: str | None = None,
-        **options: Any,
-    ) -> Reply:
-        """Like `request`, but also retry errors in `BUSY_CODES`, after `Retry-After` or with exponential backoff.
-
-        Raises TimeoutError if the cluster is still busy after `retry_seconds`.
-        """
-        time = asyncio.get_running_loop().time
-        key = idempotency_key or self.keys.new()
-        until, pause, first = time() + retry_seconds, 0.25, True
-        while True:
-            try:
-                return await self.request(method, path, body, idempotency_key=key, busy_until=until, **options)
-            except RunstateError as error:
-                wait = error.retry_after if error.retry_after is not None else pause
-                if error.code not in BUSY_CODES:
-                    raise
-                if first and error.code != SHED_CODE:
-                    until = time() + retry_seconds  # the wait for the write limit does not count
-                first = False
-                if time() + wait > until:
-                    message = f"the cluster is still too busy after {retry_seconds:g} s: {error.message}"
-                    raise TimeoutError(f"{message}; retry later or increase the client's timeout") from error
-                await asyncio.sleep(wait * random.uniform(1.0, 1.25))
-                pause = min(pause * 2.0, 5.0)
 
     async def now(self) -> datetime:
         """Estimate the cluster's time from the date of the last successful response.

@@ -6,18 +6,15 @@ The `once` decorator wraps a function, whereas here the work happens between two
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 from runstate._operations import once
 from runstate._operations.consuming.deliveries import format_error
 from runstate._runtime.loop import private_loop, run_async
-from runstate._session.lease import Lease
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import AuthError, LeaseLostError, ValidationError
+from runstate.errors import AuthError, ValidationError
 from runstate.handles.diagnostics import DiagnosticsAPI
 from runstate.handles.scopes import ScopeHandle
 from runstate.mcp.agents import Agent, Held, Result, check_text
@@ -30,8 +27,7 @@ _RELEASE = {"error": "the previous agent stopped before it finished", "maxAttemp
 
 @dataclass(frozen=True)
 class _HeldKey(Held):
-    space: Space
-    lease: Lease
+    once_key: once.HeldKey
 
 
 async def begin(agent: Agent, run: ScopeHandle, key: str, wait_seconds: float) -> Result:
@@ -47,25 +43,24 @@ async def _begin(agent: Agent, run: ScopeHandle, key: str, deadline: float) -> R
 
     def abandon(found: once.HeldKey | once.Body) -> None:
         if isinstance(found, once.HeldKey):
-            private_loop().spawn(_release(space, found.lease))
+            private_loop().spawn(found.finish("fail", **_RELEASE))
 
     while key not in agent.holding("once"):
         found = await run_async(once.acquire(space, target, f"the key {key!r}", agent.settings.lease_seconds), abandon)
         if isinstance(found, once.HeldKey):
-            agent.hold(_hold(space, key, found.lease))
+            agent.hold(_hold(key, found))
             return {**yours, **drop_none(previous_error=found.last_error or None)}
         if found["state"] == "DONE":
             return {"state": "done", "result": found["result"]}
         if found["state"] == "FAILED":
             return {"state": "failed", "error": found["lastError"], "hint": "To try again, use another key."}
-        seconds = deadline - time()
-        if seconds <= 0:
+        if time() >= deadline:
             return {
                 "state": "running",
                 "holder": await _find_holder(space, run, target["key"]),
                 "hint": "Another agent is doing this work. Call once_begin again, with wait_seconds, for its result.",
             }
-        await run_async(once.wait_while_held(space, target, seconds))
+        await run_async(once.wait_while_held(space, target, deadline))
     return yours
 
 
@@ -81,12 +76,15 @@ async def finish(agent: Agent, run: ScopeHandle, key: str, result: str, error: s
         )
     failure = {"error": format_error(error), "maxAttempts": once.ATTEMPTS_MAX}
     how, fields = ("fail", failure) if error else ("complete", {"result": check_text(result, "result")})
-    await agent.finish(held, lambda: run_async(_report(held.space, held.lease, how, fields)))
+    await agent.finish(held, lambda: run_async(held.once_key.report(how, **fields)))
     return {"state": "open" if error else "done"}
 
 
-def _hold(space: Space, key: str, lease: Lease) -> _HeldKey:
-    return _HeldKey("once", key, {"key": key}, lease, lambda: run_async(_release(space, lease)), space)
+def _hold(key: str, found: once.HeldKey) -> _HeldKey:
+    async def release() -> None:
+        await run_async(found.finish("fail", **_RELEASE))
+
+    return _HeldKey("once", key, {"key": key}, found.lease, release, found)
 
 
 async def _find_holder(space: Space, run: ScopeHandle, key: str) -> str | None:
@@ -95,20 +93,3 @@ async def _find_holder(space: Space, run: ScopeHandle, key: str) -> str | None:
             if any((held["kind"], held["name"]) == ("once", key) for held in worker["holds"]):
                 return worker["holder"]
     return None
-
-
-# The coroutines below run on the private loop.
-
-
-async def _report(space: Space, lease: Lease, how: str, fields: Mapping[str, Any]) -> None:
-    try:
-        await space.request("POST", f"/once/{how}", {**lease.body, **fields})
-    except LeaseLostError as error:
-        lease.lose(error)
-        raise
-    space.leases.end(lease)
-
-
-async def _release(space: Space, lease: Lease) -> None:
-    space.leases.end(lease)
-    await _report(space, lease, "fail", _RELEASE)

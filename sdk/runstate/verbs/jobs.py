@@ -16,10 +16,11 @@ from typing import Any, Generic, Literal, TypeVar
 from runstate._operations import deadlocks
 from runstate._operations.consuming.intake import waiting_for_queue
 from runstate._operations.event_stream import WAIT_SECONDS, AsyncEvents, BlockingEvents, Page, next_page, oldest_page
-from runstate._operations.long_poll import poll_while, retry_transient
+from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread
 from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
 from runstate._values import payloads

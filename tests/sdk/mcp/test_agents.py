@@ -3,6 +3,8 @@
 import asyncio
 from dataclasses import replace
 
+from runstate import UnavailableError
+from runstate._session.session import Space
 from runstate.mcp.check import find_conflicts
 from tests.sdk.mcp.support import in_loop, serving, two_agents, until
 from tests.sdk.support.proxy import Proxy
@@ -95,6 +97,22 @@ async def test_the_server_works_once_the_cluster_has_started_and_after_an_outage
             proxy.lose(None)
             status = await agent.status()
             assert (status["run"], len(status["holders"][0]["holds"])) == ("from-file", 1)
+
+
+@in_loop
+async def test_a_result_is_recorded_after_an_outage(settings, monkeypatch):
+    request, outage = Space.request, [UnavailableError("no response", status=503)]
+
+    async def failing(space, method, path, *args, **options):
+        if path == "/once/complete" and outage:
+            raise outage.pop()
+        return await request(space, method, path, *args, **options)
+
+    monkeypatch.setattr(Space, "request", failing)
+    async with two_agents(settings) as (ann, bob):
+        await ann.once_begin(key="survey")
+        await ann.once_finish(key="survey", result="three bugs")
+        assert (outage, (await bob.once_begin(key="survey"))["result"]) == ([], "three bugs")
 
 
 @in_loop

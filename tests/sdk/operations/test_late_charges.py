@@ -36,7 +36,7 @@ def faults(monkeypatch):
         raise error
 
     monkeypatch.setattr(Space, "request", request)
-    monkeypatch.setattr(background_retry, "CHARGE_RETRY_SECONDS", (3600.0,))
+    monkeypatch.setattr(background_retry, "PAUSES", (3600.0, 3600.0))
     return active
 
 

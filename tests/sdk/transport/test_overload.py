@@ -163,7 +163,7 @@ def test_callers_with_their_own_backoff_share_one_timeout(
     """The second request starts late, and must not wait out a 429 that ends after the first one's timeout."""
     monkeypatch.setattr(retrying, "LAST_ATTEMPT_SECONDS", 0)
     monkeypatch.setattr(Coalescer, "sleep_until", None)
-    monkeypatch.setattr("runstate._session.batch.BACKOFF_SECONDS", (0.25, 0.2))
+    monkeypatch.setattr("runstate._session.retry.BUSY_PAUSES", (0.25, 0.25))
     backlog = web.json_response({"error": {"code": "BACKLOG_FULL", "message": "full"}}, status=409)
     error = run([Node(backlog, shed(200), shed(200))], work, timeout=0.4)
     assert type(error) is kind

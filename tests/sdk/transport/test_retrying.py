@@ -71,17 +71,17 @@ def test_lost_quorum_is_reported_as_an_unknown_outcome(crashable_cluster: Cluste
 def test_request_with_backoff_waits_for_a_full_backlog(shared_space: Space) -> None:
     """Here, a full queue rejects sends until a worker settles a message."""
     node = shared_space.cluster.nodes[0]
-    with Runstate(**options(shared_space)) as client:
+    with Runstate(**options(shared_space)) as client, Runstate(**options(shared_space, timeout=0.5)) as hurried:
         run = client.scopes.create()
         mailbox = shared_space.do(node, "POST", "/mailboxes", {"name": "small", "backlogLimit": 1})["id"]
-        transport = client._space.session.transport
-        path, body = f"/v1/spaces/{shared_space.id}/mailboxes/{mailbox}/messages", {"scopeId": run.id, "payload": 1}
-        assert run_sync(transport.request("POST", path, body)).status == 201
+        space = client._space
+        path, body = f"/mailboxes/{mailbox}/messages", {"scopeId": run.id, "payload": 1}
+        assert run_sync(space.request("POST", path, body)).status == 201
         with pytest.raises(ConflictError) as caught:
-            run_sync(transport.request("POST", path, body))
+            run_sync(space.request("POST", path, body))
         assert (caught.value.code, caught.value.retryable) == ("BACKLOG_FULL", True)
-        with pytest.raises(RunstateTimeoutError, match=r"too busy after 0\.2 s"):
-            run_sync(transport.request_with_backoff("POST", path, body, retry_seconds=0.2))
+        with pytest.raises(RunstateTimeoutError, match=r"too busy after 0\.5 s"):
+            run_sync(hurried._space.request_with_backoff("POST", path, body))
 
         def settle() -> None:
             taken = {"scopeId": run.id, "holder": "h", "holderSession": "s"}
@@ -91,9 +91,7 @@ def test_request_with_backoff_waits_for_a_full_backlog(shared_space: Space) -> N
             )
 
         async def both() -> int:
-            waiting = asyncio.ensure_future(
-                run_async(transport.request_with_backoff("POST", path, body, retry_seconds=20.0))
-            )
+            waiting = asyncio.ensure_future(run_async(space.request_with_backoff("POST", path, body)))
             await asyncio.sleep(0.3)
             await asyncio.to_thread(settle)
             return (await waiting).status

@@ -59,10 +59,10 @@ def test_a_full_backlog_is_retried_after_a_long_wait() -> None:
     async def work(space: Space) -> int:
         transport = space.session.transport
         await transport._writes.acquire("tasks")
-        asyncio.get_running_loop().call_later(0.2, transport._writes.release)
-        return (await transport.request_with_backoff("POST", "/v1/spaces/s/tasks", retry_seconds=0.1)).status
+        asyncio.get_running_loop().call_later(0.6, transport._writes.release)
+        return (await space.request_with_backoff("POST", "/tasks")).status
 
-    assert run([Node(full)], work) == 200
+    assert run([Node(full)], work, timeout=0.5) == 200
 
 
 def test_releases_long_polls_and_replays_need_no_slot() -> None:

@@ -30,13 +30,13 @@ def fast_polls(monkeypatch):
 @pytest.fixture
 def sent(monkeypatch):
     """The method, path and body of every request."""
-    requests, send = [], Space._send
+    requests, send = [], Space.request
 
-    async def record(space, how, method, path, body, **more):
+    async def record(space, method, path, body=None, **more):
         requests.append((method, path, body))
-        return await send(space, how, method, path, body, **more)
+        return await send(space, method, path, body, **more)
 
-    monkeypatch.setattr(Space, "_send", record)
+    monkeypatch.setattr(Space, "request", record)
     return requests
 
 

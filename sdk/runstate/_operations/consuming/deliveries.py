@@ -15,6 +15,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import IntEnum, auto
+from functools import partial
 from typing import Any
 
 from runstate import _native
@@ -26,9 +27,8 @@ from runstate._session.lease import Lease
 from runstate._session.lease_renewer import is_due
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none, quote_segment
-from runstate.errors import LeaseLostError, NotFoundError, RunstateError, UnavailableError, is_transient
+from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
-RETRY_SECONDS = 1.0
 WAIT_MS_MAX = 30_000  # the server's limit on a long poll
 ERROR_CHARACTERS = 4_096  # the cluster keeps the start of an error
 TRACEBACK_CHARACTERS = 8_192  # and the end of a traceback
@@ -110,16 +110,7 @@ class LeasedMessage:
 
     async def complete(self, result: Fields | None = None) -> None:
         """Report success, retrying through an outage for as long as the lease is valid."""
-        while True:
-            try:
-                await self.finish("complete", result=result)
-                return
-            except UnavailableError as error:
-                if not is_transient(error):
-                    raise
-                logger.warning("failed to record the completion of %s, retrying: %s", self.lease.label, error)
-                self.lease.raise_if_lost()
-            await asyncio.sleep(RETRY_SECONDS)
+        await self.finish("complete", is_result=True, result=result)
 
     async def give_up(self, error: BaseException, **retry: Any) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
@@ -173,27 +164,24 @@ class LeasedMessage:
 
         await send_with_retries(send, f"failed to return {self.lease.label} to its queue, so its lease will expire")
 
-    async def finish(self, how: str, **fields: Any) -> None:
+    async def finish(self, how: str, *, is_result: bool = False, **fields: Any) -> None:
         """Report the outcome, unless that is done. `how` is `complete`, `nack`, `postpone` or `take-back`.
 
-        Raises LeaseLostError if the lease is lost. After any other error, the call can be retried.
+        See `LeaseRenewer.finish` for `is_result` and the errors.
         """
         async with self._finishing:
             if self.lease.ended:
                 if self.lease.signal.is_set():
                     raise self.lease.lost_error()
                 return
-            self.space.leases.untrack(self.lease)  # ignore the response to a renewal in flight
+            if self.state is State.ENDED:
+                self.space.leases.let_expire(self.lease)  # its work has stopped
+            send = partial(self._send, how, {**self.lease.body, **drop_none(**fields)})
             try:
-                self.task_state = (await self._send(how, {**self.lease.body, **drop_none(**fields)})).get("state")
-            except LeaseLostError as error:
-                self.lease.lose(error)
-                self._end()
-                raise self.lease.lost_error() from error
-            except RunstateError:
-                self._track()
-                raise
-            self._end()
+                self.task_state = (await self.space.leases.finish(self.lease, send, is_result=is_result)).get("state")
+            finally:
+                if self.lease.ended:
+                    self.advance(State.ENDED)
             if self._key is not None:
                 self.space.acknowledge(self._key)  # until now it could have been withdrawn by its key
 
@@ -207,10 +195,6 @@ class LeasedMessage:
         if not self.lease.ended:
             working = State.RECEIVED < self.state < State.ENDED
             (self.space.leases.begin if working else self.space.leases.let_expire)(self.lease)
-
-    def _end(self) -> None:
-        self.advance(State.ENDED)
-        self.space.leases.end(self.lease)
 
 
 def format_error(error: BaseException | str) -> str:

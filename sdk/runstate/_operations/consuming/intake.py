@@ -29,8 +29,8 @@ from runstate._operations.consuming.deliveries import (
     receive,
     withdraw_all,
 )
-from runstate._operations.long_poll import retry_transient
 from runstate._runtime.reporting import report
+from runstate._session.retry import retry_transient
 
 MIN_POLL_INTERVAL_SECONDS = 0.25  # between long polls that return nothing
 PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a backlog

@@ -19,6 +19,7 @@ from runstate._operations.consuming.refusals import space_full_error
 from runstate._operations.once import HeldKey, acquire, parse_last_error, wait_while_held
 from runstate._runtime.loop import run_async, run_sync
 from runstate._session.lease import Lease
+from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
 from runstate._values import payloads
@@ -232,7 +233,7 @@ class _OnceHooks(StackableHooks):
                     self._raise_failure(response)
                 if response["state"] == "DONE":
                     return StoredResult(response["result"])
-            response = await self._acquire()
+            response = await retry_transient(self._acquire)
         self._held, self.lease = response, response.lease
         self._set_context()
         return None
@@ -293,7 +294,10 @@ class _OnceHooks(StackableHooks):
             raise
 
     async def end(self, value: Any) -> None:
-        await self._held.finish("complete", result=value)
+        try:
+            await self._held.report("complete", result=value)
+        finally:
+            self._held.space.leases.end(self.lease)
 
     def restore_result(self, value: Any) -> Any:
         data = self._data if self._ran else payloads.unpack(self._store, value, self._run.signal)

@@ -18,8 +18,8 @@ from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
 from runstate._operations.consuming.deliveries import HANDLING
 from runstate._operations.consuming.intake import waiting_for_queue
-from runstate._operations.long_poll import retry_transient
 from runstate._session.batch import send_batch, submit_many
+from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import AuthError, CursorExpiredError, StoppedError

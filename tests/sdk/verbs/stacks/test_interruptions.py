@@ -45,7 +45,7 @@ def intercept(monkeypatch, path, replacement):
 
 async def lose_response(real):
     await real
-    error = runstate.UnavailableError("no response")
+    error = runstate.UnavailableError("no response", status=503)
     error.outcome_unknown = True
     raise error
 
@@ -116,8 +116,7 @@ def test_an_unknown_outcome_of_the_end_charges_once(monkeypatch):
     monkeypatch.setattr(stacks, "LINGER_SECONDS", 60)
     with world() as w:
         intercept(monkeypatch, "/calls/end", lose_response)
-        with pytest.raises(runstate.UnavailableError):
-            w.call()
+        assert w.call() == {"pages": 7}
         assert assert_released(w, "acme")["spent"] == "0.0008"
 
 
