@@ -3,8 +3,8 @@
 The first line of an export gives the number of lines. Exports of earlier builds have no such count. For those, a cut is
 detected only inside a line, or between a queue and its settings.
 
-Format 2 adds lines that an earlier importer would turn into new work. Format 3 adds the fields of feature level
-3, which it would drop. An export has the lowest format that its lines need.
+Format 2 adds lines that an earlier importer would turn into new work. Formats 3 and 4 add the fields of those
+feature levels, which it would drop. An export has the lowest format that its lines need.
 """
 
 import codecs
@@ -17,7 +17,7 @@ import msgspec
 
 from runstate_api.cli.core.errors import CommandError
 
-FORMATS = (1, 2, 3)
+FORMATS = (1, 2, 3, 4)
 LINE_CHARACTERS_MAX = 1 << 20
 HEAD = {"id", "name", "settings", "takenAt"}
 NAMES = ("type", "id", "name")  # fields that must be strings
@@ -34,6 +34,7 @@ LEVEL_3_FIELDS = {  # by type
     "budget": {"perRun", "byTag"},
 }
 LEVEL_3_TYPES = ("schedule", "group", "budgetKey")
+LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
@@ -41,6 +42,8 @@ Line = dict[str, Any]
 
 def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
+    if line.keys() & LEVEL_4_FIELDS:
+        return 4
     cancelled_with_input = line.get("state") == "CANCELLED" and "payload" in line
     if line["type"] in LEVEL_3_TYPES or line.keys() & LEVEL_3_FIELDS.get(line["type"], ()) or cancelled_with_input:
         return 3
@@ -134,8 +137,8 @@ def check_export(file: Path, types: Collection[str]) -> Export:
 
 
 def _feature_level(line: Line) -> int:
-    if format_of(line) == 3:
-        return 3
+    if (format_ := format_of(line)) >= 3:
+        return format_
     return 2 if line.keys() & LEVEL_2_FIELDS or (line.get("state") == "FAILED" and "payload" in line) else 1
 
 

@@ -12,7 +12,8 @@ runs with their keys, tags, once results, tasks and outcomes, messages, timers, 
 (`group_lines`). Of a key that was retried, only the current generation is exported. A failed task has its input and
 traceback, and a cancelled one its input if it kept it. A failed task of a finished, unnamed group is exported in the
 run in which it would be retried. The run of an unfinished, unnamed group becomes an ordinary child run, so the handlers
-of its `useRun` tasks work there, and not in its parent.
+of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
+its `cause`.
 
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
 their name, and the fingerprint of a `once` key without a result, which directs other work to its own key. So are the
@@ -40,7 +41,6 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
-from operator import attrgetter
 from typing import BinaryIO, cast
 
 import msgspec
@@ -168,7 +168,7 @@ def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:
     yield from budget_key_lines(view, runs)
     for scope_id in sorted(runs):
         yield from _once_lines(view, scope_id)
-    finished, pending = select_messages(view, runs, named.by_gate)
+    finished, pending = select_messages(view, runs, named.by_gate, named.retried)
     yield from (named.link(selected_line(view, number, runs)) for number in finished)
     yield from mailbox_settings
     yield from (named.link(selected_line(view, number, runs)) for number in pending)
@@ -184,7 +184,7 @@ def _tree_lines(view: View, runs: set[str], named: NamedGroups) -> Iterator[Line
         if row["scopeId"] in runs:
             line = {"type": "workLimit", **{name: row[name] for name in ("name", "scopeId", "maxOutstanding")}}
             limits.setdefault(row["scopeId"], []).append(line)
-    for scope in sorted(space_records(view, RUNS), key=attrgetter("depth", "id")):
+    for scope in sorted(space_records(view, RUNS), key=named.position):
         if (group := named.by_gate.get(scope.id)) is not None:
             yield from chain(named.opening_lines(group), limits.get(scope.id, ()), named.finished_lines(group))
             if scope.id not in runs:

@@ -4,10 +4,16 @@ A group has these lines: `group`, a `run` for its gate, the gate's tasks, a `mem
 unless it is open. The members join after their tasks have been replayed, because a finalized group delivers nothing.
 Finished tasks are in the order in which they ended, which decides the results of a `gather` with `need`.
 
-A member that was retried is exported too, and the line of its latest generation names it in `retryOf`.
+A member that was retried is exported too, and the line of its latest generation names it in `retryOf`. If that
+generation is `resent`, the importer creates it by reopening the member. `byGroup` marks a task to cancel as its group
+would, so that it can be reopened.
+
+The task that owns a group has an `originId` even in its first generation, because the import changes its ID. A private
+group follows the public one of its name, and is private again if they have the same `ownerKey`.
 
 A member that has been purged, or that joined from another run, is omitted. Its group stays open, so that the caller can
-add it again. If that group is finalized, it counts as unnamed. So does a group whose parent is the run of a group.
+add it again. If that group is finalized, it counts as unnamed. So does a group whose parent is the run of a group, and
+a private one that has another `ownerKey` than the first of its name.
 """
 
 from __future__ import annotations
@@ -19,7 +25,7 @@ import msgspec
 
 from runstate_api.cli.spaces.export_file import Line
 from runstate_api.cli.spaces.line_fields import optional_time, space_records, without_none
-from runstate_api.cli.spaces.message_lines import message_line
+from runstate_api.cli.spaces.message_lines import message_line, without_unneeded_lease
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.groups import members
 from runstate_statemachine.primitives.groups import state as groups
@@ -27,14 +33,17 @@ from runstate_statemachine.primitives.groups.state import GROUPS, Group
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
     CANCELLED,
+    GROUP_FINALIZED,
     TASKS_IN_RUN,
     UNSETTLED,
+    Message,
     effective_status,
     message_id_of,
+    task_id_of,
 )
 from runstate_statemachine.primitives.tasks import retries
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
-from runstate_statemachine.runs.state import RUNS
+from runstate_statemachine.runs.state import RUNS, Run
 
 
 class NamedGroups:
@@ -42,20 +51,34 @@ class NamedGroups:
 
     Attributes:
         by_gate: The groups, by the ID of their own run.
+        retried: The IDs of the members from `finished_lines` that were retried, by the ID of their latest generation.
     """
 
     def __init__(self, view: View, runs: set[str]) -> None:
         self._view, self._runs, self._tasks = view, runs, view.rows(MESSAGES)
-        self.by_gate = {group.scope_id: group for group in space_records(view, GROUPS) if self._is_exported(group)}
-        self._retried: defaultdict[str, list[str]] = defaultdict(list)  # by the ID of their latest generation
+        self.by_gate: dict[str, Group] = {}
+        self.retried: defaultdict[str, list[str]] = defaultdict(list)
+        self._firsts: dict[object, Group] = {}  # by parent and name
+        for group in sorted(filter(self._is_exported, space_records(view, GROUPS)), key=lambda one: bool(one.private)):
+            if self._firsts.setdefault((group.parent_id, group.name), group).owner_key == group.owner_key:
+                self.by_gate[group.scope_id] = group
+        self._owner_ids = {group.owner_id for group in self.by_gate.values()}
 
     def _is_exported(self, group: Group) -> bool:
         if group.name is msgspec.UNSET or group.parent_id not in self._runs:
             return False
         parent = self._view.rows(RUNS)[group.parent_id]
-        if parent.belongs_to_group or groups.find_by_name(self._view, parent.id, group.name) is None:
+        owner = groups.Owner(group.owner_key or "", group.owner_id or "") if group.private else None
+        found = groups.find_by_name(self._view, parent.id, group.name, owner)
+        if parent.belongs_to_group or found is None or found.id != group.id:
             return False
         return group.scope_id in self._runs or self._is_complete(group)
+
+    def position(self, run: Run) -> tuple[int, str, str]:
+        """Return the sort key of a run: parents first, and then by age, except as a private group requires."""
+        group = self.by_gate.get(run.id)
+        first_id = run.id if group is None else self._firsts[group.parent_id, group.name].scope_id
+        return (run.depth, first_id, run.id) if run.id < first_id else (run.depth, run.id, "")
 
     def _members(self, group: Group) -> list[members.Member]:
         return [
@@ -76,6 +99,8 @@ class NamedGroups:
             mailboxId=group.mailbox_id,
             name=group.name,
             fingerprint=group.fingerprint or None,
+            ownerKey=group.owner_key or None,
+            ownerId=group.owner_id or None,
             condition=group.condition,
             threshold=group.threshold,
             expectedMembers=group.expected,
@@ -88,21 +113,32 @@ class NamedGroups:
         """Yield the finished tasks of a group. If it is finalized, those that its end cancels come last."""
         view, finalized = self._view, group.scope_id not in self._runs
         order = []
-        for task in self._tasks.ordered(TASKS_IN_RUN, group.scope_id):
-            status = effective_status(view, task)
-            unfinished = status.state in UNSETTLED or status.reason in RESERVED_REASONS
+        for stored in self._tasks.ordered(TASKS_IN_RUN, group.scope_id):
+            task = without_unneeded_lease(view, stored)
+            status, by_group = effective_status(view, task), self._is_cancelled_by_group(group, task)
+            unfinished = not by_group and (status.state in UNSETTLED or status.reason in RESERVED_REASONS)
             if finalized or not unfinished:
-                order.append((unfinished, task.ended_at_ms or view.wall_now_ms, task.id))
-        for unfinished, _, id_ in sorted(order):
+                order.append((unfinished, task.ended_at_ms or view.wall_now_ms, task.id, by_group))
+        for unfinished, _, id_, by_group in sorted(order):
             task = self._tasks[id_]
             if task.retried_as is not msgspec.UNSET:
-                self._retried[self._latest_id(id_)].append(id_)
+                self.retried[self._latest_id(id_)].append(id_)
             if finalized:  # the work limits of its gate are not exported
                 limit_id = retries.work_limit_in(view, task, view.rows(RUNS)[group.owning_run_id])
                 task = msgspec.structs.replace(task, limit_id=limit_id)
-            if unfinished:
+            if unfinished or by_group:
                 task = msgspec.structs.replace(task, state=CANCELLED, payload=b"")
-            yield self.link(message_line(view, task)) | without_none(endsWithGroup=unfinished or None)
+            ending = without_none(endsWithGroup=unfinished or None, byGroup=by_group or None)
+            yield self.link(message_line(view, task)) | ending
+
+    def _is_cancelled_by_group(self, group: Group, task: Message) -> bool:
+        """Return whether the import must cancel a member with `byGroup`, instead of leaving that to the group's end."""
+        status, decided = effective_status(self._view, task), groups.effective_status(self._view, group)
+        if self._view.feature_level < 4 or status.state != CANCELLED:
+            return False
+        if (latest := self._tasks.get(self._latest_id(task.id))) is not None and latest.resent:
+            return True  # a member that a client cancelled could not be reopened
+        return status.reason == GROUP_FINALIZED and decided.reason not in (groups.ACCEPTED, groups.DEADLINE)
 
     def _latest_id(self, id_: str) -> str:
         while (task := self._tasks.get(id_)) is not None and task.retried_as is not msgspec.UNSET:
@@ -110,10 +146,12 @@ class NamedGroups:
         return id_
 
     def link(self, line: Line) -> Line:
-        """Add to a task's line its group, or the members from `finished_lines` that it replaces."""
+        """Add to a task's line its group or the members that it replaces, and its origin if it owns a group."""
+        if line["type"] == "task" and (task_id := task_id_of(line["id"])) in self._owner_ids:
+            line = {"originId": task_id} | line
         if line["type"] == "task" and line["scopeId"] in self.by_gate:
             return line | {"groupId": self.by_gate[line["scopeId"]].id}
-        return line | without_none(retryOf=self._retried.get(line["id"]))
+        return line | without_none(retryOf=self.retried.get(line["id"]))
 
     def closing_lines(self, group: Group) -> Iterator[Line]:
         """Yield the members of a group, and its state. Accepted members come last, because they can finalize it."""

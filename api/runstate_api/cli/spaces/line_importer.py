@@ -21,6 +21,7 @@ from runstate_api.cli.spaces.unrecorded_objects import UnrecordedObjects
 from runstate_statemachine.primitives.budgets import amounts
 from runstate_statemachine.primitives.queues.records import UNSETTLED
 from runstate_statemachine.primitives.tasks.handlers import RESERVED_REASONS
+from runstate_statemachine.schema.types import time_ms, time_text
 
 LEASE_SECONDS = 5  # a resumed import waits up to this long for the interrupted one's lease to expire
 POLL_INTERVAL_SECONDS = 0.2
@@ -68,6 +69,7 @@ class LineImporter:
         self._budget_ids: dict[str, str] = {}  # by name
         self._started_at, self._started = started_at, time.monotonic()
         self._created_at = created_at
+        self._retried_at: str | None = None
         self._unrecorded = UnrecordedObjects(calls, ids, export.own_run)
         self._own_run = self._call("PUT", f"/runs/{export.own_run}", {})["id"]  # a resumed import gets the same run
 
@@ -189,34 +191,74 @@ class LineImporter:
     # ------------------------------------------------------------------ tasks and messages
 
     def _task(self, line: Line) -> str:
-        submit, state = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label", "useRun"), line["state"]
-        submit |= _pick(line, "partition", "perPartition", "keepPosition")
-        if "ttlMs" in line:
-            submit |= self._ttl(line) | {"submissionId": line["id"]}
+        state = line["state"]
         runnable = state not in FINISHED or ("payload" in line and not self._expires_during_replay(line))
-        if runnable:
-            submit |= _pick(line, "requirements", "workLimit") | {"input": line["payload"]}
-            self.limits.allow(line.get("requirements", {}))
-        if runnable or state == "EXPIRED":
-            submit |= self._times(line)
-        task = self.limits.enqueue(line["mailboxId"], lambda: self._call("POST", "/tasks", submit))
+        task = self._resend(line) if "resent" in line else self._submit(line, runnable=runnable)
         id_ = str(task["taskId"])
         if task["state"] in FINISHED:
             return id_
-        self._link_retries(line)
+        if "resent" not in line:
+            self._link_retries(line)
         if state in FINISHED and "endsWithGroup" not in line:
             self._end_task(id_, line, has_input=runnable)
         return id_
 
+    def _submit(self, line: Line, *, runnable: bool) -> Line:
+        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label", "useRun", "originId")
+        submit |= _pick(line, "partition", "perPartition", "keepPosition")
+        if runnable:
+            submit["input"] = line["payload"]
+        if "retriedAt" in line:
+            submit["retriedAt"] = self._retry_time(line)
+        if "ttlMs" in line:
+            submit |= self._ttl(line) | {"submissionId": line["id"]}
+        resendable = "groupId" in line and line["state"] in ("FAILED", "CANCELLED")  # its successor inherits these
+        if runnable or resendable:
+            submit |= _pick(line, "requirements", "workLimit")
+            self.limits.allow(line.get("requirements", {}))
+        if runnable or line["state"] == "EXPIRED" or (resendable and not self._expires_during_replay(line)):
+            submit |= self._times(line)
+        return self.limits.enqueue(line["mailboxId"], lambda: self._call("POST", "/tasks", submit))
+
+    def _resend(self, line: Line) -> Line:
+        """Create a member's successor that does not take its key. Its other fields are those of the member."""
+        (member_id,) = (self._ids[old] for old in line["retryOf"])
+        if member_id is None:
+            raise DeadlinePassedError
+        reopen = {"input": line.get("payload"), "retriedAt": self._retry_time(line)}
+        try:
+            return self.limits.enqueue(
+                line["mailboxId"], lambda: self._call("POST", f"/tasks/{member_id}/reopen", reopen)
+            )
+        except ApiResponseError as error:
+            if error.code == "CONFLICT" and self._expires_during_replay(line):
+                raise DeadlinePassedError from None
+            raise
+
+    def _retry_time(self, line: Line) -> str:
+        """Return a time after the failures so far. All were created anew, so no original `retriedAt` reopens them.
+
+        Unfinished tasks follow all finished ones, and share one time, as the tasks of one retry do.
+        """
+        if self._retried_at is not None:
+            return self._retried_at
+        events = self._call("GET", "/events?order=newest&limit=1")["events"]
+        latest = max(map(datetime.fromisoformat, [self._started_at, *(event["createdAt"] for event in events)]))
+        text = time_text(time_ms(latest) + 1)
+        if line["state"] not in FINISHED:
+            self._retried_at = text
+        return text
+
     def _end_task(self, id_: str, line: Line, *, has_input: bool) -> None:
-        cancelled = line["state"] == "CANCELLED"
+        # A resent task cannot expire here, because it has the deadline of its member, which had to be reopened.
+        cancelled = line["state"] == "CANCELLED" or (line["state"] == "EXPIRED" and "resent" in line)
         # Without this, a retry would run the handler with the null input that was just submitted.
         discard = {"discardInput": True} if not has_input and self._feature_level >= (3 if cancelled else 2) else {}
         if cancelled:
             reason = None if line.get("outcomeReason") in RESERVED_REASONS else line.get("outcomeReason")
-            self._call("POST", f"/tasks/{id_}/cancel", {"reason": reason, **discard})
+            self._call("POST", f"/tasks/{id_}/cancel", {"reason": reason, **discard} | _pick(line, "byGroup"))
         else:
-            self._replay(line, discard)
+            self._replay(line, discard | _pick(line, "cause"))
 
     def _link_retries(self, line: Line) -> None:
         """Retry the group members that the line's task replaces. It has their key, so it becomes their successor."""

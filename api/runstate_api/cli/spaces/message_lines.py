@@ -17,6 +17,7 @@ from runstate_statemachine.primitives.queues.records import (
     DEAD,
     EXPIRED,
     FAILED,
+    GROUP_FINALIZED,
     TASK_FINAL_STATES,
     UNSETTLED,
     Message,
@@ -31,16 +32,20 @@ from runstate_statemachine.runs.state import RUNS
 WAITING = "WAITING"  # any unfinished task or message, including one in progress, which restarts after the import
 
 
-def select_messages(view: View, runs: set[str], gates: Collection[str]) -> tuple[list[int], list[int]]:
+def select_messages(
+    view: View, runs: set[str], gates: Collection[str], successors: Collection[str]
+) -> tuple[list[int], list[int]]:
     """Return the numbers of the finished messages and tasks, oldest first, and of the pending ones, in queue order.
 
     `runs` are the IDs of the active runs. The finished tasks in `gates` are omitted, because their groups export them.
+    A resent task has no key to be found by, so it is omitted unless it is one of the `successors` of their members.
     """
     finished: set[int] = set()
     pending: list[tuple[int, int, int]] = []
     group_failures: list[int] = []
-    for message in space_records(view, MESSAGES):
-        if message.retried_as is not msgspec.UNSET:
+    for stored in space_records(view, MESSAGES):
+        message = without_unneeded_lease(view, stored)
+        if message.retried_as is not msgspec.UNSET or (message.resent and message.id not in successors):
             continue
         if message.scope_id not in runs:
             if message.state == FAILED and message.scope_id not in gates and _is_retryable(view, message):
@@ -49,7 +54,7 @@ def select_messages(view: View, runs: set[str], gates: Collection[str]) -> tuple
             pending.append((0 if message.inbox else message.ready_ms, message.place or message.number, message.number))
         elif message.task and message.scope_id in gates:
             continue
-        elif state in (FAILED, DEAD) or (message.key and not submission.has_expired(view, message)):
+        elif state in (FAILED, DEAD) or message.resent or (message.key and not submission.has_expired(view, message)):
             finished.add(message.number)
     rows, taken = view.rows(MESSAGES), set()
     for number in sorted(group_failures):
@@ -62,6 +67,13 @@ def select_messages(view: View, runs: set[str], gates: Collection[str]) -> tuple
             if holder is not None:
                 finished.discard(holder.number)  # a retry would replace it too
     return sorted(finished), [number for _, _, number in sorted(pending)]
+
+
+def without_unneeded_lease(view: View, task: Message) -> Message:
+    """Return a running task that its group no longer needs as cancelled, because no lease moves."""
+    if not task.unneeded or effective_status(view, task).state not in UNSETTLED:
+        return task
+    return msgspec.structs.replace(task, state=CANCELLED, reason=GROUP_FINALIZED, payload=b"")
 
 
 def _yields_key(view: View, task: Message) -> bool:
@@ -82,7 +94,7 @@ def _in_retry_run(view: View, task: Message) -> Message:
 
 def selected_line(view: View, number: int, runs: set[str]) -> Line:
     """Return the line for a number from `select_messages`."""
-    message = view.rows(MESSAGES)[id_of(number)]
+    message = without_unneeded_lease(view, view.rows(MESSAGES)[id_of(number)])
     return message_line(view, message if message.scope_id in runs else _in_retry_run(view, message))
 
 
@@ -120,6 +132,11 @@ def _task_fields(view: View, task: Message, state: str) -> Line:
         expires_at_ms = (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms
         fields |= {"ttlMs": task.ttl_ms} if state in UNSETTLED else expiry(view, expires_at_ms)
     exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
+    exported += ["retriedAt", "originId", "resent", *(["cause"] if state == FAILED else [])]
+    if state in (FAILED, CANCELLED) and view.rows(RUNS)[task.scope_id].keeps_tasks:  # its group can resend it
+        exported += ["workLimit", "requirements"]
+    if task.resent and (state, task.reason) == (CANCELLED, GROUP_FINALIZED):
+        fields["byGroup"] = True
     if isinstance(shown.outcome, Raw):
         fields["outcome"] = shown.outcome
     if task.state in (FAILED, CANCELLED) and task.payload:  # kept for a retry

@@ -146,32 +146,45 @@ class Promised:
     def can_rejoin(self, group):
         if group.parent_id not in self.runs or self.view.rows(RUNS)[group.parent_id].belongs_to_group:
             return False
-        named = group.name and groups.find_by_name(self.view, group.parent_id, group.name)
+        owner = groups.Owner(group.owner_key, group.owner_id) if group.private else None
+        named = group.name and groups.find_by_name(self.view, group.parent_id, group.name, owner) == group
         return named and (group.scope_id in self.runs or self.members(group)[1])
+
+    def latest(self, task):
+        while task.retried_as is not UNSET and task.retried_as in self.view.rows(MESSAGES):
+            task = self.view.rows(MESSAGES)[task.retried_as]
+        return task
 
     def groups(self):
         """Yield what a caller that rejoins each group finds."""
         for group in self.gates.values():
             (tasks, complete), status, outcomes = self.members(group), groups.effective_status(self.view, group), {}
             for task in tasks:
-                while task.retried_as is not UNSET and task.retried_as in self.view.rows(MESSAGES):
-                    task = self.view.rows(MESSAGES)[task.retried_as]
-                state = effective_status(self.view, task).state
+                latest = self.latest(task)
+                state = self.state(latest)
                 if state in UNSETTLED:
-                    state = "WAITING" if task.scope_id in self.runs else "CANCELLED"
-                outcomes[task.key] = state, task.outcome or b"null"
+                    state = "WAITING" if latest.scope_id in self.runs else "CANCELLED"
+                outcomes[task.key] = state, latest.outcome or b"null", latest.resent
             order = [
                 task.key for task in sorted(tasks, key=lambda one: one.ended_at_ms or 0) if task.state == "SUCCEEDED"
             ]
             terms = group.condition, group.threshold, group.expected, group.fingerprint
             state = status.state if complete else "OPEN"
-            yield (self.runs[group.parent_id], group.name), (terms, state, status.outcome, outcomes, order)
+            yield (
+                (self.runs[group.parent_id], group.name, group.owner_key, group.owner_id),
+                (terms, state, status.outcome, outcomes, order),
+            )
 
     # ------------------------------------------------------------------ tasks and messages
 
+    def state(self, message):
+        state = effective_status(self.view, message).state
+        return "CANCELLED" if message.unneeded and state in UNSETTLED else state
+
     def messages(self, *states):
-        current = (one for _, one in self.in_active_runs(MESSAGES) if one.retried_as is UNSET)
-        return [one for one in current if effective_status(self.view, one).state in states]
+        """Return the current generations, except resent ones, which only their groups lead to."""
+        current = (one for _, one in self.in_active_runs(MESSAGES) if one.retried_as is UNSET and not one.resent)
+        return [one for one in current if self.state(one) in states]
 
     def identity(self, message, run_id=None):
         key = "" if message.key.startswith("import:") else message.key
@@ -186,7 +199,9 @@ class Promised:
         deadline_ms = message.deadline_ms if message.state in UNSETTLED or self.has_time(message) else None
         error = message.error if message.state == "DEAD" else None
         details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
-        return self.identity(message, run_id), *details, message.partition, message.per_partition
+        owns_group = message.task and any(group.owner_id == message.task_id for group in self.gates.values())
+        retry = message.origin_id or (message.task_id if owns_group else None), message.retried_at_ms is UNSET
+        return self.identity(message, run_id), *details, message.partition, message.per_partition, retry
 
     def has_time(self, message):
         return message.deadline_ms is None or message.deadline_ms > self.view.wall_now_ms + RETRY_MARGIN_MS
@@ -201,19 +216,19 @@ class Promised:
         replaced = {identity for identity, _ in self.failures()}
         for one in self.messages("SUCCEEDED", "CANCELLED", "EXPIRED", "COMPLETED", "DISCARDED", "DEAD"):
             if (identity := self.identity(one))[-1] and identity not in replaced and not self.has_expired(one):
-                yield identity, (effective_status(self.view, one).state, one.outcome or b"null")
+                yield identity, (self.state(one), one.outcome or b"null")
         yield from ((identity, ("FAILED", None)) for identity in replaced)
 
     def failures(self):
         """Yield each failed task under its key. One of a finished group counts if a retry would run it again."""
         states = {
-            self.identity(one): effective_status(self.view, one).state
+            self.identity(one): self.state(one)
             for _, one in self.in_active_runs(MESSAGES)
-            if one.retried_as is UNSET and not self.has_expired(one)
+            if one.retried_as is UNSET and not one.resent and not self.has_expired(one)
         }
         taken = {(run, key) for (run, _, task, key), state in states.items() if task and state not in REPLACEABLE}
         for task in self.records(MESSAGES):
-            if task.state != "FAILED" or task.retried_as is not UNSET:
+            if task.state != "FAILED" or task.retried_as is not UNSET or task.resent:
                 continue
             if task.scope_id in self.runs:
                 yield self.identity(task), (task, task.scope_id)
@@ -228,7 +243,7 @@ class Promised:
     def retryable(self):
         for identity, (task, run_id) in self.failures():
             if task.payload and self.has_time(task):
-                yield identity, (self.work(task, run_id), task.traceback if task.returned else UNSET)
+                yield identity, (self.work(task, run_id), task.traceback if task.returned else UNSET, task.cause)
         failed = dict(self.failures())
         for task in self.messages("CANCELLED"):
             kept = task.state == "CANCELLED" and task.payload and self.has_time(task) and not self.has_expired(task)

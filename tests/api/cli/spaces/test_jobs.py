@@ -1,4 +1,4 @@
-"""Schedules, partitions, cancelled tasks and named groups survive an import that is interrupted after every write."""
+"""Schedules, partitions, cancelled tasks, named groups and retries survive an import interrupted after every write."""
 
 import asyncio
 from contextlib import suppress
@@ -32,11 +32,11 @@ def move(tmp_path, monkeypatch):
                 raise Interrupted
         return response
 
-    async def moved(api, after_ms=0):
+    async def moved(api, after_ms=0, format_=3):
         backup, file, old = tmp_path / "backup", tmp_path / "export", api.space
         backup.write_bytes(b"".join(back_up_machine(api.replica.machine, "n1")))
         export(old, str(file), str(backup), None)
-        assert json.decode(file.read_bytes().splitlines()[0])["format"] == 3
+        assert json.decode(file.read_bytes().splitlines()[0])["format"] == format_
         api.replica.advance(after_ms)
         while api.space == old:
             with suppress(Interrupted):
@@ -127,13 +127,13 @@ async def test_a_cancelled_task_can_be_retried_only_with_its_input(api, move):
     assert (await admit(api, await locate(api)))["payload"] == [7]
 
 
-async def gather(api, keys, **condition):
+async def gather(api, keys, options=None, **condition):
     """Create or rejoin the group with these members. Return it, and whether anything was new."""
     where = await locate(api)
     body = {"parentScopeId": where["scopeId"], "mailboxId": where["mailboxId"], "condition": "ALL_TERMINAL"}
     group = await post(api, "/task-groups", body | condition, name=keys, fingerprint=keys, expectedMembers=len(keys))
-    members = [{"taskKey": key, "input": key} for key in keys]
-    sent = await post(api, f"/task-groups/{group['groupId']}/tasks/submit-many", tasks=members)
+    jobs = [{"taskKey": key, "input": key, **(options or {})} for key in keys]
+    sent = await post(api, f"/task-groups/{group['groupId']}/tasks/submit-many", tasks=jobs)
     return group, any(one["created"] for one in (group, *sent["tasks"]))
 
 
@@ -162,7 +162,7 @@ async def test_an_unfinished_group_continues_and_its_failures_lead_to_their_retr
         await end(api, taken, "nack", retry=False)
         await post(api, f"/tasks/{taken['taskId']}/retry")
     await end(api, await admit(api, where))
-    await move(api)
+    await move(api, format_=4)
     where = await locate(api)
     for key, state in (("c", "SEALED"), ("b", "FINALIZED")):
         group, created = await gather(api, "abc")
@@ -170,3 +170,112 @@ async def test_an_unfinished_group_continues_and_its_failures_lead_to_their_retr
         assert (group["state"], created, taken["payload"]) == (state, False, key)
         await end(api, taken)
     assert (await admit(api, where)).status == 204
+
+
+async def members(api, group):
+    """Return the latest generation of each member, by key."""
+    found = {}
+    for task in (await api.call("GET", f"/tasks?scopeId={group['scopeId']}"))["tasks"]:
+        latest = task
+        while "retriedAs" in latest:
+            latest = (await api.call("GET", f"/tasks/{latest['retriedAs']}")).body
+        found[task["taskKey"]] = latest
+    return found
+
+
+def states(found):
+    return {key: task.get("outcome") or task.get("outcomeReason") or task["state"] for key, task in found.items()}
+
+
+@served
+async def test_a_retry_that_has_resent_some_members_continues(api, move):
+    where, keys = await locate(api), "abcdefg"
+    requests = {"scopeId": where["scopeId"], "mailboxId": (await post(api, "/mailboxes", name="requests"))["id"]}
+    request = await post(api, "/tasks", requests, taskKey="request")
+    first = await admit(api, requests)
+    need = {"condition": "N_ACCEPTED", "threshold": 7, "ownerKey": "request", "ownerId": first["originId"]}
+    await post(api, "/permits", name="gpus", units=9)
+    group, _ = await gather(api, keys, {"requirements": {"pools": [{"name": "gpus"}]}}, **need)
+    done, failing, also_failing = [await admit(api, where) for _ in range(3)]
+    await end(api, done)
+    await end(api, failing, "nack", retry=False, error="bug")
+    await end(api, also_failing, "nack", retry=False, error="bug")  # too late, so it is cancelled
+    await end(api, first, "nack", retry=False)
+    api.replica.advance(5)
+    await post(api, f"/tasks/{request['taskId']}/retry")
+    retried_at, old = (await admit(api, requests))["retriedAt"], await members(api, group)
+    await post(api, "/tasks", where, taskKey="f", input="another caller's", delayMs=HOUR_MS)
+    for key in "cdef":
+        await post(api, f"/tasks/{old[key]['id']}/reopen", input=key, retriedAt=retried_at)
+    done, capped, unneeded = [await admit(api, where) for _ in range(3)]
+    cause = {"code": "INSUFFICIENT_BUDGET", "budget": "llm", "key": "acme", "exhausted": True}
+    await end(api, done)
+    await end(api, capped, "nack", retry=False, error="cap", cause=cause)
+    await post(api, f"/tasks/{unneeded['taskId']}/cancel", byGroup=True)
+
+    await move(api, after_ms=HOUR_MS // 2, format_=4)
+
+    where = await locate(api)
+    requests = where | {"mailboxId": (await api.call("PUT", "/mailboxes/by-name/requests", {}))["id"]}
+    second = await admit(api, requests)
+    group, created = await gather(api, keys, **need | {"ownerId": second["originId"]})
+    found = await members(api, group)
+    assert (created, found["d"]["cause"]) == (False, cause)
+    assert states(found) == {
+        "a": "a",
+        "b": "handler_error: bug",
+        "c": "c",
+        "d": "handler_error: cap",
+        "e": "group_finalized",
+        "f": "PENDING",
+        "g": "group_finalized",
+    }
+    for key in "bdeg":
+        await post(api, f"/tasks/{found[key]['id']}/reopen", input=key, retriedAt=second["retriedAt"])
+    for key in "fbdeg":
+        taken = await admit(api, where)
+        assert (taken["payload"], taken["retriedAt"], len(taken["grants"])) == (key, second["retriedAt"], 1)
+        await end(api, taken)
+    assert (await admit(api, where)).status == 204
+
+
+@served
+async def test_members_that_a_caller_cancelled_for_an_undecided_group_can_be_reopened(api, move):
+    where = await locate(api)
+    group, _ = await gather(api, "abcd")
+    await admit(api, where)
+    for key, task in (await members(api, group)).items():
+        if key != "d":
+            await post(api, f"/tasks/{task['id']}/cancel", byGroup=key != "c")
+    await move(api, format_=4)
+    group, _ = await gather(api, "abcd")
+    found = await members(api, group)
+    reopened = [await api.call("POST", f"/tasks/{found[key]['id']}/reopen", {"input": key}) for key in "abc"]
+    assert ([reply.status for reply in reopened], found["d"]["state"]) == ([201, 201, 409], "PENDING")
+
+
+@pytest.mark.parametrize("first_is_purged", [False, True])
+@served
+async def test_each_job_with_one_key_keeps_its_own_group(api, move, first_is_purged):
+    async def own_group(origin_id, **fields):
+        return await gather(api, "a", ownerKey="request", ownerId=origin_id, **fields)
+
+    async def run_group(origin_id, **fields):
+        await own_group(origin_id, **fields)
+        taken = await admit(api, where)
+        await post(api, f"/messages/{taken['messageId']}/complete", token=taken["token"], result={"payload": origin_id})
+
+    where = await locate(api)
+    second = (await post(api, "/tasks", where, taskKey="request", delayMs=9 * HOUR_MS))["taskId"]
+    await run_group("tsk_first", ttlMs=0 if first_is_purged else None)
+    await run_group(second)
+    api.replica.advance(HOUR_MS)
+    await run_group("tsk_third")
+    await move(api, format_=4)
+    assert (await tasks(api))["request"]["originId"] == second
+    for owner in ["tsk_first", second, "tsk_third"][first_is_purged:]:
+        group, created = await own_group(owner)
+        assert (states(await members(api, group)), created) == ({"a": owner}, False)
+    public, _ = await gather(api, "a")
+    assert states(await members(api, public)) == {"a": "tsk_third" if first_is_purged else "tsk_first"}
+    assert (await own_group("tsk_new"))[1]

@@ -59,6 +59,9 @@ USUAL_SCRIPTS = (
     "timers_every",
     "timers_named",
     "groups_named",
+    "groups_owners",
+    "tasks_causes",
+    "tasks_reopen",
     "partitions",
     "schedules",
 )
