@@ -17,7 +17,7 @@ import runstate
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.worker import Worker
 from runstate import Backoff, ConflictError, Job, NonRetryableError, Queue, TaskFailedError
-from runstate._operations.consuming.deliveries import HANDLING
+from runstate._operations.job_context import JOB
 
 NAME, FLAKY_NAME = "jobs", "flaky-jobs"
 BACKOFF = Backoff(0.05, max=0.5)  # the default would soon exceed the time limit of a round
@@ -63,9 +63,9 @@ def declare_flaky_queue(worker: Worker) -> Queue[int, dict[str, str]]:
 
 async def _begin_attempt(worker: Worker, number: int, did: str) -> None:
     """Record the attempt and its fencing number, and try any token that this worker has of the previous generation."""
-    delivery = HANDLING.get()  # the public context names neither the task nor its token
-    assert delivery is not None
-    job, token = delivery.message, delivery.lease.body["token"]
+    context = JOB.get()  # the public context names neither the task nor its token
+    assert context is not None
+    job, token = context.delivery.message, context.delivery.lease.body["token"]
     task, path = job["taskId"], f"/messages/{job['id']}"
     worker.record("queue.did", number=number, did=did, attempt=job["attempt"], task=task, retry_of=job.get("retryOf"))
     worker.task_tokens[task] = path, token

@@ -187,7 +187,11 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
         await run_async(self._run.current().end("cancel"))
 
     def finish(self) -> None:
-        """End the run as `stop` does, but record it as completed instead of cancelled."""
+        """End the run as `stop` does, but record it as completed instead of cancelled.
+
+        If a queue handler finishes the run of its own job, the cluster ends the run when the attempt ends, so that the
+        job keeps its result.
+        """
         run_sync(self._run.current().end("complete"))
 
     async def afinish(self) -> None:
@@ -250,8 +254,9 @@ class Runstate(WatchVerbs, QueueVerbs, CapacityVerbs, BudgetVerbs, TimingVerbs, 
                 explicit name.
             key: A function that takes the same arguments and returns a string of 1 to 255 characters. The string
                 identifies the call in place of the arguments.
-            attempts: The number of failures after which the call fails permanently, 1 to 100. Defaults to 3. A call
-                that an inner `budget`, `limit` or `slots` decorator rejects uses no attempt.
+            attempts: The number of failures after which the call fails permanently, 1 to 100. Defaults to 3, except
+                in a job, whose own attempts are the limit. A call that an inner `budget`, `limit` or `slots` decorator
+                rejects uses no attempt, and neither does one that reaches the cap of its run or customer.
             lease: How soon another process takes over if this one dies, in seconds or as a string such as `"2m"`.
                 Defaults to 30 seconds, and is clamped to between 5 seconds and 10 minutes.
             ignore: The names of parameters that do not identify the call, such as a database connection. The context

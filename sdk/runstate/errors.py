@@ -34,6 +34,7 @@ from __future__ import annotations
 
 import builtins
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any, ClassVar, TypeVar, overload
 
 __all__ = [
@@ -167,6 +168,11 @@ def _restored(kind: type[E], args: tuple[Any, ...], values: dict[str, Any]) -> E
     return error
 
 
+def _detail(field: str) -> cached_property[str | None]:
+    """Return an attribute that reads a field of `details`. A subclass can still assign to it."""
+    return cached_property(lambda error: error.details.get(field))
+
+
 class ConfigError(RunstateError):
     """A setting or argument is missing or invalid."""
 
@@ -213,9 +219,16 @@ class ConflictError(RunstateError):
 
 
 class BudgetExceededError(ConflictError):
-    """The budget does not cover the amount. Request less, wait for reservations to settle, or raise the limit."""
+    """The budget does not cover the amount. Request less, wait for reservations to settle, or raise the limit.
+
+    Attributes:
+        budget: The name of the budget.
+        key: In a split budget, the tag's value or the run's ID. Otherwise None.
+    """
 
     _code = "INSUFFICIENT_BUDGET"
+    budget = _detail("name")
+    key = _detail("key")
 
 
 class DeadlockError(ConflictError):
@@ -330,6 +343,10 @@ class TaskFailedError(RunstateError):
         label: A short, readable form of the input, or None.
         attempts: The number of attempts that the job used.
         traceback: The worker's traceback of the last error, or None.
+        cause_code: If a budget refused the job or work that it waited for, the code of that error, such as
+            `INSUFFICIENT_BUDGET`. Otherwise None, as always below feature level 4.
+        budget: The name of that budget, or None.
+        key: Its key if it is split: the tag's value or the run's ID. Otherwise None.
     """
 
     _code = "TASK_FAILED"
@@ -338,9 +355,19 @@ class TaskFailedError(RunstateError):
     label: str | None = None
     attempts: int = 0
     traceback: str | None = None
+    cause_code = _detail("code")
+    budget = _detail("budget")
+    key = _detail("key")
 
-    def __init__(self, message: str, *, job_id: str | None = None, reason: str | None = None) -> None:
-        super().__init__(message)
+    def __init__(
+        self,
+        message: str,
+        *,
+        job_id: str | None = None,
+        reason: str | None = None,
+        details: Mapping[str, Any] | None = None,
+    ) -> None:
+        super().__init__(message, details=details)
         self.job_id = job_id
         self.reason = message if reason is None else reason
 

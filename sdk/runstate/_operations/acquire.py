@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.endings import send_end
+from runstate._operations.job_context import until_attempt_ends
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async, run_sync
@@ -129,7 +130,10 @@ async def acquire(
         return await _acquire_once(space, request, body, cleanups)
     deadline = time() + timeout_ms / 1000
     try:
-        with nullcontext() if request.target is None else deadlocks.waiting(space, request.target, timeout_ms / 1000):
+        watched = (
+            nullcontext() if request.target is None else deadlocks.waiting(space, request.target, timeout_ms / 1000)
+        )
+        with until_attempt_ends(), watched:
             return await _wait_and_acquire(space, request, body, cleanups, timeout_ms)
     except DeadlockError:
         if cleanups:  # leave the wait queue first, or what the caller releases next would go to its own waiter

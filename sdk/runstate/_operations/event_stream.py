@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Generic, TypedDict, TypeVar, cast
 
+from runstate._operations.job_context import until_attempt_ends
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.shutdown import Event, forward_event
 from runstate._session.retry import retry_transient
@@ -78,7 +79,8 @@ async def next_page(
     async def fetch() -> Page:
         return (await space.request("GET", "/watch", query=parameters, long_poll_seconds=seconds)).body
 
-    return await _run_until_set(stop, fetch() if cursor is None else retry_transient(fetch))
+    with until_attempt_ends():
+        return await _run_until_set(stop, fetch() if cursor is None else retry_transient(fetch))
 
 
 async def oldest_page(space: Space, query: Mapping[str, Any], stop: Event | None) -> Page | None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from runstate._operations.job_context import until_attempt_ends
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 
@@ -28,9 +29,9 @@ async def poll_while(
         seconds = min(max(until - time(), 0.0), LONG_POLL_SECONDS)
         held_until = time() + seconds
         parameters = {**query, "waitMs": math.ceil(seconds * 1000)}
-        reply = await retry_transient(
-            partial(space.request, "GET", path, query=parameters, long_poll_seconds=seconds, busy_until=until), until
-        )
+        send = partial(space.request, "GET", path, query=parameters, long_poll_seconds=seconds, busy_until=until)
+        with until_attempt_ends():
+            reply = await retry_transient(send, until)
         if not waits(reply.body) or time() >= until:
             return reply.body
         if held_until - time() > EARLY_SECONDS:

@@ -72,7 +72,6 @@ class Lease:
         self.identity = identity
         self.grant_ids: Sequence[str] = ()  # the pool grants that were acquired with a delivery, and end with it
         self.message_id: str | None = None  # set for a delivery, which can be cancelled
-        self.outlives_run = False  # its holder has finished the run, so a rejected renewal leaves it until its expiry
         self.finishing = False  # the request that ends it is under way, and only its response can show a loss
         self.sent_at = sent_at
         self.deadline = sent_at + seconds * VALID_SHARE

@@ -299,7 +299,7 @@ class LeaseRenewer:
                 self._watch(lease)
             if lease in self._renewing:
                 self._schedule_next(lease)
-        elif _is_final(outcome) and (lease.finishing or lease.outlives_run) and lease in self._deadlines:
+        elif _is_final(outcome) and lease.finishing and lease in self._deadlines:
             self.let_expire(lease)
         elif _is_final(outcome):
             self._lose(lease, outcome)

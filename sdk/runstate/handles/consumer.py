@@ -1,7 +1,6 @@
 """The consumers behind `MailboxRef.consume`, which hold each delivery in a `with` block around its handler.
 
-A "refusal" is an error from a `budget`, `limit` or `slots` decorator that kept the handler from starting. See
-`runstate._operations.consuming.refusals`.
+A "refusal" is an error that returns its delivery without using an attempt. See `_operations.consuming.verdicts`.
 """
 
 from __future__ import annotations
@@ -15,17 +14,16 @@ from typing import Any
 
 from runstate._operations import call_tracking
 from runstate._operations.consuming.consumer import Consumer
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.deliveries import LeasedMessage, Source, State, format_error
+from runstate._operations.consuming.deliveries import LeasedMessage, Source, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.consuming.refusals import is_refusal
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import invoke, is_async
 from runstate._runtime.loop import run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import resolve_awaitable
 from runstate._runtime.threads import run_in_thread
-from runstate.errors import RunstateError
 from runstate.handles.deliveries import BlockingDelivery, Delivery, DeliveryView
 
 OnError = Callable[[BaseException, Any], object]
@@ -48,67 +46,65 @@ class MailboxConsumer(Consumer):
     async def locate(self) -> Source:
         return await self._locate()
 
-    async def process(self, received: LeasedMessage) -> None:
+    async def process(self, received: LeasedMessage, job: JobContext) -> None:
         delivery = Delivery(received)
         handler = self._handler if is_async(self._handler) else partial(call_and_close, self._handler)
         with _reporting_failure(delivery):
             async with delivery:
                 try:
-                    with _track_handler(self._handler, received):
+                    with _track_handler(self._handler, job):
                         await await_handler(invoke(handler, delivery.data, delivery))
-                except RetryLater:
-                    raise
                 except Exception as error:
-                    with _guard_on_error(error):
-                        if self._on_error is not None and inspect.isawaitable(said := self._on_error(error, delivery)):
-                            await said
+                    if self._on_error is not None and classify(error).job != "postpone":
+                        with _guard_on_error(error):
+                            if inspect.isawaitable(said := self._on_error(error, delivery)):
+                                await said
                     raise
 
 
 class BlockingMailboxConsumer(MailboxConsumer):
     """Runs a synchronous handler and its `with` block in a thread, and passes it a `BlockingDelivery`."""
 
-    async def process(self, received: LeasedMessage) -> None:
+    async def process(self, received: LeasedMessage, job: JobContext) -> None:
         if is_async(self._handler):
-            await super().process(received)
+            await super().process(received, job)
             return
+        loop = asyncio.get_running_loop()
         try:
-            await run_in_thread(partial(call_and_close, self._process_blocking, received, asyncio.get_running_loop()))
+            await run_in_thread(partial(call_and_close, self._process_blocking, received, job, loop))
         except asyncio.CancelledError as error:
             await run_async(received.give_up(error), shield=True)
             raise
 
-    def _process_blocking(self, received: LeasedMessage, loop: asyncio.AbstractEventLoop) -> None:
+    def _process_blocking(self, received: LeasedMessage, job: JobContext, loop: asyncio.AbstractEventLoop) -> None:
         delivery = BlockingDelivery(received)
         with _reporting_failure(delivery), delivery:
             try:
-                with _track_handler(self._handler, received):
+                with _track_handler(self._handler, job):
                     call_handler(loop, self._handler, delivery.data, delivery)
-            except RetryLater:
-                raise
             except Exception as error:
-                if self._on_error is not None:
+                if self._on_error is not None and classify(error).job != "postpone":
                     with _guard_on_error(error):
                         resolve_awaitable(self._on_error(error, delivery), loop)
                 raise
 
 
 @contextmanager
-def _track_handler(handler: Callable[..., Any], received: LeasedMessage) -> Iterator[None]:
+def _track_handler(handler: Callable[..., Any], job: JobContext) -> Iterator[None]:
     try:
-        with call_tracking.Progress().watching(received.lease.signal), call_tracking.calling(handler):
+        with call_tracking.Progress().watching(job.signal), call_tracking.calling(handler):
             yield
-    except RunstateError as error:
-        if is_refusal(error):
-            received.advance(State.INTERRUPTED)
+    except Exception as error:
+        if classify(error).job == "return":
+            job.interrupt()
         raise
-    received.advance(State.FINISHING)
+    job.note_returned()
 
 
 @contextmanager
 def _guard_on_error(error: Exception) -> Iterator[None]:
     """Guard a call of `on_error`, whose own exception must neither hide a refusal nor count as one."""
-    refused = is_refusal(error)
+    refused = classify(error).job == "return"
     try:
         yield
     except Exception as raised:
@@ -122,10 +118,8 @@ def _guard_on_error(error: Exception) -> Iterator[None]:
 def _reporting_failure(delivery: DeliveryView) -> Iterator[None]:
     try:
         yield
-    except RetryLater:
-        pass  # the delivery's block has postponed it
     except Exception as error:
-        if is_refusal(error):
-            raise
-        if not delivery.is_lost:  # the lease renewer logs lost leases
+        if (verdict := classify(error)).job == "return":
+            raise verdict.blamed from verdict.blamed.__cause__
+        if verdict.job != "postpone" and not delivery.is_lost:  # the lease renewer logs lost leases
             report(f"{delivery!r} failed: {format_error(error)}", error)

@@ -14,6 +14,7 @@ from typing import Any
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
@@ -149,6 +150,7 @@ class Ticket:
     # The rest runs on the private loop.
 
     async def _acquire(self) -> None:
+        raise_if_attempt_ended()
         space = self._run.space
         resources = await self._declare()
         while True:

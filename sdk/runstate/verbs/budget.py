@@ -14,6 +14,7 @@ from runstate._operations.billing.charges import Bill
 from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold, short_name
 from runstate._operations.billing.settings import BudgetPer
 from runstate._operations.call_tracking import Progress
+from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._runtime import money
 from runstate._session.lease import Lease
 from runstate._session.session import Space
@@ -163,6 +164,7 @@ class _BudgetHooks(BillingHooks):
     """Reserves money before one call and settles the reservation after it."""
 
     def __init__(self, run: Run, budget: Budget, amount: int) -> None:
+        raise_if_attempt_ended()
         self._run = run
         self._budget = budget
         self._amount = amount

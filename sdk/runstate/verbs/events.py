@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage
 from runstate._operations.event_stream import WatchedEvent
+from runstate._operations.job_context import Delivery, job_in
 from runstate._runtime.timestamps import from_rfc3339
-from runstate._session.session import Space
 from runstate._values.codec import EVENT_DATA
 from runstate.errors import ConfigError, LeaseLostError
 from runstate.verbs.runs import Run
@@ -87,8 +86,8 @@ async def emit(run: Run, fields: Mapping[str, Any]) -> str:
     async def send(**delivery: str) -> str:
         return str((await space.request("POST", "/events", body | delivery)).body["eventId"])
 
-    job = HANDLING.get()
-    if job is not None and _is_task_of(job, space) and not _ended_normally(job):
+    job = None if (handling := job_in(space)) is None else handling.delivery
+    if job is not None and not _ended_normally(job):
         try:
             return await send(messageId=job.message["id"], **job.lease.body)
         except LeaseLostError:
@@ -97,10 +96,5 @@ async def emit(run: Run, fields: Mapping[str, Any]) -> str:
     return await send()
 
 
-def _is_task_of(job: LeasedMessage, space: Space) -> bool:
-    same_cluster = not set(space.session.config.endpoints).isdisjoint(job.space.session.config.endpoints)
-    return "taskId" in job.message and job.space.id == space.id and same_cluster
-
-
-def _ended_normally(job: LeasedMessage) -> bool:
+def _ended_normally(job: Delivery) -> bool:
     return (job.lease.ended or job.is_reporting) and not job.lease.is_lost

@@ -14,8 +14,8 @@ from datetime import datetime
 from typing import Any, Generic, Literal, TypeVar
 
 from runstate._operations import deadlocks
-from runstate._operations.consuming.intake import waiting_for_queue
 from runstate._operations.event_stream import WAIT_SECONDS, AsyncEvents, BlockingEvents, Page, next_page, oldest_page
+from runstate._operations.job_context import job_in, until_attempt_ends
 from runstate._operations.long_poll import poll_while
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.threads import run_in_thread
@@ -25,7 +25,15 @@ from runstate._session.session import Space
 from runstate._transport.retrying import drop_none, quote_segment
 from runstate._values import payloads
 from runstate._values.codec import PLAIN, Codec
-from runstate.errors import NotFoundError, RecordedFailure, RunstateError, StoppedError, TaskFailedError, TimeoutError
+from runstate.errors import (
+    ConflictError,
+    NotFoundError,
+    RecordedFailure,
+    RunstateError,
+    StoppedError,
+    TaskFailedError,
+    TimeoutError,
+)
 from runstate.signals import Signal
 from runstate.units import Duration, parse_duration
 from runstate.verbs.context import RunInfo
@@ -60,8 +68,8 @@ class Address:
     use_run: bool
 
     async def fields_of(self, space: Space, task: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a job's request fields with its requirements. Feature level 1 has no labels."""
-        fields = {**task, **self.requirements}
+        """Return a job's request fields with its requirements and its sender's retry. Level 1 has no labels."""
+        fields = {**task, **self.requirements, **({} if (job := job_in(space)) is None else job.retry_fields)}
         if self.use_run:
             fields["useRun"] = True
         if "label" in fields and await space.feature_level() < 2:
@@ -133,6 +141,8 @@ class Job(Generic[R]):
     def result(self, timeout: Duration | None = None) -> R:
         """Wait for the job to end, and return its handler's result. After a retry, wait for the new generation.
 
+        In a handler whose own job was retried, this retries a job that had failed before then.
+
         Args:
             timeout: The maximum wait, in seconds or as a string such as `"5m"`. By default, there is no limit.
 
@@ -159,6 +169,8 @@ class Job(Generic[R]):
 
     def retry(self) -> Job[R]:
         """Run a failed or cancelled job again, as a new generation with all its attempts. Return this handle.
+
+        The new generation also reopens the failed jobs, named gathers and `once` calls that it waits for.
 
         Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
         `gather` call runs again in the run that made the call.
@@ -310,10 +322,15 @@ class Job(Generic[R]):
 
         async def poll(path: str) -> Task:
             with deadlocks.waiting(self._space, {"taskId": self.id}, until - time()):
-                return await poll_while(self._space, path, _is_unfinished, until)
+                task = await poll_while(self._space, path, _is_unfinished, until)
+            if "retriedAs" not in task and (caller := job_in(self._space)) is not None and caller.reopens_job(task):
+                with suppress(ConflictError):  # it cannot be retried, so its failure stands
+                    reply = await self._space.request_with_backoff("POST", f"{path}/reopen", caller.retry_fields)
+                    return {**task, "retriedAs": reply.body["taskId"]}
+            return task
 
         await retry_transient(self._check_queue, until)
-        with waiting_for_queue(self._queue_id):
+        with until_attempt_ends(self._queue_id):
             task = await self._follow(poll)
         if _is_unfinished(task):
             raise TimeoutError(
@@ -376,7 +393,7 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
         return StoppedError(f"job {job_id} was cancelled because its run ended; send it again in a new run")
     failed = task["state"] == "FAILED"
     message = _failure_text(task) if failed else f"job {job_id} is {task['state']}: {reason}"
-    error = TaskFailedError(message, job_id=job_id, reason=reason)
+    error = TaskFailedError(message, job_id=job_id, reason=reason, details=task.get("cause") if failed else None)
     error.job = Job(space, job_id, task["mailboxId"], codecs)
     error.label, error.attempts, error.traceback = task.get("label"), task["attempt"], task.get("traceback")
     if "input" in task:

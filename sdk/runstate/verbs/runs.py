@@ -22,7 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from runstate import _native
 from runstate._operations.call_tracking import call_variable
-from runstate._operations.consuming.deliveries import HANDLING
+from runstate._operations.job_context import job_in
 from runstate._operations.purges import is_missing_run, purge_run
 from runstate._runtime.loop import PrivateLoop, private_loop, run_sync
 from runstate._runtime.single_flight import SingleFlightCache
@@ -273,9 +273,11 @@ class Run:
             cached.end_requested = True
             try:
                 run_id = (await self.info()).id
-                if action == "complete" and (job := HANDLING.get()) is not None:
-                    job.lease.outlives_run |= job.message.get("run", {}).get("id") == run_id
-                await self.space.request("POST", f"/scopes/{run_id}/{action}")
+                job = job_in(self.space)
+                if action == "complete" and job is not None and run_id in job.own_runs and not job.has_ended:
+                    job.finished_runs.append(run_id)  # now it would cost the job its lease, and so its result
+                else:
+                    await self.space.request("POST", f"/scopes/{run_id}/{action}")
             except NotFoundError as error:
                 if not self.note_if_purged(error):
                     raise

@@ -52,11 +52,8 @@ def spent(rs):
 
 def block_paid_at_shutdown(rs, before_end, **options):
     """Run a block that is charged its reservation of 1 while it runs, and then costs 5."""
-    unpaid = set()
-    token = charges.UNPAID.set(unpaid)
     with rs.budget("x", reserve=1, limit=2, **options) as call:
-        charges.UNPAID.reset(token)
-        run_sync(charges.pay_unfinished(unpaid))
+        run_sync(charges.pay_unfinished({call._bill}))
         before_end()
         call.report_cost(5)
 

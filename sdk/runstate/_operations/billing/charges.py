@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from typing import Any, Protocol
 
 from runstate._operations import call_tracking
+from runstate._operations.job_context import JOB
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.units import Amount, check_count
@@ -20,8 +21,6 @@ from runstate.units import Amount, check_count
 logger = logging.getLogger("runstate")
 
 _reporting: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_reporting", ())
-# The unpaid bills of one consumer's handlers. Changed on the private loop only.
-UNPAID: ContextVar[set[Bill] | None] = ContextVar("runstate_unpaid", default=None)
 
 
 class Charge(Protocol):
@@ -53,7 +52,7 @@ class Bill:
         self._charge = charge
         self._reserved = reserved
         self._cost = cost
-        self._unpaid = UNPAID.get() if self.can_pay_more else None
+        self._unpaid = job.unpaid if self.can_pay_more and (job := JOB.get()) is not None else None
         if self._unpaid is not None:
             self._unpaid.add(self)
 

@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterable, Set
+from collections.abc import Set
 from functools import partial
 
 from runstate._operations import deadlocks
 from runstate._operations.billing import charges
 from runstate._operations.consuming import django
-from runstate._operations.consuming.deliveries import HANDLING, LeasedMessage, Source, State, withdraw_all
-from runstate._operations.consuming.intake import INTAKE, Intake
-from runstate._operations.consuming.refusals import Backoff, is_temporary
+from runstate._operations.consuming.deliveries import LeasedMessage, Source, withdraw_all
+from runstate._operations.consuming.intake import Intake
+from runstate._operations.consuming.refusals import Backoff
+from runstate._operations.consuming.verdicts import is_temporary
+from runstate._operations.job_context import JOB, JobContext
 from runstate._runtime.loop import private_loop, run_async, running_loop
 from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
@@ -49,16 +51,16 @@ class Consumer:
         self._stop = Flag()  # its reason follows "because" in the log
         self._stop_event: Event | None = None
         self._fatal: BaseException | None = None
-        self._working: dict[asyncio.Task[None], LeasedMessage] = {}
-        self._starved: set[LeasedMessage] = set()  # wait for tasks of the served queues that no worker has started
+        self._working: dict[asyncio.Task[None], tuple[LeasedMessage, JobContext]] = {}
+        self._starved: set[JobContext] = set()  # wait for tasks of the served queues that no worker has started
         self._unpaid: set[charges.Bill] = set()
 
     async def locate(self) -> Source:
         """Return what to poll. Runs on the private loop."""
         raise NotImplementedError
 
-    async def process(self, received: LeasedMessage) -> None:
-        """Run the handler and report the outcome. Raise a RunstateError only for a refusal (see `refusals`)."""
+    async def process(self, received: LeasedMessage, job: JobContext) -> None:
+        """Run the handler and report the outcome. Raise a RunstateError only if its verdict returns the job."""
         raise NotImplementedError
 
     def has_ended(self, error: RunstateError) -> bool:
@@ -103,8 +105,9 @@ class Consumer:
             for received in batch:
                 # Only now, so that the leases expire if this loop is blocked and cannot start the handlers.
                 received.start(self._intake.sender_for(received))
-                task = asyncio.create_task(self._work(received))
-                self._working[task] = received
+                job = JobContext(received, self._intake, self._unpaid)
+                task = asyncio.create_task(self._work(received, job))
+                self._working[task] = received, job
                 task.add_done_callback(self._on_done)
 
     def _stopping(self) -> bool:
@@ -115,14 +118,12 @@ class Consumer:
             return 0
         return 1 if self._backoff.probing else self._concurrency
 
-    async def _work(self, received: LeasedMessage) -> None:
-        charges.UNPAID.set(self._unpaid)
-        HANDLING.set(received)
-        INTAKE.set(self._intake)
+    async def _work(self, received: LeasedMessage, job: JobContext) -> None:
+        JOB.set(job)  # each delivery has its own task, and so its own context
         try:
-            with deadlocks.observing(received.lease, partial(self._on_blocked, received)):
+            with deadlocks.observing(received.lease, partial(self._on_blocked, job)):
                 async with django.request_context():
-                    await self.process(received)
+                    await self.process(received, job)
         except (RunstateError, SystemExit) as error:  # the latter from a callback or a signal handler
             if isinstance(error, RunstateError) and is_temporary(error):
                 self._backoff.note_refusal(received.lease.label, error)
@@ -131,16 +132,16 @@ class Consumer:
         else:
             self._backoff.reset()
 
-    def _on_blocked(self, received: LeasedMessage, queue_ids: frozenset[str]) -> None:
+    def _on_blocked(self, job: JobContext, queue_ids: frozenset[str]) -> None:
         """Vacate the slot while the handler waits indirectly, through other work, for a task of its own queue."""
-        self._intake.vacate(received, "blocked", received.queue_id in queue_ids)
-        (self._starved.add if queue_ids & {received.queue_id, *self._served} else self._starved.discard)(received)
+        job.vacate_slot("blocked", job.delivery.queue_id in queue_ids)
+        (self._starved.add if queue_ids & {job.delivery.queue_id, *self._served} else self._starved.discard)(job)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
-        received = self._working.pop(task)
-        self._starved.discard(received)
+        received, job = self._working.pop(task)
+        self._starved.discard(job)
         if received in self._intake:
-            private_loop().post(partial(self._intake.release, received))
+            private_loop().post(job.release_slot)
 
     def _fail(self, error: BaseException) -> None:
         self._fatal = self._fatal or error
@@ -148,7 +149,7 @@ class Consumer:
 
     def _log_stop(self) -> None:
         reason = self._stop.reason
-        count = sum(not (received.is_reporting or received.lease.ended) for received in self._working.values())
+        count = sum(not (received.is_reporting or received.lease.ended) for received, _ in self._working.values())
         text = f"worker of queue {self._name!r} is stopping because {reason or 'the program asked it to'}"
         text += f"; waiting for {count} running job{'s' * (count > 1)}" if count else ""
         expected = (
@@ -158,24 +159,24 @@ class Consumer:
 
     async def _drain(self, seconds: float) -> None:
         """Wait for the running handlers. Cancel those that keep waiting for tasks which this worker no longer takes."""
-        time, starved = asyncio.get_running_loop().time, set[LeasedMessage]()
+        time, starved = asyncio.get_running_loop().time, set[JobContext]()
         until = time() + seconds
         while self._working and time() < until:
-            for task, received in self._working.items():
-                if received in starved & self._starved:
-                    self._interrupt([received], "it waits for jobs that no worker has taken")
+            for task, (_, job) in self._working.items():
+                if job in starved & self._starved:
+                    self._interrupt(job, "it waits for jobs that no worker has taken")
                     task.cancel()
             starved = self._starved - starved
             await asyncio.wait(self._working, timeout=min(until - time(), STARVED_SECONDS))
 
-    def _interrupt(self, deliveries: Iterable[LeasedMessage], why: str) -> None:
-        for received in deliveries:
-            if received.advance(State.INTERRUPTED) < State.FINISHING and not received.is_reporting:
-                report(f"returning {received.lease.label} to queue {self._name!r}, because {why}")
+    def _interrupt(self, job: JobContext, why: str) -> None:
+        if job.interrupt():
+            report(f"returning {job.delivery.lease.label} to queue {self._name!r}, because {why}")
 
     async def _return_unfinished(self, taking: asyncio.Task[None], why: str) -> None:
         left = dict(self._working)
-        self._interrupt(left.values(), why)
+        for _, job in left.values():
+            self._interrupt(job, why)
         try:
             if self._unpaid:  # charge first: returning a job frees its reservation for other workers
                 paying = asyncio.create_task(run_async(charges.pay_unfinished(self._unpaid), shield=True))
@@ -185,5 +186,5 @@ class Consumer:
             for task in left:
                 task.cancel()
             await asyncio.wait([taking, *left], timeout=CANCEL_GRACE_SECONDS)
-        for received in left.values():  # includes handlers that never started or that ignore cancellation
+        for received, _ in left.values():  # includes handlers that never started or that ignore cancellation
             await run_async(received.give_up(asyncio.CancelledError()), shield=True)

@@ -12,15 +12,15 @@ import math
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
-from enum import IntEnum, auto
 from functools import partial
 from typing import Any
 
 from runstate import _native
 from runstate._operations.background_retry import send_with_retries
 from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.job_context import State
 from runstate._runtime.loop import private_loop
 from runstate._runtime.reporting import report, user_frames
 from runstate._session.lease import Lease
@@ -38,9 +38,6 @@ logger = logging.getLogger("runstate")
 Fields = Mapping[str, Any]
 SendCompletion = Callable[[Fields], Awaitable[Fields]]
 
-# The delivery whose handler is running in this context. Set by the consumer.
-HANDLING: ContextVar[LeasedMessage | None] = ContextVar("runstate_handling", default=None)
-
 
 async def mailbox_id(space: Space, name: str) -> str:
     """Return the ID of the queue with this name, cached per client. Raises NotFoundError."""
@@ -53,16 +50,6 @@ async def mailbox_id(space: Space, name: str) -> str:
         raise NotFoundError(f"queue {name!r} does not exist in this space; {advice}", status=404)
 
     return await space.session.cache.get((space.id, "mailboxes", name), fetch)
-
-
-class State(IntEnum):
-    """The state of a delivery. It only moves forward, and may skip states."""
-
-    RECEIVED = auto()  # the lease expires unless the holder renews it
-    RUNNING = auto()  # the lease is renewed automatically
-    FINISHING = auto()  # the consumer's handler has returned, so its slot is free once the completion is sent
-    INTERRUPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
-    ENDED = auto()
 
 
 class LeasedMessage:
@@ -108,9 +95,9 @@ class LeasedMessage:
             self._send_completion = send_completion
             private_loop().post(self._track)
 
-    async def complete(self, result: Fields | None = None) -> None:
+    async def complete(self, result: Fields | None = None, **fields: Any) -> None:
         """Report success, retrying through an outage for as long as the lease is valid."""
-        await self.finish("complete", is_result=True, result=result)
+        await self.finish("complete", is_result=True, result=result, **fields)
 
     async def give_up(self, error: BaseException, **retry: Any) -> None:
         """Return the message after its work ended with `error`. Failures are retried in the background or logged.
@@ -133,17 +120,28 @@ class LeasedMessage:
             except RunstateError as unsupported:
                 report(f"failed to postpone {self.lease.label}, so it uses an attempt: {unsupported}")
                 error = unsupported.with_traceback(error.__traceback__)
-        fields = {"retry": True, "error": format_error(error) if failed else None, **retry}
-        if failed and error.__traceback__ is not None and await self.space.feature_level() >= 2:
-            fields["traceback"] = format_traceback(error)
         if isinstance(error, RetryLater):
             returning = self._return("postpone", delayMs=math.ceil(error.seconds * 1000))
+        elif state is State.INTERRUPTED:
+            returning = self._return("take-back")
         else:
-            returning = self._return("take-back") if state is State.INTERRUPTED else self._return("nack", **fields)
+            returning = self._return(
+                "nack", **{"retry": True, **(await self._describe(error) if failed else {}), **retry}
+            )
         if lost:
             private_loop().spawn(returning)  # another worker may already have it
         else:
             await returning
+
+    async def _describe(self, error: BaseException) -> Fields:
+        """Return the fields of a nack that say why the work failed."""
+        verdict, level = classify(error), await self.space.feature_level()
+        has_traceback = error.__traceback__ is not None and level >= 2
+        return {
+            "error": format_error(verdict.blamed),
+            "traceback": format_traceback(error) if has_traceback else None,
+            "cause": verdict.cause if level >= 4 else None,
+        }
 
     async def withdraw(self) -> None:
         """Undo the delivery, because its work never started."""

@@ -8,7 +8,7 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Any, NoReturn
 
-from runstate._operations.consuming.deliveries import HANDLING, State
+from runstate._operations.job_context import JOB
 from runstate._runtime.shutdown import raised_by_signal
 from runstate._runtime.sync_bridge import resolve_awaitable
 
@@ -37,8 +37,7 @@ async def await_handler(work: Awaitable[Any]) -> Any:
     except BaseException as error:
         if isinstance(error, asyncio.CancelledError):
             await asyncio.sleep(0)  # a closing loop cancels all tasks at once, so let the consumer notice
-            received = HANDLING.get()
-            if received is None or received.state >= State.INTERRUPTED or received.lease.is_lost:
+            if (job := JOB.get()) is None or job.is_interrupted:
                 raise
         _raise_failure(error, process)
 

@@ -9,26 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from runstate._operations.consuming.completions import Completions
 from runstate._operations.consuming.deliveries import (
-    HANDLING,
     WAIT_MS_MAX,
     Fields,
     LeasedMessage,
     SendCompletion,
     Source,
-    State,
     admit_many,
     receive,
     withdraw_all,
 )
+from runstate._operations.job_context import State
 from runstate._runtime.reporting import report
 from runstate._session.retry import retry_transient
 
@@ -38,9 +35,6 @@ PROMPT_SECONDS = 0.1  # a long poll that returns a message this soon suggests a 
 # equal durations they would keep ending together.
 POLL_SHARE = (0.8, 1.0)
 DELIVERIES_MAX = 64  # the server's limit for one admission
-
-# The intake that counts the slot of `HANDLING`.
-INTAKE: ContextVar[Intake] = ContextVar("runstate_intake")
 
 
 class Intake:
@@ -158,24 +152,6 @@ class Intake:
     def __contains__(self, received: LeasedMessage) -> bool:
         """Return whether a delivery's slot has yet to be released. This is safe in any thread."""
         return received in self._vacated_for
-
-
-@contextmanager
-def waiting_for_queue(queue_id: str) -> Iterator[None]:
-    """Surround a wait for tasks of a queue.
-
-    A handler that waits for its own queue vacates its concurrency slot, because otherwise the awaited tasks might never
-    start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
-    """
-    handling, reason = HANDLING.get(), object()
-    if handling is None or handling.queue_id != queue_id:
-        yield
-        return
-    INTAKE.get().vacate(handling, reason, True)
-    try:
-        yield
-    finally:
-        INTAKE.get().vacate(handling, reason, False)
 
 
 async def _receive_each(source: Source, count: int) -> list[LeasedMessage]:

@@ -10,13 +10,13 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.billing.charges import Bill, reporting_to
 from runstate._operations.endings import Ending
+from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
@@ -24,10 +24,6 @@ from runstate._session.session import Space
 from runstate.errors import ConfigError, RunstateError, StoppedError
 from runstate.verbs.context import RunContext, use_context
 from runstate.verbs.runs import Run
-
-# Collects the leases that blocking calls and streams hold within a job's attempt. A thread cannot be cancelled, so an
-# attempt that times out has to give them up for it.
-BLOCKING_LEASES: ContextVar[set[Lease] | None] = ContextVar("runstate_blocking_leases", default=None)
 
 
 @dataclass(frozen=True)
@@ -82,6 +78,11 @@ class CallHooks:
     async def abandon(self, error: BaseException) -> None:
         """Replace `fail` if the function never started, because the caller was cancelled or an inner verb raised."""
         await self.fail(error)
+
+    def time_out(self, error: RunstateError) -> None:
+        """Give up the lease of a blocking call, because the attempt of the job that makes it has timed out."""
+        if self.lease is not None:
+            self.lease.lose(error)
 
     def prepare_result(self, value: Any) -> Any:
         """Convert the function's return value for `end`, while the lease is still renewed. An error goes to `fail`.
@@ -286,9 +287,9 @@ def block_with_hooks(run: Run, hooks: CallHooks) -> Iterator[RunContext]:
 @contextmanager
 def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
     """Blocking version of `_guard_async`. It detects a lost lease only after the user code has returned."""
-    held = BLOCKING_LEASES.get()
-    if held is not None and hooks.lease is not None:
-        held.add(hooks.lease)
+    held = None if (job := JOB.get()) is None else job.blocking_calls
+    if held is not None:
+        held.add(hooks)
     try:
         with use_context(hooks.context), deadlocks.holding(hooks.lease):
             yield
@@ -297,7 +298,7 @@ def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
         raise
     finally:
         if held is not None:
-            held.discard(hooks.lease)
+            held.discard(hooks)
     if hooks.lease is not None and hooks.lease.is_lost:
         loss = loss_error(hooks)
         _finish(hooks, hooks.fail(loss), scheduler)

@@ -11,9 +11,10 @@ from typing import Any, TypeVar
 
 from runstate import _native
 from runstate._operations import call_tracking, deadlocks
+from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
-from runstate.verbs.calls.hooks import BLOCKING_LEASES, CallHooks, Unfinished, loss_error, stop
+from runstate.verbs.calls.hooks import CallHooks, Unfinished, loss_error, stop
 from runstate.verbs.runs import Run
 
 T = TypeVar("T")
@@ -39,9 +40,9 @@ class OpenCall:
             bill.ended = False
         for progress in (*hooks.progress.outer, hooks.progress):
             progress.result = ()
-        self._attempt_leases = BLOCKING_LEASES.get()
-        if self._attempt_leases is not None and hooks.lease is not None:
-            self._attempt_leases.add(hooks.lease)
+        self._attempt_calls = None if (job := JOB.get()) is None else job.blocking_calls
+        if self._attempt_calls is not None:
+            self._attempt_calls.add(hooks)
         _open_calls.add(self)
 
     @property
@@ -154,8 +155,8 @@ class OpenCall:
             return False
         for bill in self.hooks.bills:
             bill.ended = True
-        if self._attempt_leases is not None:
-            self._attempt_leases.discard(self.hooks.lease)
+        if self._attempt_calls is not None:
+            self._attempt_calls.discard(self.hooks)
         return self._process == os.getpid()
 
     async def _finish(self, hook: Coroutine[Any, Any, T]) -> T:

@@ -2,6 +2,7 @@
 
 A caller waits while another process runs the function. After a failed attempt, the next caller runs it again. If the
 running process dies or is cancelled, another caller takes over. A call whose function never started uses no attempt.
+In a job, only explicit `attempts` limit the failures, because the job has its own.
 """
 
 from __future__ import annotations
@@ -9,15 +10,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, Protocol, TypeVar, overload
 
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.refusals import space_full_error
-from runstate._operations.once import HeldKey, acquire, parse_last_error, wait_while_held
-from runstate._runtime.loop import run_async, run_sync
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.job_context import JOB
+from runstate._operations.once import ATTEMPTS_MAX, HeldKey, acquire, parse_last_error, wait_while_held
+from runstate._runtime.loop import private_loop, run_async, run_sync
 from runstate._session.lease import Lease
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
@@ -26,12 +26,10 @@ from runstate._values import payloads
 from runstate._values.codec import Codec, result_codec
 from runstate.errors import (
     ConfigError,
-    NonRetryableError,
     OnceFailedError,
     RecordedFailure,
     ResultTooLargeError,
     RunstateError,
-    StoppedError,
 )
 from runstate.signals import AnyOf
 from runstate.units import Duration, check_count, parse_duration
@@ -51,10 +49,6 @@ ATTEMPTS = 3
 ERROR_CHARACTERS = 2_000
 LEASE_SECONDS = (5, 600)
 TTL_SECONDS_MAX = 365 * 86_400
-
-# Set during the first attempt of a retried job, which would otherwise only get the stored failures of its `once` calls
-# again. Holds the keys that the attempt has reopened, so that it reopens each of them only one time.
-REOPENED: ContextVar[set[tuple[str, str]] | None] = ContextVar("runstate_reopened", default=None)
 
 logger = logging.getLogger("runstate")
 
@@ -96,7 +90,7 @@ class OnceFunction(Protocol[P, R_co]):
 @dataclass(frozen=True)
 class _Settings:
     name: str
-    attempts: int
+    attempts: int | None
     lease_seconds: int
     codec: Codec
     ttl_ms: int | None
@@ -115,7 +109,7 @@ def once(
     """Wrap a function as described in `Runstate.once`."""
     check_function(function, "once")
     keys = KeyMaker(function, name, key, ignore)
-    tries = check_attempts(ATTEMPTS if attempts is None else attempts)
+    tries = None if attempts is None else check_attempts(attempts)
     settings = _Settings(keys.name, tries, lease_seconds(lease), result_codec(function), parse_ttl_ms(ttl))
 
     def forgetting(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Coroutine[Any, Any, bool]:
@@ -193,6 +187,7 @@ class _OnceHooks(StackableHooks):
         self._unstorable = False
         self._data: Any = None  # this call's result as JSON; restoring it gives the value that other callers get
         self._ran = False
+        self._job = JOB.get()
         self._is_shared = used_run() is not None and not run.is_used  # called by a request, but in another run
 
     async def begin(self) -> StoredResult | None:
@@ -261,12 +256,10 @@ class _OnceHooks(StackableHooks):
 
     async def _reopen(self, target: dict[str, Any]) -> bool:
         """Forget a failed key if the caller is a retried job, and return whether to acquire it again."""
-        reopened, key = REOPENED.get(), (target["scopeId"], target["key"])
-        if reopened is None or key in reopened:
-            return False
-        await self._space.request("POST", "/once/forget", {**target, "failedOnly": True})
-        reopened.add(key)
-        return True
+        fields = None if self._job is None else self._job.reopening_fields(target["scopeId"], target["key"])
+        if fields is not None:
+            await self._space.request("POST", "/once/forget", {**target, **fields})
+        return fields is not None
 
     def _raise_failure(self, response: Mapping[str, Any]) -> NoReturn:
         error, unstarted = parse_last_error(response)
@@ -286,6 +279,8 @@ class _OnceHooks(StackableHooks):
     @contextmanager
     def _storing(self, value: Any) -> Iterator[Any]:
         """Yield the result as JSON. If no retry can store it, the key fails, so that the work is not paid for again."""
+        if self._job is not None and self._job.was_refused_under(self.lease):
+            raise self._job.refusal()
         try:
             self._data, self._ran = self._settings.codec.encode(value), True
             yield self._data
@@ -310,23 +305,24 @@ class _OnceHooks(StackableHooks):
     async def fail(self, error: BaseException) -> None:
         if self.lease.is_lost:
             return  # this caller no longer holds the key
-        request_ended = self._is_shared and isinstance(error, StoppedError)  # must not fail the key for other requests
-        is_control_flow = isinstance(error, RetryLater) or frameworks.is_control_flow(error)
-        if request_ended or is_control_flow or space_full_error(error):
+        verdict = classify(error, unstorable=self._unstorable, shared=self._is_shared).once
+        attempt_ended = self._job is not None and self._job.has_ended and verdict != "fail"
+        if verdict == "release" or attempt_ended or frameworks.is_control_flow(error):
             await self.abandon(error)
             return
-        if not isinstance(error, Exception):  # a cancellation must not use an attempt, so let the lease expire soon
-            with suppress(RunstateError):  # it then expires at its normal time
-                await self._held.finish("renew", leaseSeconds=1)
-            return
-        attempts = 1 if self._unstorable or isinstance(error, NonRetryableError) else self._settings.attempts
+        attempts = self._settings.attempts or (ATTEMPTS if self._job is None else ATTEMPTS_MAX)
         try:
-            failed = await self._held.fail(describe_error(error), attempts)
+            failed = await self._held.fail(describe_error(error), 1 if verdict == "fail" else attempts)
         except RunstateError as failure:
             logger.warning("failed to record the failure of %s, so its lease will expire: %s", self._label, failure)
             return
         if failed["state"] == "FAILED" and not isinstance(error, (ConfigError, ResultTooLargeError)):
             raise OnceFailedError(describe_error(error), failed["attempts"] - self._held.unstarted) from error
+
+    def time_out(self, error: RunstateError) -> None:
+        """Also free the key, because the job's next attempts could time out before the lease expires."""
+        super().time_out(error)
+        private_loop().spawn(self._held.release(describe_error(error)))
 
     async def abandon(self, error: BaseException) -> None:
         if not self.lease.is_lost:

@@ -18,13 +18,13 @@ from functools import partial
 from typing import Any
 
 from runstate._operations import call_tracking
+from runstate._operations.background_retry import send_with_retries
 from runstate._operations.billing.charges import Bill
-from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.consuming.deliveries import LeasedMessage, State, format_error
+from runstate._operations.consuming.deliveries import LeasedMessage, format_error
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
-from runstate._operations.consuming.intake import INTAKE
-from runstate._operations.consuming.refusals import is_refusal, space_full_error
+from runstate._operations.consuming.verdicts import Verdict, classify
+from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
@@ -33,10 +33,9 @@ from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
 from runstate.signals import AnyOf, Signal, call_in
-from runstate.verbs.calls.hooks import BLOCKING_LEASES, CallHooks, call_with_hooks, call_with_hooks_async
+from runstate.verbs.calls.hooks import CallHooks, call_with_hooks, call_with_hooks_async
 from runstate.verbs.context import RunContext
 from runstate.verbs.jobs import Address
-from runstate.verbs.once.decorator import REOPENED
 from runstate.verbs.queues.job_bills import open_bills
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import delay_fields
@@ -51,7 +50,13 @@ class Attempt(CallHooks):
     lease: Lease
 
     def __init__(
-        self, queue: Queue[Any, Any], received: LeasedMessage, address: Address, run: Run, worker_ended: Signal
+        self,
+        queue: Queue[Any, Any],
+        received: LeasedMessage,
+        job: JobContext,
+        address: Address,
+        run: Run,
+        worker_ended: Signal,
     ) -> None:
         """The handler works in `run`, which `address` names too. `worker_ended` is the signal of the worker's run."""
         assert queue.handler is not None
@@ -60,6 +65,7 @@ class Attempt(CallHooks):
         self._run = run
         self._handler: Callable[[Any], Any] = queue.handler
         self._received = received
+        self._job = job
         self._policy = queue.settings.retries
         self._address = address
         self._store = received.space.session.config.payload_store
@@ -67,23 +73,19 @@ class Attempt(CallHooks):
         self._unstorable = False
         self._timer: asyncio.TimerHandle | None = None
         self._timing_out: asyncio.Task[None] | None = None
-        self._blocking_leases: set[Lease] | None = None if self._policy.timeout_seconds is None else set()
         # A handler that has finished its own run must still store its result.
-        job, signal = received.message, AnyOf([received.lease.signal, worker_ended])
+        task, signal = received.message, AnyOf([job.signal, worker_ended])
         self._stop_storing = signal
-        if "run" in job:
+        if "run" in task:
             signal = AnyOf([signal, run.signal])
-        self.context = RunContext(address.run, signal, job["attempt"], job["taskKey"], job["taskId"])
+        self.context = RunContext(address.run, signal, task["attempt"], task["taskKey"], task["taskId"])
         self.progress = call_tracking.Progress()
         # The consumer renews the lease. Only budgets, a timer and reporting a lost lease need the private loop.
-        has_budget = job["reservations"] or queue.settings.requirements.budget is not None
+        has_budget = task["reservations"] or queue.settings.requirements.budget is not None
         self.begun = not (has_budget or self._policy.timeout_seconds is not None or received.lease.is_lost)
 
     async def run(self, ending: Signal) -> None:
         """Run the attempt from the worker's loop. A failure is reported, and a refusal is raised to the consumer."""
-        if "retryOf" in self._received.message and self.context.attempt == 1:
-            REOPENED.set(set())
-        BLOCKING_LEASES.set(self._blocking_leases)
         try:
             if is_async(self._handler):
                 await call_with_hooks_async(self._run, self, self._call_async)
@@ -91,17 +93,18 @@ class Attempt(CallHooks):
                 await self._run_in_thread(ending)
         except BaseException as error:
             await run_async(self._give_up(error), shield=True)
-            if not isinstance(error, Exception) or is_refusal(error):
+            if not isinstance(error, Exception):
                 raise
-            if isinstance(error, RetryLater):
-                _drop_tracebacks(error)
-                return
-            full = space_full_error(error)
-            if full is None and not self.lease.is_lost:  # the renewer logs lost leases, and `_time_out` a timeout
+            verdict = self._classify(error)
+            # The renewer logs lost leases, and `_time_out` a timeout.
+            if verdict.job in ("retry", "fail") and not self.lease.is_lost:
                 self._report(error)
             _drop_tracebacks(error)
-            if full is not None:
-                raise full from None
+            if verdict.job == "return":
+                raise verdict.blamed from verdict.blamed.__cause__
+
+    def _classify(self, error: BaseException) -> Verdict:
+        return classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
 
     async def _run_in_thread(self, ending: Signal) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
@@ -163,7 +166,7 @@ class Attempt(CallHooks):
 
     def end(self, value: Any) -> Coroutine[Any, Any, None]:
         if not self.bills:  # otherwise the next job must not be admitted before this one is charged
-            self._received.advance(State.FINISHING)
+            self._job.note_returned()
             return self._record(value)
         return self._end(value, {bill: bill.price_logged(self._result) for bill in self.bills})
 
@@ -176,11 +179,21 @@ class Attempt(CallHooks):
 
     async def _record(self, value: Any) -> None:
         self._cancel_timer()
+        finished = self._job.finished_runs
+        run_id = finished[0] if finished and await self._received.space.feature_level() >= 4 else None
         try:
-            await self._received.complete({"payload": value})
+            await self._received.complete({"payload": value}, finishScopeId=run_id)
         except ValidationError as error:
             await self._received.finish("nack", retry=False, error=format_error(error))
             raise
+        await self._finish_runs()
+
+    async def _finish_runs(self) -> None:
+        """End the runs that the handler has finished. From now on, `finish` does that itself."""
+        self._job.own_runs = frozenset()
+        while self._job.finished_runs:
+            path = f"/scopes/{self._job.finished_runs.pop()}/complete"
+            await send_with_retries(partial(self._received.space.request, "POST", path), "failed to finish the run")
 
     def fail(self, error: BaseException) -> Coroutine[Any, Any, None]:
         return self._fail(error, {bill: bill.price_error(error) for bill in self.bills})
@@ -199,9 +212,12 @@ class Attempt(CallHooks):
     async def _give_up(self, error: BaseException) -> None:
         """Return the job to its queue, or fail it. Does nothing if the attempt has already ended."""
         fields: dict[str, Any] = {}
-        if is_refusal(error) or space_full_error(error):
-            self._received.advance(State.INTERRUPTED)
-        elif isinstance(error, Exception) and (self._unstorable or self._policy.is_final(error)):
+        if isinstance(error, Exception) and not self._job.was_replaced:  # otherwise the next attempt finishes them
+            await self._finish_runs()
+        verdict = self._classify(error)
+        if verdict.job == "return":
+            self._job.interrupt()
+        elif verdict.job == "fail":
             fields = {"retry": False}
         elif isinstance(error, Exception):
             seconds = self._policy.delay_seconds(self.context.attempt, queue_has_delay=self._address.has_retry_delay)
@@ -242,14 +258,13 @@ class Attempt(CallHooks):
         error = TimeoutError(f"the attempt exceeded timeout={limit_seconds:g} s")
         self._timing_out = asyncio.ensure_future(self._time_out(error))
         private_loop().track(self._timing_out)
-        for lease in (self.lease, *list(self._blocking_leases or ())):
-            lease.lose(error)  # cancels an async handler, and sets the signal of a synchronous one
+        self._job.time_out(error)
 
     async def _time_out(self, error: TimeoutError) -> None:
         for bill in self.bills:
             await bill.pay(bill.price_unknown())
         await self._give_up(error)
-        INTAKE.get().release(self._received)
+        self._job.release_slot()
         self._report(error)
 
 

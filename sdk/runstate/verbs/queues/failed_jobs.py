@@ -7,14 +7,15 @@ from typing import Any
 
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
+from runstate.errors import ConfigError
 from runstate.verbs.jobs import Locate, Task
 
 PAGE_SIZE = 50  # also the number of concurrent reads
 
 
-async def list_failed(space: Space, locate: Locate) -> list[Task]:
+async def list_failed(space: Space, locate: Locate, tag: str | None) -> list[Task]:
     """Return the failed tasks that have not been retried, with their inputs and tracebacks."""
-    query = {**await _filter(space, locate, "listing failed jobs"), "limit": PAGE_SIZE}
+    query = {**await _filter(space, locate, tag, "listing failed jobs"), "limit": PAGE_SIZE}
     tasks: list[Task] = []
     while True:
         page = (await space.request("GET", "/failed-tasks", query=query)).body
@@ -25,9 +26,9 @@ async def list_failed(space: Space, locate: Locate) -> list[Task]:
         query["cursor"] = page["nextCursor"]
 
 
-async def retry_failed(space: Space, locate: Locate) -> int:
+async def retry_failed(space: Space, locate: Locate, tag: str | None) -> int:
     """Retry every failed task that can be retried, and return their number."""
-    body = await _filter(space, locate, "retrying failed jobs")
+    body = await _filter(space, locate, tag, "retrying failed jobs")
     retried, cursor = 0, None
     while True:
         page = (await space.request_with_backoff("POST", "/failed-tasks/retry", body | drop_none(cursor=cursor))).body
@@ -36,7 +37,9 @@ async def retry_failed(space: Space, locate: Locate) -> int:
             return retried
 
 
-async def _filter(space: Space, locate: Locate, action: str) -> dict[str, Any]:
-    await space.require_feature_level(2, action)
+async def _filter(space: Space, locate: Locate, tag: str | None, action: str) -> dict[str, Any]:
+    if tag is not None and not (isinstance(tag, str) and "=" in tag):
+        raise ConfigError(f"tag: must have the form 'name=value', such as 'customer=acme', not {tag!r:.80}")
+    await space.require_feature_level(2 if tag is None else 4, action if tag is None else f"{action} by tag")
     address = await locate()
-    return {"scopeId": address.run.id, "mailboxId": address.mailbox_id}
+    return drop_none(scopeId=address.run.id, mailboxId=address.mailbox_id, tag=tag)

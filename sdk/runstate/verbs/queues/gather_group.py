@@ -1,33 +1,36 @@
-"""The task group behind one `gather` call.
+"""The task group behind one `gather` call: submit its jobs in bulk, and follow them until they end.
 
-Jobs are submitted in bulk. A call that only needs all jobs to end long-polls the group, and then lists the results. A
-call with `need`, `accept` or `progress` watches the group's events, which carry the results. At feature level 1, or if
-the API key cannot read events, it reads the results separately. The verdicts go in one final batch, which also cancels
-the remaining jobs.
+A call that only needs all jobs to end long-polls the group, and then lists the results. Any other watches events, which
+carry the results. If the API key cannot read events, it polls. A job that was retried is replaced by its latest
+generation, which runs in the group's parent run.
+
+A named group outlives its caller, so that another call can continue it. Every caller submits all jobs, because the
+first may have died in between. It also reopens the jobs that the group cancelled and, in a retried job, those that had
+failed. That waits until the caller has seen all other outcomes, which may be enough to decide the call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from runstate._operations import deadlocks
 from runstate._operations.background_retry import create_or_undo, send_with_retries
-from runstate._operations.consuming.deliveries import HANDLING
-from runstate._operations.consuming.intake import waiting_for_queue
+from runstate._operations.job_context import job_in, until_attempt_ends
 from runstate._session.batch import send_batch, submit_many
 from runstate._session.retry import retry_transient
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply, drop_none
 from runstate.errors import AuthError, CursorExpiredError, StoppedError
-from runstate.verbs.jobs import TERMINAL_STATES, Address
+from runstate.verbs.jobs import TERMINAL_STATES, Locate, Task
+from runstate.verbs.queues.named_group import create_or_join
 
 LONG_POLL_SECONDS = 25.0
 POLL_INTERVAL_SECONDS = 1.0  # between reads of all jobs, if the API key cannot read events
-MAX_SINGLE_READS = 10  # more jobs than this are read by listing the group's tasks
+MAX_SINGLE_READS = 10  # more members than this are read by listing the group's tasks
 PAGE_SIZE = 100  # small, because results may be large
 _EVENT_TYPES = "task.succeeded,task.failed,task.cancelled,task.expired,group.finalized"
 
@@ -39,163 +42,227 @@ class Group:
 
     Attributes:
         space: The client's space.
-        pending: The IDs of the jobs that `wait_finished` has not returned yet.
         name: The name by which other calls can join the group, or None.
+        pending: The IDs of the jobs that `next_ended` has not returned yet.
     """
 
-    name: str | None = None
-
     def __init__(
-        self,
-        space: Space,
-        address: Callable[[], Coroutine[Any, Any, Address]],
-        *,
-        incremental: bool,
-        ttl_ms: int | None,
+        self, space: Space, locate: Locate, name: str | None, ttl_ms: int | None, *, incremental: bool
     ) -> None:
         """Prepare a group without sending a request.
 
         Args:
             space: The client's space.
-            address: Resolves the run and queue for the jobs.
+            locate: Resolves the run and queue for the jobs.
+            name: The group's name, or None.
+            ttl_ms: The queue's TTL. A named group ignores it, because its caller may return after a long wait.
             incremental: Whether to report each job as it ends, instead of all when the group is finalized.
-            ttl_ms: The queue's TTL, after which the cluster purges the finalized group.
         """
-        self.pending: set[str] = set()
         self.space = space
-        self._address = address
+        self.name = name
+        self.pending: set[str] = set()
+        self._locate = locate
+        self._ttl_ms = ttl_ms if name is None else None
         self._incremental = incremental
-        self._ttl_ms = ttl_ms
-        self._use_events = incremental
-        self._path = self._scope_id = self._queue_id = ""
+        self._id = self._scope_id = self._parent_id = self._watched_id = self._queue_id = ""
+        self._members: frozenset[str] = frozenset()
+        self._inputs: dict[str, Any] = {}  # by task key, if jobs can be reopened
+        self._reopenable: list[Task] = []
         self._cursor: str | None = None  # of the last event received
-        self._finalized = False
-        self._max_single_reads = MAX_SINGLE_READS  # raised to the number of pages in a large group
-        self._saw_failure = False
-        self._reading_details = asyncio.Semaphore(MAX_SINGLE_READS)
+        self._may_watch = True
+        self._missed_events = self._finalized = self._has_threshold = self._saw_failure = False
+        self._reading = asyncio.Semaphore(MAX_SINGLE_READS)
 
-    async def submit(self, tasks: Sequence[Mapping[str, Any]], need: int | None) -> list[dict[str, Any]]:
-        """Create the group, submit the jobs and return the response for each.
+    async def submit(self, tasks: Sequence[Mapping[str, Any]], need: int | None) -> None:
+        """Create or join the group, and submit the jobs.
 
         Args:
             tasks: The request fields of each job.
             need: The number of accepted results that finalizes the group, or None to wait for all jobs.
         """
-        address = await self._address()
-        body = {"parentScopeId": address.run.id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
-        body |= {"condition": "ALL_TERMINAL"} if need is None else {"condition": "N_ACCEPTED", "threshold": need}
-        body |= drop_none(ttlMs=self._ttl_ms)
-        caller = HANDLING.get()
-        if need is None and caller is not None and await self.space.feature_level() >= 2:
-            body |= drop_none(callerTaskId=caller.message.get("taskId"))
-        created = await self._create(body, tasks)
-        self._path, self._scope_id = f"/task-groups/{created['groupId']}", created["scopeId"]
-        if self._use_events:
-            await self._watch(0)  # get a cursor before any job can end
+        with until_attempt_ends():
+            address, level = await self._locate(), await self.space.feature_level()
+            self._parent_id, self._queue_id, self._has_threshold = address.run.id, address.mailbox_id, need is not None
+            body = {"parentScopeId": address.run.id, "mailboxId": address.mailbox_id, "expectedMembers": len(tasks)}
+            body |= {"condition": "ALL_TERMINAL"} if need is None else {"condition": "N_ACCEPTED", "threshold": need}
+            body |= drop_none(ttlMs=self._ttl_ms)
+            if need is None and level >= 2 and (caller := job_in(self.space)) is not None:
+                body["callerTaskId"] = caller.delivery.message["taskId"]
+            created = await self._create(body, tasks)
+            self._id, self._finalized = created["groupId"], created["state"] == "FINALIZED"
+            self._scope_id = self._watched_id = created["scopeId"]
+            if self._incremental:
+                await self._watch()  # get a cursor before any job can end
         fields = [await address.fields_of(self.space, task) for task in tasks]
-        self._queue_id = address.mailbox_id
-        with waiting_for_queue(self._queue_id):  # a full backlog makes this wait for jobs too
-            if await self.space.feature_level() >= 2:
-                sent = await submit_many(self.space, f"{self._path}/tasks/submit-many", fields)
+        with until_attempt_ends(self._queue_id):  # a full backlog makes this wait for jobs too
+            if level >= 2:
+                sent = await submit_many(self.space, f"/task-groups/{self._id}/tasks/submit-many", fields)
             else:
-                sent = await send_batch(self.space, [(f"{self._path}/tasks", each) for each in fields])
+                sent = await send_batch(self.space, [(f"/task-groups/{self._id}/tasks", each) for each in fields])
         self.pending.update(response["taskId"] for response in sent)
-        self._max_single_reads = max(MAX_SINGLE_READS, len(sent) // PAGE_SIZE)
-        return sent
+        self._members = frozenset(self.pending)
+        if self.name is not None:
+            self._missed_events = not all(response["created"] for response in sent)
+            self._inputs = {task["taskKey"]: task["input"] for task in tasks if level >= 4}
 
-    async def _create(self, body: dict[str, Any], tasks: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    async def _create(self, body: dict[str, Any], tasks: Sequence[Mapping[str, Any]]) -> Mapping[str, Any]:
         async def undo(created: Reply) -> None:
             await self.space.request("POST", f"/scopes/{created.body['scopeId']}/cancel")
 
+        if self.name is not None:
+            return await create_or_join(self.space, self.name, body, [task["taskKey"] for task in tasks])
         return (await create_or_undo(self.space, "/task-groups", body, undo)).body
 
-    async def wait_finished(self, min_ended: int, seconds: float) -> list[dict[str, Any]]:
-        """Wait until some pending jobs have ended, and return them with their results.
+    async def next_ended(self, min_ended: int, seconds: float) -> list[Task]:
+        """Wait until some pending jobs have ended, and return them with their results, oldest first.
 
         Both arguments serve only deadlock detection: the number of jobs that must end before the `gather` can return,
         and the rest of its timeout.
         """
-        target = {"groupId": self._path.rpartition("/")[2], "minEnded": min_ended}
-        with waiting_for_queue(self._queue_id), deadlocks.waiting(self.space, target, seconds):
-            return await self._next_finished()
-
-    async def _next_finished(self) -> list[dict[str, Any]]:
-        while True:
-            rows = [row for row in await self._wait(LONG_POLL_SECONDS) if row["state"] in TERMINAL_STATES]
-            if rows:
-                break
-        failed = [index for index, row in enumerate(rows) if row["state"] == "FAILED"]
+        ended: list[Task] = []
+        target = {"groupId": self._id, "minEnded": min_ended}
+        with until_attempt_ends(self._queue_id), deadlocks.waiting(self.space, target, seconds):
+            while not ended:
+                await self._reopen()
+                for job in await self._latest(await self._wait()):
+                    if job["state"] in TERMINAL_STATES:
+                        (self._reopenable if self._can_reopen(job) else ended).append(job)
+        # A cancellation that the cluster has yet to record has no time. One with a failure's time follows from it.
+        ended.sort(key=lambda job: (job.get("endedAt", "~"), job["state"] == "CANCELLED", job["id"]))
+        failed = [index for index, job in enumerate(ended) if job["state"] == "FAILED"]
         if failed and not self._saw_failure:  # the first becomes the cause of the call's error, with its traceback
-            rows[failed[0]], self._saw_failure = dict(await self.with_details(rows[failed[0]])), True
-        self.pending.difference_update(row["id"] for row in rows)
-        return rows
+            ended[failed[0]], self._saw_failure = await self.with_details(ended[failed[0]]), True
+        self.pending.difference_update(job["id"] for job in ended)
+        return ended
 
-    async def with_details(self, job: Mapping[str, Any]) -> Mapping[str, Any]:
+    async def with_details(self, job: Task) -> Task:
         """Return a failed job with its input and traceback, which a list of tasks omits."""
-        if job["state"] != "FAILED" or "input" in job:
-            return job
-        async with self._reading_details:
-            return await self._read(f"/tasks/{job['id']}")
+        return job if job["state"] != "FAILED" or "input" in job else await self._read_task(job["id"])
 
-    async def close(self, verdicts: Mapping[str, bool]) -> None:
-        """Send the accept or reject verdict for each job ID, and cancel the remaining jobs. Never raises."""
-        if not self._path or (self._finalized and not verdicts):
-            return
-        calls: list[tuple[str, dict[str, Any]]] = [
-            (f"{self._path}/tasks/{job_id}/{'accept' if accepted else 'reject'}", {})
-            for job_id, accepted in verdicts.items()
-        ]
-        calls.append((f"/scopes/{self._scope_id}/cancel", {}))  # a no-op once the group is finalized
+    async def close(self, verdicts: Mapping[str, bool], *, missed: bool) -> None:
+        """Send the verdict on each job ID, and cancel the remaining jobs. Never raises.
+
+        If a named call has `missed` its `need`, it cancels them one by one, so that a retry can reopen them. The end of
+        the group's run would look like a person's stop.
+        """
+        calls: list[tuple[str, Mapping[str, Any]]] = []
+        unneeded = self.pending - self._members if self._inputs else set()
+        if self._id and not self._finalized:
+            calls += [
+                (f"/task-groups/{self._id}/tasks/{job_id}/{'accept' if accepted else 'reject'}", {})
+                for job_id, accepted in verdicts.items()
+                if job_id in self._members
+            ]
+            if missed and self._inputs:
+                unneeded = self.pending
+            else:
+                calls.append((f"/scopes/{self._scope_id}/cancel", {}))  # a no-op if the verdicts finalize the group
+        calls += [(f"/tasks/{job_id}/cancel", {"byGroup": True}) for job_id in unneeded]
         await send_with_retries(
             lambda: send_batch(self.space, calls), "failed to cancel the remaining jobs of a gather"
         )
 
-    async def _wait(self, seconds: float) -> list[dict[str, Any]]:
-        """Wait once, and return pending jobs that may have ended. Raises StoppedError if the run has ended."""
-        if self._use_events:
-            return await self._watch(seconds)
-        seconds = min(POLL_INTERVAL_SECONDS, seconds) if self._incremental else seconds
-        if self._finalized:  # the long poll would return at once
-            await asyncio.sleep(min(POLL_INTERVAL_SECONDS, seconds))
-        query = {"waitMs": round(seconds * 1000)}
-        group = await self._read(self._path, query, seconds)
-        self._finalized = group["state"] == "FINALIZED"
-        await self._raise_if_run_ended(group.get("outcomeReason"))
-        return await self._fetch_tasks(self.pending) if self._incremental or self._finalized else []
+    # ------------------------------------------------------------------ replaced jobs
 
-    async def _watch(self, seconds: float) -> list[dict[str, Any]]:
-        query = {"scopeId": self._scope_id, "types": _EVENT_TYPES, "limit": 1000, "waitSeconds": round(seconds)}
+    def _can_reopen(self, job: Task) -> bool:
+        if not self._inputs:
+            return False
+        caller = job_in(self.space)
+        return job.get("outcomeReason") == "group_finalized" or (caller is not None and caller.reopens_job(job))
+
+    async def _reopen(self) -> None:
+        jobs, self._reopenable = self._reopenable, []
+        retry = {} if (caller := job_in(self.space)) is None else caller.retry_fields
+        calls = [(f"/tasks/{job['id']}/reopen", {"input": self._inputs[job["taskKey"]], **retry}) for job in jobs]
+        for job, successor in zip(jobs, await send_batch(self.space, calls), strict=True):
+            self._replace(job["id"], successor["taskId"], self._parent_id)
+            self._missed_events |= not successor["created"]
+
+    async def _latest(self, jobs: list[Task]) -> list[Task]:
+        """Return the latest generation of each job."""
+
+        async def follow(job: Task) -> Task:
+            first_id = job["id"]
+            while "retriedAs" in job:
+                job = await self._read_task(job["retriedAs"])
+            self._replace(first_id, job["id"], job["scopeId"])
+            return job
+
+        latest = await asyncio.gather(*[follow(job) for job in jobs if "retriedAs" in job])
+        return [job for job in jobs if "retriedAs" not in job] + latest
+
+    def _replace(self, old_id: str, new_id: str, scope_id: str) -> None:
+        """Follow a successor instead of a job. The group does not wait for it, but its run's events include it."""
+        self.pending.discard(old_id)
+        self.pending.add(new_id)
+        self._watched_id, self._incremental = scope_id, True
+
+    # ------------------------------------------------------------------ waiting
+
+    async def _wait(self) -> list[Task]:
+        """Wait once, and return pending jobs that may have ended. Raises StoppedError if the run has ended."""
+        if self._missed_events:
+            self._missed_events = False
+            return await self._read_tasks(self.pending)
+        if self._incremental and self._may_watch:
+            self._missed_events = self._cursor is None
+            return await self._watch()
+        if self._finalized:  # the long poll would return at once
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        seconds = POLL_INTERVAL_SECONDS if self._incremental else LONG_POLL_SECONDS
+        group = await self._read(f"/task-groups/{self._id}", {"waitMs": round(seconds * 1000)}, seconds)
+        if group["state"] == "FINALIZED":
+            await self._note_finalized(group["outcomeReason"])
+        return await self._read_tasks(self.pending) if self._incremental or self._finalized else []
+
+    async def _watch(self) -> list[Task]:
+        """Wait for the events after the cursor, or only get a cursor if there is none."""
+        seconds = 0.0 if self._cursor is None else LONG_POLL_SECONDS
+        query = {"scopeId": self._watched_id, "types": _EVENT_TYPES, "limit": 1000, "waitSeconds": round(seconds)}
         query |= drop_none(cursor=self._cursor, includeTasks="true" if await self.space.feature_level() >= 2 else None)
         try:
             page = await self._read("/watch", query, seconds)
         except CursorExpiredError:
             self._cursor = None
-            await self._watch(0)
-            return await self._fetch_tasks(self.pending)
+            return []
         except AuthError as error:
             logger.debug("gather: failed to watch events, polling the jobs instead: %s", error)
-            self._use_events = False
+            self._may_watch = False
             return []
         self._cursor = page["nextCursor"]
-        for event in page["events"]:
-            if event["type"] == "group.finalized":
-                await self._raise_if_run_ended(event["payload"]["reason"])
-        ended = {event["aggregate"]["id"]: event.get("task") for event in page["events"]}
-        rows = [row for job_id, row in ended.items() if job_id in self.pending and row is not None]
-        missing = {job_id for job_id, row in ended.items() if job_id in self.pending and row is None}
-        return rows + await self._fetch_tasks(missing) if missing else rows
+        events = {event["aggregate"]["id"]: event for event in page["events"]}
+        if self._id in events:
+            await self._note_finalized(events[self._id]["payload"]["reason"])
+        ended = {job_id: event.get("task") for job_id, event in events.items() if job_id in self.pending}
+        missing = {job_id for job_id, job in ended.items() if job is None}
+        return [job for job in ended.values() if job is not None] + await self._read_tasks(missing)
 
-    async def _fetch_tasks(self, ids: Collection[str]) -> list[dict[str, Any]]:
-        if len(ids) <= self._max_single_reads:
-            return await asyncio.gather(*[self._read(f"/tasks/{job_id}") for job_id in ids])
-        rows: list[dict[str, Any]] = []
+    async def _note_finalized(self, reason: str) -> None:
+        """Raise StoppedError if the run has ended. Another call with enough results can cancel a named group's run."""
+        self._finalized = True
+        if reason != "scope_cancelled":
+            return
+        is_shared = self.name is not None and self._has_threshold
+        if not is_shared or (await self._read(f"/scopes/{self._parent_id}"))["effective"] != "ACTIVE":
+            raise StoppedError("gather: the run ended before enough results arrived")
+
+    async def _read_tasks(self, ids: Collection[str]) -> list[Task]:
+        listed = self._members.intersection(ids)
+        if len(listed) <= max(MAX_SINGLE_READS, len(self._members) // PAGE_SIZE):
+            listed = frozenset()
+        jobs: list[Task] = await asyncio.gather(*[self._read_task(job_id) for job_id in ids if job_id not in listed])
         query = {"scopeId": self._scope_id, "limit": PAGE_SIZE}
-        while True:
+        while listed:
             page = await self._read("/tasks", query)
-            rows += [row for row in page["tasks"] if row["id"] in ids]
+            jobs += [job for job in page["tasks"] if job["id"] in listed]
             if page["nextCursor"] is None:
-                return rows
+                break
             query["cursor"] = page["nextCursor"]
+        return jobs
+
+    async def _read_task(self, job_id: str) -> Task:
+        async with self._reading:
+            return await self._read(f"/tasks/{job_id}")
 
     async def _read(
         self, path: str, query: Mapping[str, Any] | None = None, long_poll_seconds: float = 0.0
@@ -203,8 +270,3 @@ class Group:
         """Send a GET request, retrying through any outage, because the jobs continue in the meantime."""
         ask = partial(self.space.request, "GET", path, query=query, long_poll_seconds=long_poll_seconds)
         return (await retry_transient(ask)).body
-
-    async def _raise_if_run_ended(self, reason: str | None) -> None:
-        """Raise StoppedError if the group was finalized because its run ended."""
-        if reason == "scope_cancelled":
-            raise StoppedError("gather: the run ended before enough results arrived")

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
 from runstate._runtime.definitions import define
@@ -38,11 +39,11 @@ from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
 from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
 from runstate.verbs.queues import failed_jobs, schedules
-from runstate.verbs.queues.gather import GatherCall, Need, Progress
+from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
-from runstate.verbs.queues.named_group import NamedGroup
 from runstate.verbs.queues.partitions import Partitioning
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
+from runstate.verbs.queues.tally import Need, Progress, Tally
 from runstate.verbs.requirements import JobRequirements
 from runstate.verbs.runs import Run
 from runstate.verbs.wrapper import check_function
@@ -103,13 +104,18 @@ class Queue(Generic[I, R]):
 
     def __call__(self, input: I) -> Any:
         """Send a job and wait for its result. Inside a running event loop, this returns an awaitable."""
-        return self.acall(input) if in_a_loop() else self.send(input).result()
+        return self.acall(input) if in_a_loop() else self._call(input)
+
+    def _call(self, input: I) -> R:
+        raise_if_attempt_ended()
+        return self.send(input).result()
 
     async def acall(self, input: I) -> R:
         """Send a job, and return its result. The errors are those of `send` and `Job.result`.
 
         Cancelling the call does not cancel the job, because other producers may be waiting for it.
         """
+        raise_if_attempt_ended()
         return await (await self.asend(input)).aresult()
 
     def send(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
@@ -207,33 +213,39 @@ class Queue(Generic[I, R]):
         """Async version of `unschedule`."""
         return await run_async(schedules.cancel(self.run.space, self._locator(), name))
 
-    def failed(self) -> list[TaskFailedError]:
+    def failed(self, *, tag: str | None = None) -> list[TaskFailedError]:
         """Return an error for each failed job of this queue in the run and its child runs, unless it was retried.
 
         Each error has the `job`, its `input`, the `traceback` and the number of `attempts`.
 
+        Args:
+            tag: Only jobs whose run has or inherits this tag, such as `"customer=acme"`. Requires feature level 4.
+
         Raises:
             ConfigError: The cluster is at feature level 1.
         """
-        return run_coroutine(self.afailed())
+        return run_coroutine(self.afailed(tag=tag))
 
-    async def afailed(self) -> list[TaskFailedError]:
+    async def afailed(self, *, tag: str | None = None) -> list[TaskFailedError]:
         """Async version of `failed`."""
-        tasks = await run_async(failed_jobs.list_failed(self.run.space, self._locator()))
+        tasks = await run_async(failed_jobs.list_failed(self.run.space, self._locator(), tag))
         errors = [await ajob_error(self.run.space, self.codecs, task) for task in tasks]
         return [error for error in errors if isinstance(error, TaskFailedError)]
 
-    def retry_failed(self) -> int:
+    def retry_failed(self, *, tag: str | None = None) -> int:
         """Retry the jobs that `failed` lists, and return how many were retried. Jobs of ended runs are skipped.
+
+        Args:
+            tag: As for `failed`.
 
         Raises:
             ConfigError: The cluster is at feature level 1.
         """
-        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator()))
+        return run_sync(failed_jobs.retry_failed(self.run.space, self._locator(), tag))
 
-    async def aretry_failed(self) -> int:
+    async def aretry_failed(self, *, tag: str | None = None) -> int:
         """Async version of `retry_failed`."""
-        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator()))
+        return await run_async(failed_jobs.retry_failed(self.run.space, self._locator(), tag))
 
     @overload
     def gather(
@@ -273,7 +285,8 @@ class Queue(Generic[I, R]):
                 rejected result. Requires `need="all"`.
             name: Lets a later call in the same run continue this one, for example after a crash, without repeating a
                 job. The jobs then outlast a timeout or a cancelled caller, and only a numeric `need` cancels the rest.
-                With such a `need`, `accept` sees one result at a time. Requires feature level 3.
+                With such a `need`, `accept` sees one result at a time. In a job that was retried, the call also reopens
+                the jobs that had failed or that it had cancelled. Requires feature level 3.
 
         Returns:
             The accepted results in input order. Without `return_exceptions`, failed jobs and rejected results are
@@ -323,26 +336,16 @@ class Queue(Generic[I, R]):
         if not given:
             return []
         tasks = [await self._atask(input) for input in given]
-        incremental = need != "all" or accept is not None or bool(progress)
-        run = self.run.current()
-        locate = functools.partial(self._destination, run)
-        if name is None:
-            group = Group(run.space, locate, incremental=incremental, ttl_ms=self.settings.ttl_ms)
-        else:
-            group = NamedGroup(run.space, locate, check_name(name, "name"), incremental=incremental)
-        call = GatherCall(
-            group,
-            self.codecs,
-            given,
-            tasks,
-            need,
-            accept,
-            progress,
-            aligned=return_exceptions,
-            run_ended=run.signal,
+        tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self.run.current()
+        group = Group(
+            run.space,
+            functools.partial(self._destination, run),
+            None if name is None else check_name(name, "name"),
+            self.settings.ttl_ms,
+            incremental=need != "all" or accept is not None or bool(progress),
         )
         with run.monitor():
-            return await call.results_within(timeout)
+            return await GatherCall(group, tally, self.codecs, given, accept, run.signal).results_within(tasks, timeout)
 
     # ------------------------------------------------------------------ internal to the SDK
 
@@ -456,7 +459,7 @@ class BlockingQueue(Queue[I, R]):
 
     def __call__(self, input: I) -> R:
         """Send a job and wait for its result."""
-        return self.send(input).result()
+        return self._call(input)
 
 
 class AsyncQueue(Queue[I, R]):

@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Union
 
 from runstate._operations.consuming.delays import parse_delay
-from runstate._operations.consuming.refusals import is_capped
 from runstate._session.session import Space
-from runstate.errors import ConfigError, DeadlockError, NonRetryableError, OnceFailedError, TimeoutError
+from runstate.errors import ConfigError
 from runstate.units import Duration, parse_duration
 
 ErrorTypes = Union[type[Exception], tuple[type[Exception], ...]]  # noqa: UP007  evaluated on Python 3.10
@@ -90,15 +89,6 @@ class RetryPolicy:
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in types):
             raise ConfigError(f"non_retryable: must be an exception class or a tuple of them, not {given!r:.80}")
         return cls(backoff if backoff is None or isinstance(backoff, Backoff) else Backoff(backoff), seconds, types)
-
-    def is_final(self, error: BaseException) -> bool:
-        """Return whether the error fails its job without a retry."""
-        if isinstance(error, DeadlockError) and not isinstance(error, TimeoutError):
-            return True  # a cycle of results recurs, unlike one that involves the timed waits for slots or claims
-        if is_capped(error):
-            return True  # retries would keep the job's callers, and their worker slots, from serving other customers
-        cause = error.__cause__ if isinstance(error, OnceFailedError) else None
-        return any(isinstance(each, (NonRetryableError, *self.non_retryable)) for each in (error, cause))
 
     def delay_seconds(self, attempt: int, *, queue_has_delay: bool) -> float | None:
         """Return the delay after a failed attempt, or None to use the queue's `retry_delay_seconds`."""

@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
+from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
 from runstate._runtime.reporting import report
 from runstate._session.session import Space
@@ -74,7 +75,7 @@ class _QueueConsumer(Consumer):
         space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
         return Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
 
-    async def process(self, received: LeasedMessage) -> None:
+    async def process(self, received: LeasedMessage, job: JobContext) -> None:
         self._warn_if_unpartitioned(received)
         run, address, use = self._run, self._address, self._use
         if "run" in received.message:
@@ -83,9 +84,9 @@ class _QueueConsumer(Consumer):
             run = self._entered.get(key) or self._entered.setdefault(key, Run.entered(run.space, info))
             address, use = replace(address, run=info), Use(run, None)
         USE.set(use)  # each job has its own task, and so its own context
-        await Attempt(self._queue, received, address, run, self._run.signal).run(
-            AnyOf([self._ending, self._run.signal])
-        )
+        job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
+        attempt = Attempt(self._queue, received, job, address, run, self._run.signal)
+        await attempt.run(AnyOf([self._ending, self._run.signal]))
 
     def _warn_if_unpartitioned(self, received: LeasedMessage) -> None:
         partitioning = self._queue.settings.partitioning

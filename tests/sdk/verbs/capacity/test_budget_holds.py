@@ -47,11 +47,8 @@ def test_call_that_outlasts_its_lease_corrects_the_expiry(outage, stopped, on_ex
 
 
 def test_cost_above_what_a_stopped_worker_paid_is_added(rs):
-    unpaid = set()
-    token = charges.UNPAID.set(unpaid)
     with rs.budget("x", reserve=1, timeout=1) as call:
-        charges.UNPAID.reset(token)
-        run_sync(charges.pay_unfinished(unpaid))
+        run_sync(charges.pay_unfinished({call._bill}))
         assert money(rs) == ("1.00", "0.00")
         call.report_cost(1.5)
     assert money(rs) == ("1.50", "0.00")

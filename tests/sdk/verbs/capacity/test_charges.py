@@ -183,7 +183,7 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
     with serving(rs):
         queue.gather([False, True], need=1)
         memory.advance(60)
-        assert spent(rs) == charge
+    assert spent(rs) == charge  # the worker has stopped, so it has sent its late charge
 
 
 @BOTH_LEVELS

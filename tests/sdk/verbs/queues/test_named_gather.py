@@ -14,7 +14,6 @@ from tests.sdk.support.workers import serving
 @pytest.fixture(autouse=True)
 def _short_polls(monkeypatch):
     monkeypatch.setattr(gather_group, "POLL_INTERVAL_SECONDS", 0.02)
-    monkeypatch.setattr(named_group, "RETRIED_POLL_SECONDS", 0.02)
 
 
 def abandon(client, queue, inputs, **more):

@@ -249,3 +249,18 @@ def test_failures_reach_stderr_only_without_logging(client, name, configured, ca
         assert "https://acme.example/1" in printed
         assert "failed on attempt 1 and will be retried: ConnectionError: provider is down" in printed
         assert printed.count("Traceback") == 1
+
+
+@pytest.mark.parametrize(("attempts", "calls"), [(None, 5), (2, 2)])
+def test_once_in_a_job_limits_failures_only_if_it_declares_attempts(client, name, attempts, calls):
+    seen = []
+
+    @client.once(name=name, attempts=attempts)
+    def plan():
+        seen.append(True)
+        raise ConnectionError("the provider is down")
+
+    research = client.queue(name, lambda _: plan(), attempts=5, backoff=0)
+    with serving(client), pytest.raises(TaskFailedError, match="the provider is down"):
+        research(None)
+    assert len(seen) == calls

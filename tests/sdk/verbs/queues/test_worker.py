@@ -219,7 +219,7 @@ def test_handler_of_a_cancelled_job_gets_the_reason(client, name, memory_server)
         client.scope(client.run_id()).task(job.id).cancel("the user pressed stop")
         memory_server.advance(1)  # also renews the lease
         assert signals[0].wait(10)
-        assert "the task was cancelled: the user pressed stop" in str(signals[0].reason)
+        assert str(signals[0].reason) == "the job was cancelled: the user pressed stop"
 
 
 def test_error_of_a_job_whose_last_lease_expired_says_that_its_worker_died(client, name, memory_server):

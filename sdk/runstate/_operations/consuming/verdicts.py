@@ -1,0 +1,126 @@
+"""Decide what an error costs a job and a `once` key. `sdk/fixtures/failures.json` specifies it for both SDKs.
+
+A job is *returned* if a budget, limit or pool kept its handler from starting, or if the space is full. It then uses no
+attempt, and its consumer pauses or, after a misconfiguration, ends.
+
+Errors that belong to the job itself use attempts, so that it cannot block its queue. That includes a shortage in its
+own key of a split budget, because a pause would let one run or customer hold back all others. For the same reason, such
+a shortage leaves no trace on a `once` key, which other customers may share.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from runstate import errors
+from runstate._operations.call_tracking import never_started
+from runstate._operations.consuming.delays import RetryLater
+from runstate._transport.retrying import drop_none
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What an error costs.
+
+    Attributes:
+        job: What happens to the job. Only "retry" and "fail" use an attempt.
+        once: What happens to the `once` key. "release" uses no attempt and stores no error.
+        blamed: The error to report: a refusal inside a wrapper or a group, or else the error itself.
+        cause: The budget's refusal as the cluster stores it, or None.
+    """
+
+    job: Literal["retry", "fail", "postpone", "return"]
+    once: Literal["retry", "fail", "release"]
+    blamed: BaseException
+    cause: dict[str, Any] | None = None
+
+
+def classify(
+    error: BaseException,
+    *,
+    non_retryable: tuple[type[Exception], ...] = (),
+    unstorable: bool = False,
+    shared: bool = False,
+) -> Verdict:
+    """Return the verdict on an error.
+
+    Args:
+        error: What the work raised.
+        non_retryable: The queue's further final errors.
+        unstorable: Whether the work has finished, and no retry could store its result.
+        shared: Whether the `once` key is in another run than the request that calls it.
+    """
+    if isinstance(error, RetryLater):
+        return Verdict("postpone", "release", error)
+    if not isinstance(error, Exception):
+        return Verdict("retry", "release", error)
+    inner = _unwrap(error, implicit=False)
+    if full := next((each for each in inner if each.details.get("spaceFull")), None):
+        return Verdict("return", "release", full)
+    # Some LLM clients wrap a refusal without `from`. An error in a fallback looks the same, so it keeps its attempts.
+    refusal = _budget_refusal(inner)
+    cause = _cause(refusal or _budget_refusal(_unwrap(error, implicit=True)))
+    is_own = cause is not None and ("key" in cause or cause["exhausted"])
+    if never_started(error) and not is_own and _is_refusal(error):
+        return Verdict("return", "release", error, cause)
+    listed = (error, error.__cause__ if isinstance(error, errors.OnceFailedError) else None)
+    is_final = (
+        unstorable
+        or any(isinstance(each, (errors.NonRetryableError, *non_retryable)) for each in listed)
+        # A cycle of results recurs, unlike one that involves the timed waits for slots or claims.
+        or (isinstance(error, errors.DeadlockError) and not isinstance(error, errors.TimeoutError))
+        # Retries at a cap would keep the job's callers, and their worker slots, from serving other customers.
+        or (refusal is not None and cause is not None and cause["exhausted"])
+    )
+    once: Literal["retry", "fail", "release"] = "retry"
+    if never_started(error) or is_own or (shared and isinstance(error, errors.StoppedError)):
+        once = "release"
+    elif unstorable or isinstance(error, errors.NonRetryableError):
+        once = "fail"
+    return Verdict("fail" if is_final else "retry", once, refusal or error, cause)
+
+
+def is_temporary(refusal: errors.RunstateError) -> bool:
+    """Return whether the error that returned a job can pass without a change to the worker."""
+    shortages = (errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError)
+    return isinstance(refusal, shortages) or errors.is_transient(refusal)
+
+
+def _is_refusal(error: Exception) -> bool:
+    if not isinstance(error, errors.RunstateError) or isinstance(error, errors.DeadlockError):
+        return False
+    misconfigured = isinstance(error, (errors.AuthError, errors.NotFoundError)) or "differs" in error.details
+    return misconfigured or is_temporary(error)
+
+
+def _unwrap(error: BaseException, *, implicit: bool) -> list[errors.RunstateError]:
+    """Return the SDK's errors among an error, its causes and the members of its groups, outermost first."""
+    found, seen = [error], {id(error)}
+    for each in found:
+        members = getattr(each, "exceptions", None)
+        context = each.__context__ if implicit else None
+        for link in (each.__cause__, context, *(members if isinstance(members, tuple) else ())):
+            if isinstance(link, BaseException) and id(link) not in seen:
+                seen.add(id(link))
+                found.append(link)
+    return [each for each in found if isinstance(each, errors.RunstateError)]
+
+
+def _budget_refusal(found: list[errors.RunstateError]) -> errors.RunstateError | None:
+    """Return the first refusal of a spent key, or else of any key, or else of any budget."""
+    refusals = [(each, cause) for each in found if (cause := _cause(each)) is not None]
+    return max(refusals, key=lambda pair: (pair[1]["exhausted"], "key" in pair[1]))[0] if refusals else None
+
+
+def _cause(error: errors.RunstateError | None) -> dict[str, Any] | None:
+    if error is None:
+        return None
+    details = error.details
+    if isinstance(error, errors.TaskFailedError):
+        return dict(details) if "exhausted" in details else None
+    untagged = isinstance(error, errors.ValidationError) and "tag" in details
+    if not (untagged or isinstance(error, errors.BudgetExceededError) or details.get("kind") == "budget"):
+        return None
+    exhausted = untagged or bool(details.get("exhausted"))
+    return drop_none(code=error.code, budget=details.get("name"), key=details.get("key"), exhausted=exhausted)

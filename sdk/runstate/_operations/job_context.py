@@ -1,0 +1,243 @@
+"""The context of the delivery whose handler is running. A consumer creates it, and the handler's calls look it up.
+
+It connects those calls to the attempt. They end when it is cancelled, timed out or replaced, and they reopen earlier
+failures if it works for a retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from enum import IntEnum, auto
+from typing import Any, Protocol
+
+from runstate._operations.lease_guard import LeaseGuard
+from runstate._runtime import holds
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.lease import Lease
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none
+from runstate.errors import LeaseLostError, RunstateError, StoppedError
+from runstate.signals import Callback, Removal, Signal
+
+_RUN_ENDED = "the job was cancelled, because its run has ended"
+_REPLACED = "the attempt was replaced"
+
+JOB: ContextVar[JobContext | None] = ContextVar("runstate_job", default=None)
+
+
+class State(IntEnum):
+    """The state of a delivery. It only moves forward, and may skip states."""
+
+    RECEIVED = auto()  # the lease expires unless the holder renews it
+    RUNNING = auto()  # the lease is renewed automatically
+    FINISHING = auto()  # the consumer's handler has returned, so its slot is free once the completion is sent
+    INTERRUPTED = auto()  # the work is not to blame if it ends now, so `give_up` uses no attempt
+    ENDED = auto()
+
+
+class Delivery(Protocol):
+    """A `LeasedMessage`."""
+
+    space: Space
+    message: Mapping[str, Any]
+    lease: Lease
+    queue_id: str
+    state: State
+
+    @property
+    def is_reporting(self) -> bool: ...
+
+    def advance(self, state: State) -> State: ...
+
+
+class Slots(Protocol):
+    """The `Intake` that counts a delivery's slot."""
+
+    def vacate(self, received: Any, reason: object, vacated: bool) -> None: ...
+
+    def release(self, received: Any) -> None: ...
+
+
+class BlockingCall(Protocol):
+    """The `CallHooks` of a call."""
+
+    def time_out(self, error: RunstateError) -> None: ...
+
+
+class JobContext:
+    """One attempt at a job or message. While its handler runs, only these methods advance the delivery.
+
+    Attributes:
+        delivery: The delivery.
+        unpaid: The unpaid bills of all handlers of its consumer. Changed on the private loop only.
+        signal: Set when the attempt is cancelled, timed out or replaced. Its reason says which.
+        blocking_calls: The handler's blocking calls and streams. A thread cannot be cancelled, so a timeout ends them.
+        own_runs: The runs that the handler can finish only together with its attempt.
+        finished_runs: Those that it has finished.
+    """
+
+    def __init__(self, delivery: Delivery, slots: Slots, unpaid: set[Any]) -> None:
+        self.delivery = delivery
+        self.unpaid = unpaid
+        self.signal: Signal = _EndSignal(delivery.lease)
+        self.blocking_calls: set[BlockingCall] = set()
+        self.own_runs: frozenset[str] = frozenset()
+        self.finished_runs: list[str] = []
+        self._slots = slots
+        self._refused: set[Lease] = set()
+        self._reopened: set[tuple[str, str]] = set()
+
+    # ------------------------------------------------------------------ the delivery and its slot
+
+    def note_returned(self) -> None:
+        """Record that the handler has returned, so that its slot is free as soon as the completion is sent."""
+        self.delivery.advance(State.FINISHING)
+
+    def interrupt(self) -> bool:
+        """Let the delivery go back without using an attempt. Return whether that cuts its handler short."""
+        return self.delivery.advance(State.INTERRUPTED) < State.FINISHING and not self.delivery.is_reporting
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self.delivery.state >= State.INTERRUPTED or self.has_ended
+
+    def time_out(self, error: RunstateError) -> None:
+        """End the attempt. This cancels an async handler, and sets the signal of a synchronous one."""
+        self.delivery.lease.lose(error)
+        for call in list(self.blocking_calls):
+            call.time_out(error)
+
+    def vacate_slot(self, reason: object, vacated: bool) -> None:
+        """Add or remove a reason for which another delivery may use the slot."""
+        self._slots.vacate(self.delivery, reason, vacated)
+
+    def release_slot(self) -> None:
+        self._slots.release(self.delivery)
+
+    # ------------------------------------------------------------------ the end of the attempt
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the attempt was ended from outside. One that returned or raised in time was not."""
+        return self.delivery.lease.is_lost
+
+    @property
+    def was_replaced(self) -> bool:
+        return str(self.signal.reason).startswith(_REPLACED)
+
+    def refusal(self) -> RunstateError:
+        """Return the error for a call of an attempt that has ended, and note the leases under which it was made."""
+        self._refused.update(holds.inherited_leases())
+        reason = self.signal.reason or _explain(LeaseLostError("its lease could not be renewed in time"))
+        run_ended = isinstance(reason, StoppedError) or str(reason) == _RUN_ENDED
+        error = (StoppedError if run_ended else LeaseLostError)(f"{self.delivery.lease.label} must stop: {reason}")
+        error.__cause__ = reason
+        return error
+
+    def was_refused_under(self, lease: Lease) -> bool:
+        """Return whether the work under a lease got a `refusal`, so that its result may be incomplete."""
+        return lease in self._refused
+
+    # ------------------------------------------------------------------ retries
+
+    @property
+    def retry_fields(self) -> dict[str, Any]:
+        """The request fields with which a retry passes on to another job."""
+        return drop_none(retriedAt=self.delivery.message.get("retriedAt"))
+
+    def reopens_job(self, task: Mapping[str, Any]) -> bool:
+        """Return whether an awaited job has failed, and is older than the retry for which this attempt works."""
+        at = self.delivery.message.get("retriedAt")
+        return at is not None and task["state"] == "FAILED" and from_rfc3339(task["createdAt"]) < from_rfc3339(at)
+
+    def reopening_fields(self, run_id: str, key: str) -> dict[str, Any] | None:
+        """Return the fields that forget a failed `once` key for a retry, or None. Each key gets them one time."""
+        job = self.delivery.message
+        is_retry = "retriedAt" in job or ("retryOf" in job and job["attempt"] == 1)  # the latter below level 4
+        if not is_retry or (run_id, key) in self._reopened:
+            return None
+        self._reopened.add((run_id, key))
+        return drop_none(failedOnly=True, failedBefore=job.get("retriedAt"))
+
+
+def job_in(space: Space) -> JobContext | None:
+    """Return the context of the running handler, if it has a job of this space and cluster."""
+    job = JOB.get()
+    if job is None or "taskId" not in job.delivery.message or job.delivery.space.id != space.id:
+        return None
+    return None if set(space.session.config.endpoints).isdisjoint(job.delivery.space.session.config.endpoints) else job
+
+
+def raise_if_attempt_ended() -> None:
+    """Refuse to start work for a handler whose attempt has ended."""
+    if (job := JOB.get()) is not None and job.has_ended:
+        raise job.refusal()
+
+
+@contextmanager
+def until_attempt_ends(queue_id: str = "") -> Iterator[None]:
+    """Surround a wait on the private loop. If the calling attempt ends, the block is cancelled and raises.
+
+    A handler that waits for jobs of its own queue, `queue_id`, vacates its slot, because otherwise they might never
+    start. Other handlers keep theirs, so that `concurrency` still bounds the work in progress.
+    """
+    job = JOB.get()
+    if job is None:
+        yield
+        return
+    raise_if_attempt_ended()
+    guard, vacates = LeaseGuard(job.delivery.lease), job.delivery.queue_id == queue_id
+    if vacates:
+        job.vacate_slot(guard, True)
+    try:
+        yield
+    except BaseException as error:
+        if guard.leave(type(error)):
+            refusal = job.refusal()
+            raise refusal from refusal.__cause__
+        raise
+    else:
+        guard.leave(None)
+    finally:
+        if vacates:
+            job.vacate_slot(guard, False)
+
+
+class _EndSignal(Signal):
+    """The signal of a delivery's lease, with a reason that is addressed to a handler."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lost = lease.signal
+        self._reason: BaseException | None = None
+
+    def is_set(self) -> bool:
+        return self._lost.is_set()
+
+    @property
+    def reason(self) -> BaseException | None:
+        if self._reason is None and (loss := self._lost.reason) is not None:
+            self._reason = _explain(loss)
+        return self._reason
+
+    def add_callback(self, callback: Callback) -> Removal:
+        return self._lost.add_callback(callback)
+
+
+def _explain(loss: BaseException) -> BaseException:
+    """Say why an attempt has ended. The cluster has one code for all lost leases, so only its text tells them apart."""
+    if not isinstance(loss, RunstateError) or isinstance(loss, (StoppedError, TimeoutError)):
+        return loss
+    _, cancelled, how = loss.message.partition(" was cancelled")
+    if cancelled and not how.startswith(" because"):
+        text = f"the job was cancelled{how}"
+    elif "group was finalized" in loss.message:
+        text = "the job was cancelled, because its gather no longer needs it"
+    elif "run has ended" in loss.message:
+        text = _RUN_ENDED
+    elif "deadline has passed" in loss.message:
+        text = "the job was cancelled, because its deadline has passed"
+    else:
+        text = f"{_REPLACED}: {loss}"
+    return type(loss)(text, code=loss.code, status=loss.status, request_id=loss.request_id, details=loss.details)

@@ -1,0 +1,101 @@
+"""Count the outcomes of one `gather` call, report its progress, and decide what it returns."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, Union
+
+from runstate._runtime.reporting import report
+from runstate.errors import ConfigError, TaskFailedError
+
+Need = Union[int, Literal["all"]]  # noqa: UP007  evaluated on Python 3.10 by tools that read annotations
+Progress = Union[Callable[[int, int], object], bool, None]  # noqa: UP007
+
+_BAR_WIDTH = 30  # characters
+
+
+class Tally:
+    """The outcomes so far, by the index of their input.
+
+    Attributes:
+        need: The number of accepted results to return, or None to wait for all jobs.
+        aligned: The caller's `return_exceptions`.
+    """
+
+    def __init__(self, total: int, need: Need, progress: Progress, *, aligned: bool) -> None:
+        """Validate the arguments of `gather`. Raises ConfigError."""
+        whole = isinstance(need, int) and not isinstance(need, bool)
+        if need != "all" and not (whole and 1 <= need <= total):
+            raise ConfigError(f"need: must be 'all' or an integer from 1 to {total}, not {need!r:.80}")
+        if aligned and need != "all":
+            raise ConfigError("gather: return_exceptions=True waits for every job, so omit need=")
+        self.need = None if need == "all" else need
+        self.aligned = aligned
+        self._total = total
+        self._progress = _draw_progress_bar if progress is True else progress or None
+        self._unreported: deque[int] = deque()  # the values of `done` that `progress` has yet to get
+        self._results: dict[int, Any] = {}  # in order of acceptance
+        self._errors: dict[int, TaskFailedError] = {}  # in order of arrival
+        self._rejections: dict[int, TaskFailedError] = {}
+
+    def accept(self, indexes: Sequence[int], result: Any) -> None:
+        self._add(self._results, indexes, result)
+
+    def reject(self, indexes: Sequence[int], error: TaskFailedError) -> None:
+        self._add(self._rejections, indexes, error)
+
+    def fail(self, indexes: Sequence[int], error: TaskFailedError) -> None:
+        self._add(self._errors, indexes, error)
+
+    def _add(self, outcomes: dict[int, Any], indexes: Sequence[int], outcome: Any) -> None:
+        outcomes.update(dict.fromkeys(indexes, outcome))
+        self._unreported.append(self._total - self._open)
+
+    async def report_progress(self) -> None:
+        """Call `progress` for each job that has ended, one call at a time."""
+        while self._progress is not None and self._unreported:
+            if inspect.isawaitable(reporting := self._progress(self._unreported.popleft(), self._total)):
+                await reporting
+
+    @property
+    def _open(self) -> int:
+        return self._total - len(self._results) - len(self._errors) - len(self._rejections)
+
+    @property
+    def is_missed(self) -> bool:
+        """Whether a numeric `need` can no longer be reached."""
+        return self.need is not None and len(self._results) + self._open < self.need
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether further outcomes cannot change what the call returns or raises."""
+        return not self._open if self.need is None else self.is_missed or len(self._results) >= self.need
+
+    def outcome(self) -> list[Any]:
+        """Return the value of a decided call. Raises TaskFailedError if it has missed `need`."""
+        if self.aligned:
+            outcomes = self._results | self._errors | self._rejections
+            return [outcomes[index] for index in range(self._total)]
+        errors = list(self._errors.values())
+        first = next((error for error in errors if error.details), errors[0] if errors else None)
+        if self.is_missed:
+            why = first or TaskFailedError("too many results were not accepted")
+            text = f"gather: failed to reach need={self.need} (accepted so far: {len(self._results)}): {why}"
+            raise TaskFailedError(text, reason=why.reason, details=why.details) from first
+        if errors and self.need is None:
+            report(
+                f"gather: {len(errors)} of {self._total} inputs failed and have no item in the result. "
+                f"Pass return_exceptions=True to get one item for each input. The first error: {errors[0]}"
+            )
+        return [result for _, result in sorted(list(self._results.items())[: self.need])]
+
+
+def _draw_progress_bar(done: int, total: int) -> None:
+    if sys.stderr.isatty():
+        full = _BAR_WIDTH * done // total
+        end = "\n" if done == total else ""
+        sys.stderr.write(f"\r[{'#' * full}{'.' * (_BAR_WIDTH - full)}] {done}/{total}{end}")
+        sys.stderr.flush()

@@ -1,0 +1,49 @@
+"""What an error costs. The TypeScript SDK is tested against the same table."""
+
+from contextlib import suppress
+
+import pytest
+
+import runstate
+from runstate._operations import call_tracking
+from runstate._operations.consuming.verdicts import classify
+from tests.sdk.support.fixtures import cases
+
+ERRORS = dict(cases("failures", "errors"))
+
+
+class ListedError(Exception):
+    pass
+
+
+def build(name):
+    described = ERRORS[name]
+    if "members" in described:
+        return ExceptionGroup("several", [build(member) for member in described["members"]])
+    special = {
+        "Error": lambda: RuntimeError("failed"),
+        "Listed": ListedError,
+        "RetryLater": lambda: runstate.RetryLater("3d"),
+        "OnceFailedError": lambda: runstate.OnceFailedError("failed", 3),
+    }.get(described["class"])
+    error = special() if special else getattr(runstate, described["class"])("failed", details=described.get("details"))
+    error.__cause__ = build(described["cause"]) if "cause" in described else None
+    return error
+
+
+@pytest.mark.parametrize(("name", "circumstances", "job", "once", "cause"), cases("failures", "verdicts"))
+def test_verdict(name, circumstances, job, once, cause):
+    error = build(name)
+    if "unstarted" in circumstances:
+        with suppress(Exception), call_tracking.PREPARING:
+            raise error
+    options = {each: each in circumstances for each in ("unstorable", "shared")}
+    verdict = classify(error, non_retryable=(ListedError,), **options)
+    assert (verdict.job, verdict.once, verdict.cause) == (job, once, cause)
+
+
+def test_cap_that_is_wrapped_without_from_is_named_but_keeps_the_attempts_of_the_job():
+    error = RuntimeError("the provider's client failed")
+    error.__context__ = build("cap")
+    verdict = classify(error)
+    assert (verdict.job, verdict.once, verdict.blamed, verdict.cause["key"]) == ("retry", "release", error, "acme")
