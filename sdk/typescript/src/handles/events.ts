@@ -2,6 +2,7 @@
 
 import { checkCount, checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
+import { duringAttempt } from '../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../operations/long-poll.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
@@ -73,17 +74,19 @@ export async function* watch(
   }
   const types = joinTypes(options.types ?? []);
   const filter = { types, aggregate: aggregate && `${aggregate.type}:${aggregate.id}`, scopeId, limit };
-  const fetch = (cursor: string | undefined, waitSeconds: number): Promise<EventPage> =>
+  const fetch = (cursor: string | undefined, waitSeconds: number, signal?: AbortSignal): Promise<EventPage> =>
     space.call('GET /watch', { query: { ...filter, cursor, waitSeconds }, holdMs: waitSeconds * 1000, signal });
   const fetchFirst = (): Promise<EventPage> =>
-    fromOldest ? space.call('GET /events', { query: filter, signal }) : fetch(undefined, 0);
+    fromOldest ? space.call('GET /events', { query: filter, signal }) : fetch(undefined, 0, signal);
   const waitSeconds = checkCount(options.waitSeconds ?? HOLD_MS / 1000, 'waitSeconds', 1, 30);
   try {
     for (let cursor = options.cursor ?? undefined; ;) {
       // Without a cursor, an outage is an error: retrying would skip the events that happen meanwhile.
       const { events, nextCursor } = await (cursor === undefined
         ? fetchFirst()
-        : retryTransient(space, () => fetch(cursor, waitSeconds), { signal }));
+        : duringAttempt(signal, (signal) =>
+            retryTransient(space, () => fetch(cursor, waitSeconds, signal), { signal }),
+          ));
       for (const event of events) {
         signal?.throwIfAborted();
         const payload = (event.payload ?? {}) as Record<string, unknown>;

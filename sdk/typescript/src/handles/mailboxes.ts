@@ -19,7 +19,8 @@ import { type Duration, timeoutMs } from '../durations.js';
 import { ConflictError } from '../errors.js';
 import type { Call } from '../operations/call.js';
 import { Consumer } from '../operations/queues/consumer.js';
-import { type LeasedMessage, receive } from '../operations/queues/deliveries.js';
+import type { LeasedMessage } from '../operations/queues/deliveries.js';
+import { receive } from '../operations/queues/receive.js';
 import { RetryLater } from '../operations/queues/retry-later.js';
 import { HOLD_MS } from '../operations/long-poll.js';
 import { describeRef, mailboxIdOf, type ResourceRef } from '../operations/lookup.js';
@@ -225,7 +226,6 @@ export class MailboxRef {
     const handle = async (received: LeasedMessage, call: Call): Promise<void> => {
       const delivery = new Delivery<T>(received);
       call.holding = true;
-      call.cancellations.push(delivery.signal);
       try {
         await call.invoke(handler, undefined, [delivery.data, delivery]);
       } catch (error) {
@@ -243,7 +243,7 @@ export class MailboxRef {
       shutdownMs: timeoutMs(options.shutdownTimeout, 30_000, 'shutdownTimeout'),
       stop: [options.signal],
       receive: (max, signal) => this.#receive(admit, { ...options, waitMs, signal }, { max, automatic: true }),
-      work: (received, call) => runAndComplete(received, () => received.start(() => handle(received, call))),
+      work: ({ delivery }, call) => runAndComplete(delivery, () => delivery.start(() => handle(delivery, call))),
     }).run();
   }
 

@@ -5,6 +5,7 @@ import { hasCode } from '../codes.js';
 import { TimeoutError } from '../errors.js';
 import { type Keyed, keyOption, requireKeys, withKey } from '../operations/limit-keys.js';
 import { describeRef, type ResourceRef, withId } from '../operations/lookup.js';
+import { currentJob } from '../operations/job-context.js';
 import { waitAndTake } from '../operations/quotas.js';
 import { remove, update } from '../operations/resource-settings.js';
 import type { Space } from '../session/space.js';
@@ -100,6 +101,7 @@ export class AllowanceRef {
     } = checkOptions(options, ['units', 'key', 'wait', 'timeoutMs', 'signal'], 'take');
     const key = keyOption(options);
     const timeoutMs = checkMs(options.timeoutMs ?? 30_000, 'timeoutMs');
+    if (wait) currentJob()?.throwIfEnded();
     const tried = await this.tryTake({ units, signal, ...(key !== undefined && { key }) });
     if (tried.kind === 'consumed') return tried.consumption;
     const label = `quota ${describeRef(this.#quota)}`;

@@ -2,6 +2,7 @@
 
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
+import { currentJob } from '../operations/job-context.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
 import type { Run } from '../verbs/run.js';
@@ -59,6 +60,7 @@ export class Accountant {
 
   /** Waits until the call may start. */
   async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
+    currentJob()?.throwIfEnded();
     const [run, { label }, { refund }] = [currentRun(this.#run), this, this.#policy];
     const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();

@@ -3,6 +3,7 @@
 import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
+import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
 import { observeBody } from './bodies.js';
@@ -132,6 +133,7 @@ class Attempt {
   #checkUnmetered(): void {
     const path = paidEndpoint(this.#path);
     if (path === undefined) return;
+    currentJob()?.throwIfEnded();
     const cause = `POST ${path} is not metered`;
     if (this.settings.refuseUnmetered) throw this.#refusal(cause, 'Send it with another client, in meter.call');
     this.accountant.warnOnce(`${cause}, so its usage is not limited or charged; use meter.call`);

@@ -5,6 +5,7 @@ import { defaultClient, Runstate } from '../client.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import type { Amount } from '../money.js';
+import { currentJob } from '../operations/job-context.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
 import type { TokenEstimate } from './estimates.js';
@@ -144,7 +145,8 @@ export class Meter {
     const demand = { model, inputTokens, inputBound: inputTokens, outputLimit, choices: 1 };
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
     const ticket = await this.#accountant.admit(demand, admission).catch((error: unknown) => {
-      const isShared = error instanceof StoppedError || error === signal?.reason;
+      const isShared =
+        error instanceof StoppedError || [signal, currentJob()?.signal].some((each) => each?.reason === error);
       if (error instanceof RunstateError && !isShared) unsent.add(error);
       throw error;
     });

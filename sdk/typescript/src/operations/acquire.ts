@@ -18,6 +18,7 @@ import type { Reply, SendOptions } from '../transport/transport.js';
 import { ignoreLoss, sendWithRetries } from './background-retry.js';
 import type { WaitTarget } from './deadlocks/holder.js';
 import { waiting } from './deadlocks/tracking.js';
+import { duringAttempt } from './job-context.js';
 import { HOLD_MS_MAX, OVERTIME_MS, pauseIfEarly } from './long-poll.js';
 
 export const LEASE_SECONDS = 30;
@@ -162,8 +163,10 @@ export async function acquire<G extends Granted>(
     }
   };
   const { target } = resource;
-  if (target === undefined) return withController([signal], waitInQueue);
-  return waiting(space, { target: () => target, until, signal }, (ending) => withController([ending], waitInQueue));
+  const untilGranted = (signal: AbortSignal | undefined): Promise<Acquisition<G>> =>
+    duringAttempt(signal, (ending) => withController([ending], waitInQueue));
+  if (target === undefined) return untilGranted(signal);
+  return waiting(space, { target: () => target, until, signal }, untilGranted);
 }
 
 /** Returns the time limit that `acquire` gives a wait during an outage. */

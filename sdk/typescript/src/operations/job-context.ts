@@ -1,8 +1,17 @@
-/** The context of one attempt at a job: what its handler, and everything that the handler calls, know about it. */
+/**
+ * The context of one attempt at a job: what its handler, and everything that the handler calls, know about it.
+ *
+ * An attempt ends in one of two ways. If it ends by itself, with a result or an error, work that outlives it continues.
+ * If it is interrupted, JavaScript cannot stop the handler, so the SDK refuses it everything that spends or waits.
+ */
 
+import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { callStorage } from '../runtime/call-state.js';
+import { LinkedController, onAbort, withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
-import type { LeasedMessage } from './queues/deliveries.js';
+import type { Wire } from '../transport/routes.js';
+import { sendWithRetries } from './background-retry.js';
+import type { LeasedMessage, Nack } from './queues/deliveries.js';
 
 const jobs = callStorage<JobContext>();
 
@@ -27,30 +36,85 @@ export class JobContext {
   readonly reopened = new Set<string>();
   /** The IDs of the queues with tasks that the handler waits for, and that no worker has started. */
   pendingIn: readonly string[] = [];
+  /** The IDs of the runs whose `finish` waits for the end of the attempt, because their end would cancel the job. */
+  ownRuns: readonly (string | undefined)[] = [];
+  readonly #finishedRuns = new Set<string>();
   readonly #slotVacatedFor = new Set<unknown>();
   readonly #onSlotChange: () => void;
+  readonly #controller = new LinkedController();
+  #running = true;
+  #finishing: Promise<unknown> | undefined;
 
   constructor(
     readonly delivery: LeasedMessage,
     onSlotChange: () => void,
   ) {
-    const { message } = delivery;
+    const { message, lease } = delivery;
     this.space = delivery.space;
     this.taskId = message.taskId;
     this.taskKey = message.taskKey;
     this.originId = message.originId;
     this.retriedAt = message.retriedAt;
     this.#onSlotChange = onSlotChange;
+    onAbort(lease.signal, () => this.interrupt(lease.lostError.cause as RunstateError));
   }
 
-  /** Aborts when the attempt is cancelled, timed out, replaced or returned, but not when it ends by itself. */
+  /** Aborts with a `LeaseLostError` when the attempt is interrupted: cancelled, timed out, replaced or returned. */
   get signal(): AbortSignal {
-    return this.delivery.lease.signal;
+    return this.#controller.signal;
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */
   throwIfEnded(): void {
-    this.delivery.lease.throwIfLost();
+    void this.delivery.lease.isLost; // detects an expiry
+    this.signal.throwIfAborted();
+  }
+
+  /** Ends the attempt while its handler may still be running. */
+  interrupt(cause: RunstateError, message = explainLoss(cause)): void {
+    if (!this.#running) return;
+    this.#running = false;
+    this.#controller.abort(new LeaseLostError(message, { code: cause.code, status: 409, cause }));
+    void this.#finishRuns();
+  }
+
+  /** Records the result, and then finishes the runs. The completion includes the first, in case the worker dies. */
+  async complete(result: Wire<'MessageResult'>): Promise<void> {
+    this.#running = false;
+    const [first] = this.#finishedRuns;
+    await this.delivery.complete(result, first && (await this.space.featureLevel()) >= 4 ? first : undefined);
+    await this.#finishRuns();
+  }
+
+  /** Fails or postpones the attempt. Never throws. */
+  fail(error: unknown, fields?: Nack): Promise<void> {
+    return this.#giveUp(() => this.delivery.fail(error, fields));
+  }
+
+  /** Returns the job without using an attempt. Never throws. */
+  takeBack(): Promise<void> {
+    return this.#giveUp(() => this.delivery.takeBack());
+  }
+
+  /** Returns whether the job takes over the request that finishes a run. */
+  defersFinish(runId: string): boolean {
+    const defers = this.#running && this.ownRuns.includes(runId);
+    if (defers) this.#finishedRuns.add(runId);
+    return defers;
+  }
+
+  #giveUp(send: () => Promise<void>): Promise<void> {
+    this.#running = false;
+    // `send` starts now if it can, because the caller may then drop the lease, and a lost one is returned unawaited.
+    return this.#finishedRuns.size === 0 ? send() : this.#finishRuns().then(send);
+  }
+
+  #finishRuns(): Promise<unknown> {
+    const finish = (scopeId: string): Promise<void> =>
+      sendWithRetries(this.space, `failed to finish run ${scopeId}`, () =>
+        this.space.call('POST /scopes/{scopeId}/complete', { params: { scopeId } }),
+      );
+    return (this.#finishing ??= Promise.all([...this.#finishedRuns].map(finish)));
   }
 
   /** Runs `task` as the current job. */
@@ -74,6 +138,31 @@ export class JobContext {
     this.pendingIn = mailboxIds;
     this.vacateSlot('blocked', mailboxIds.includes(this.delivery.mailboxId));
   }
+}
+
+/** Says why a handler must stop. The cluster's own text is for clients of the HTTP API, and only it has the cause. */
+function explainLoss(reason: RunstateError): string {
+  const why = reason.message.replace(/^the token is no longer valid: /, '');
+  const byCaller = /^the \w+ was cancelled(: .*)?$/s.exec(why);
+  if (byCaller) return `the job was cancelled${byCaller[1] ?? ''}`;
+  if (why.includes('group was finalized')) return 'the job was cancelled, because its gather no longer needs it';
+  if (reason instanceof StoppedError || why.includes('run has ended')) {
+    return 'the job was cancelled, because its run has ended';
+  }
+  if (why.includes('deadline has passed')) return 'the job was cancelled, because its deadline has passed';
+  return `the attempt was replaced: ${why}`;
+}
+
+/** Runs a wait, whose signal also aborts if the current job's attempt is interrupted. */
+export async function duringAttempt<T>(
+  signal: AbortSignal | undefined,
+  wait: (signal: AbortSignal | undefined) => Promise<T>,
+): Promise<T> {
+  const job = currentJob();
+  if (job === undefined) return wait(signal);
+  signal?.throwIfAborted();
+  job.throwIfEnded();
+  return withController([signal, job.signal], (both) => wait(both.signal));
 }
 
 /**

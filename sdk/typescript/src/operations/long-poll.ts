@@ -5,6 +5,7 @@ import type { RunstateError } from '../errors.js';
 import { clamp, now, sleep, uniform } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
+import { duringAttempt } from './job-context.js';
 
 export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;
@@ -49,18 +50,21 @@ export async function pauseIfEarly(heldUntil: number, signal: AbortSignal | unde
 }
 
 /** Repeats `poll` while `waits` is true of its result and time remains. Returns the last result. */
-export async function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => boolean, wait: Wait): Promise<T> {
-  const { until = Infinity, signal } = wait;
-  for (;;) {
-    const holdMs = (): number => Math.ceil(clamp(until - now(), 0, HOLD_MS_MAX));
-    const heldUntil = now() + holdMs();
-    const send = (waitMs: number): Promise<T> => {
-      // The transport would resend the same `waitMs`, so a longer overload is left to `retryTransient`.
-      const { busyUntil = until === Infinity ? Infinity : now() + OVERTIME_MS } = wait;
-      return poll(waitMs, { holdMs: waitMs, busyUntil, signal });
-    };
-    const found = await retryTransient(space, () => send(holdMs()), wait);
-    if (!waits(found) || now() >= until) return found;
-    await pauseIfEarly(heldUntil, signal);
-  }
+export function pollWhile<T>(space: Space, poll: Poll<T>, waits: (found: T) => boolean, wait: Wait): Promise<T> {
+  const { until = Infinity } = wait;
+  const repeat = async (signal: AbortSignal | undefined): Promise<T> => {
+    for (;;) {
+      const holdMs = (): number => Math.ceil(clamp(until - now(), 0, HOLD_MS_MAX));
+      const heldUntil = now() + holdMs();
+      const send = (waitMs: number): Promise<T> => {
+        // The transport would resend the same `waitMs`, so a longer overload is left to `retryTransient`.
+        const { busyUntil = until === Infinity ? Infinity : now() + OVERTIME_MS } = wait;
+        return poll(waitMs, { holdMs: waitMs, busyUntil, signal });
+      };
+      const found = await retryTransient(space, () => send(holdMs()), { until, signal });
+      if (!waits(found) || now() >= until) return found;
+      await pauseIfEarly(heldUntil, signal);
+    }
+  };
+  return until > now() ? duringAttempt(wait.signal, repeat) : repeat(wait.signal);
 }

@@ -9,6 +9,7 @@ import { clamp, now } from '../runtime/clock.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendWithRetries } from './background-retry.js';
+import { currentJob } from './job-context.js';
 import { withKey } from './limit-keys.js';
 import { type Poll, pollWhile } from './long-poll.js';
 
@@ -30,6 +31,7 @@ export interface Take {
 
 /** Waits until the units are granted, and returns the ID of the consumption. Throws `TimeoutError`. */
 export async function waitAndTake(space: Space, take: Take): Promise<string | undefined> {
+  currentJob()?.throwIfEnded();
   const until = now() + take.timeoutMs;
   // After a waiter ends without a grant, joining again shows whether the run has ended or the request is too large.
   do {

@@ -117,3 +117,10 @@ export class Space {
     );
   }
 }
+
+/** IDs repeat across clusters, so the clients must also share an API key or a node. */
+export function isSameSpace(a: Space, b: Space): boolean {
+  const [first, second] = [a.connection.config.transport, b.connection.config.transport];
+  const sameCluster = first.apiKey === second.apiKey || first.endpoints.some((url) => second.endpoints.includes(url));
+  return sameCluster && a.id === b.id;
+}

@@ -2,7 +2,7 @@
 
 import { ConfigError } from '../errors.js';
 import { outsideCalls } from '../runtime/call-state.js';
-import type { Space } from '../session/space.js';
+import { isSameSpace, type Space } from '../session/space.js';
 import { type Run, usedRun } from './run.js';
 
 /** Returns whether `use` selects the run for a client whose own run is `home`. */
@@ -21,13 +21,6 @@ export function currentRun(home: Run): Run {
     `the current run is in ${where(used.space)}, but this client uses ${where(home.space)}; ` +
       'pass a run of this client to use(), or bind the call to a run with client.run(name)',
   );
-}
-
-/** IDs repeat across clusters, so the clients must also share an API key or a node. */
-export function isSameSpace(a: Space, b: Space): boolean {
-  const [first, second] = [a.connection.config.transport, b.connection.config.transport];
-  const sameCluster = first.apiKey === second.apiKey || first.endpoints.some((url) => second.endpoints.includes(url));
-  return sameCluster && a.id === b.id;
 }
 
 /** Starts a worker, whose handlers must not inherit the context of the call that starts it. */

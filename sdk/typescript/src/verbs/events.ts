@@ -6,7 +6,8 @@ import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions 
 import { isPlainObject } from '../json.js';
 import { copyPayload } from '../operations/payloads.js';
 import { currentJob } from '../operations/job-context.js';
-import { currentRun, isSameSpace } from './current-run.js';
+import { isSameSpace } from '../session/space.js';
+import { currentRun } from './current-run.js';
 import type { Run } from './run.js';
 
 const APPLICATION_TYPE = /^[A-Za-z][\w:-]{0,63}$/;

@@ -6,6 +6,7 @@
  */
 
 import { ConflictError, StoppedError } from '../errors.js';
+import { currentJob } from '../operations/job-context.js';
 import { isMissingRun, purgeRun } from '../operations/purges.js';
 import { callStorage } from '../runtime/call-state.js';
 import { sleep } from '../runtime/clock.js';
@@ -13,7 +14,7 @@ import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { LinkedController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
-import type { Space } from '../session/space.js';
+import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { contexts, type RunInfo } from './context.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
@@ -114,17 +115,19 @@ export class Run {
     return isStable(this.#origin) ? this.info(signal) : this.join(signal);
   }
 
-  /** Ends the run, unless the client has already seen it end. */
+  /** Ends the run, unless the client has already seen it end. A handler finishes its own when its attempt ends. */
   async end(how: 'cancel' | 'complete'): Promise<void> {
     const [space, joined] = [this.space.pin(), this.#joined];
     if (joined.ended.signal.aborted) return;
     joined.endRequested = true;
     try {
       const { id: scopeId } = await this.info();
-      if (how === 'complete' && scopeId === usedRun.getStore()?.knownId) {
+      const job = currentJob();
+      const deferred = how === 'complete' && job && isSameSpace(job.space, space) && job.defersFinish(scopeId);
+      if (deferred || (how === 'complete' && scopeId === usedRun.getStore()?.knownId)) {
         for (let each = contexts.getStore(); each; each = each.outer) each.call.finishedRun ||= !each.call.cancelled;
       }
-      await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId } });
+      if (!deferred) await space.call(`POST /scopes/{scopeId}/${how}`, { params: { scopeId } });
     } catch (error) {
       if (!this.noteIfPurged(error)) throw error;
     }

@@ -6,6 +6,7 @@ import { type Duration, durationMs, timeoutMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { BarriersAPI } from '../handles/barriers.js';
 import { TimersAPI } from '../handles/timers.js';
+import { currentJob } from '../operations/job-context.js';
 import { now } from '../runtime/clock.js';
 import type { Run } from './run.js';
 
@@ -50,6 +51,7 @@ export async function together(run: Run, name: string, count: number, options: T
   checkCount(count, 'count');
   const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'together');
   const until = now() + timeoutMs(timeout);
+  currentJob()?.throwIfEnded(); // its arrival would count
   await run.monitor(async () => {
     const [{ id: scopeId }, space] = [await run.join(signal), run.space.pin()];
     const barrier = await new BarriersAPI(space, scopeId).create({ name, target: count, signal });

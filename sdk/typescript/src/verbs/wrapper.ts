@@ -79,6 +79,8 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
       call.cancellations.push(signal);
       call.abortable ||= isOwnSignal(signal);
     }
+    // `once` can still return a stored result.
+    if (!verb.decidesOutcome) currentJob()?.throwIfEnded();
     const plan = verb.prepare(run, call, receiver, args);
     const stack = outer ?? (inner && new Stack(run, call));
     const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
@@ -112,7 +114,7 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
     let value: unknown;
     try {
       value = await inContext(run, call, hold, lease ? () => holding(lease, work) : work);
-      if (!(call.finishedRun && lease?.lostWithRun)) lease?.throwIfLost();
+      lease?.throwIfLost();
       // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
       if (hold.shares && !call.finishedRun) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
@@ -125,17 +127,19 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
 }
 
 async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<unknown>): Promise<unknown> {
-  const [outer, info] = [context(), await run.info()];
-  return withController([...call.cancellations, run.signal, outer?.signal], ({ signal }) => {
+  const [outer, job, info] = [context(), currentJob(), await run.info()];
+  return withController([...call.cancellations, run.signal, outer?.signal, job?.signal], ({ signal }) => {
     call.cancellations.forEach((each) => each.throwIfAborted());
+    job?.throwIfEnded();
     call.signal = signal;
     const current: RunContext = {
       run: info,
       signal,
       attempt: hold.attempt ?? outer?.attempt ?? 1,
       key: hold.key ?? outer?.key,
-      jobId: currentJob()?.taskId,
+      jobId: job?.taskId,
       throwIfLost() {
+        job?.throwIfEnded();
         hold.lease?.throwIfLost();
         outer?.throwIfLost();
       },

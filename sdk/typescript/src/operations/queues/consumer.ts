@@ -50,7 +50,7 @@ export interface ConsumerSettings {
   /** Polls once for at most `max` deliveries, whose leases are renewed automatically. */
   receive(max: number, signal: AbortSignal): Promise<LeasedMessage[]>;
   /** Processes one delivery and completes it. The consumer returns the delivery to its queue if this throws. */
-  work(received: LeasedMessage, call: Call): Promise<unknown>;
+  work(job: JobContext, call: Call): Promise<unknown>;
 }
 
 export class Consumer {
@@ -124,7 +124,7 @@ export class Consumer {
 
   #start(received: LeasedMessage): void {
     const job = new JobContext(received, () => this.#slotFreed());
-    const working = job.enter(() => this.#work(received));
+    const working = job.enter(() => this.#work(job));
     this.#working.set(job, working);
     const unwatch = watchCancellation(received);
     void working.then(() => {
@@ -134,34 +134,35 @@ export class Consumer {
     });
   }
 
-  async #work(received: LeasedMessage): Promise<void> {
-    const { lease, message } = received;
+  async #work(job: JobContext): Promise<void> {
+    const { lease, message } = job.delivery;
     const call = new Call();
+    call.cancellations.push(job.signal);
     try {
-      await this.#settings.work(received, call);
+      await this.#settings.work(job, call);
     } catch (thrown) {
-      if (isRefusal(call, thrown)) return this.#refuse(received, thrown);
-      const error = await handlerError(received.space, thrown);
+      if (isRefusal(call, thrown)) return this.#refuse(job, thrown);
+      const error = await handlerError(job.space, thrown);
       if (!lease.isLost && !(error instanceof RetryLater)) {
         const what = `${lease.label} of ${this.#settings.label}`;
         this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
       }
-      await received.fail(error);
+      await job.fail(error);
     }
     this.#pauseMs = REFUSAL_PAUSE_MS.first;
     this.#endPause(); // the handler may have freed what was missing
   }
 
-  async #refuse(received: LeasedMessage, error: unknown): Promise<void> {
+  async #refuse(job: JobContext, error: unknown): Promise<void> {
     const full = isSpaceFull(error);
     if (full || isShortage(error)) {
-      const refusal = `${received.lease.label} ${full ? 'found the space full' : 'did not start'} and keeps its attempts: ${describeError(error)}`;
+      const refusal = `${job.delivery.lease.label} ${full ? 'found the space full' : 'did not start'} and keeps its attempts: ${describeError(error)}`;
       this.#pause ??= { refusal, wake: new LinkedController([this.#stop.signal]) };
     } else {
       this.#fatal ??= { error };
       this.#stop.abort();
     }
-    await received.takeBack();
+    await job.takeBack();
   }
 
   #endPause(): void {
@@ -187,7 +188,7 @@ export class Consumer {
     const handlers = [...this.#working].map(([job, working]) =>
       Promise.race([
         working,
-        whenAborted(job.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal)),
+        whenAborted(job.delivery.lease.signal).then(() => sleep(LOST_GRACE_MS, waiting.signal)),
         this.#whenStarved(job, waiting.signal),
       ]),
     );
@@ -201,12 +202,15 @@ export class Consumer {
     // Charge first, because returning a job frees its reservation for other workers.
     const unpaid = [...this.#working.keys()].flatMap((job) => [...job.unpaid]);
     await waitAtMost(Promise.all(unpaid.map((bill) => bill.payUnknown())), CHARGE_WAIT_MS);
-    const returns = [...this.#working.keys()].map(({ delivery: received }) => {
-      if (!received.lease.ended && !received.lease.isLost) {
-        this.#space.session.warn(`returning ${received.description} to ${label}, because ${because}`);
+    const returns = [...this.#working.keys()].map((job) => {
+      const { lease, description } = job.delivery;
+      if (!lease.ended && !lease.isLost) {
+        this.#space.session.warn(`returning ${description} to ${label}, because ${because}`);
       }
-      const returning = received.takeBack();
-      received.lease.lose(new errors.LeaseLostError('the worker shut down, and returned it to its queue'));
+      const reason = new errors.LeaseLostError('the worker shut down, and returned it to its queue');
+      job.interrupt(reason);
+      const returning = job.takeBack();
+      lease.lose(reason);
       return returning;
     });
     await Promise.all(returns);

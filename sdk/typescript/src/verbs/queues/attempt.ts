@@ -11,6 +11,7 @@ import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
+import type { JobContext } from '../../operations/job-context.js';
 import { isRefusal } from '../../operations/queues/consumer.js';
 import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
 import { handlerError, RetryLater } from '../../operations/queues/retry-later.js';
@@ -34,16 +35,19 @@ export class Attempt {
   readonly #queue: QueueDefinition;
   readonly #run: Run;
   readonly #address: Address;
+  readonly #job: JobContext;
   readonly #received: LeasedMessage;
   readonly #call: Call;
   #bills: Bill[] = [];
 
-  constructor(queue: QueueDefinition, run: Run, address: Address, received: LeasedMessage, call: Call) {
+  constructor(queue: QueueDefinition, run: Run, address: Address, job: JobContext, call: Call) {
     this.#queue = queue;
     this.#run = run;
     this.#address = address;
-    this.#received = received;
+    this.#job = job;
+    this.#received = job.delivery;
     this.#call = call;
+    job.ownRuns = [address.scopeId, job.delivery.message.scopeId, run.knownId];
   }
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
@@ -54,7 +58,9 @@ export class Attempt {
     if (timeout !== undefined) {
       const expire = (): void => {
         if (call.result !== undefined) return; // the handler keeps its result, however long storing it takes
-        timeout.abort(new TimeoutError(`the attempt exceeded its timeout of ${retries.timeoutMs / 1000} s`));
+        const error = new TimeoutError(`the attempt exceeded its timeout of ${retries.timeoutMs / 1000} s`);
+        timeout.abort(error);
+        this.#job.interrupt(error, error.message);
       };
       call.cancellations.push(timeout.signal);
       // Time spent waiting in a wrapper, such as `limit`, does not count.
@@ -70,7 +76,7 @@ export class Attempt {
     } catch (thrown) {
       if (isRefusal(call, thrown)) throw thrown;
       const error = await handlerError(this.#received.space, thrown);
-      if (error instanceof RetryLater) await this.#received.fail(error);
+      if (error instanceof RetryLater) await this.#job.fail(error);
       else await this.#fail(error, timeout?.signal.aborted === true);
     } finally {
       cancelTimer();
@@ -112,7 +118,7 @@ export class Attempt {
 
   async #record(value: unknown): Promise<void> {
     try {
-      await this.#received.complete({ payload: pack(copyPayload(value, 'result'), 'result') });
+      await this.#job.complete({ payload: pack(copyPayload(value, 'result'), 'result') });
     } catch (error) {
       if (!(error instanceof ConfigError || error instanceof ValidationError)) throw error;
       this.#call.unstorable = true;
@@ -126,13 +132,10 @@ export class Attempt {
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    const failing = received.fail(capError(error) ?? error, await this.#nextStep(error));
+    const failing = this.#job.fail(capError(error) ?? error, await this.#nextStep(error));
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
     const job = `${received.description} of queue '${this.#queue.name}'`;
-    if (wasLost && this.#call.finishedRun && this.#call.result !== undefined) {
-      space.session.warn(`${job} lost its result, because its lease expired after finish(); call that last`);
-    }
     if (wasLost || this.#endedWithRequest(error)) return;
     const cause = received.state === 'PENDING' || timedOut ? describeError(error) : errorReport(error);
     space.session.warn(`${job} failed in attempt ${message.attempt}${OUTCOMES[received.state ?? ''] ?? ''}: ${cause}`);

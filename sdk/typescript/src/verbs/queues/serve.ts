@@ -4,7 +4,7 @@ import { checkCount, checkOptions, isList, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/queues/consumer.js';
-import { receive } from '../../operations/queues/deliveries.js';
+import { receive } from '../../operations/queues/receive.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
@@ -113,7 +113,6 @@ function serveQueue(
         throw error;
       }
     },
-    work: (received, call) =>
-      runs.enter(received, (jobRun) => new Attempt(queue, jobRun, address, received, call).run()),
+    work: (job, call) => runs.enter(job.delivery, (jobRun) => new Attempt(queue, jobRun, address, job, call).run()),
   }).run();
 }

@@ -1,0 +1,137 @@
+/**
+ * Receives messages and tasks from a queue.
+ *
+ * If the caller of a receive request is gone, or its event loop stays blocked, the request is withdrawn: each message
+ * that it delivered returns to its position in the queue and uses no attempt.
+ */
+
+import { hasCode } from '../../codes.js';
+import { LeaseLostError } from '../../errors.js';
+import type { Lease } from '../../leases/lease.js';
+import { type Instant, now, uniform } from '../../runtime/clock.js';
+import { TimeSlice } from '../../runtime/turns.js';
+import type { Space } from '../../session/space.js';
+import { inSpace, operation, type Wire } from '../../transport/routes.js';
+import type { SendOptions } from '../../transport/transport.js';
+import { sendWithRetries } from '../background-retry.js';
+import { HOLD_MS_MAX, OVERTIME_MS } from '../long-poll.js';
+import { LeasedMessage, type Message } from './deliveries.js';
+
+const ADMIT_MAX = 64; // the server's limit on the tasks of one request
+
+export interface Receive {
+  scopeId: string;
+  mailboxId: string;
+  /** Receive only a task whose requirements are all available, and acquire them with it. */
+  admission: boolean;
+  /** The most deliveries to take. Only admission at feature level 2 takes more than one. */
+  max: number;
+  /** Whether to renew the leases from the start. A consumer must, because its first handler may block the event loop. */
+  automatic: boolean;
+  leaseSeconds: number;
+  waitMs: number;
+  includeDescendants: boolean;
+  signal: AbortSignal | undefined;
+}
+
+/** Receives the next messages or tasks, or none if there were none in time. */
+export async function receive(unpinned: Space, request: Receive): Promise<LeasedMessage[]> {
+  const { mailboxId, admission, leaseSeconds, signal } = request;
+  const space = unpinned.pin();
+  const { leases } = space.connection;
+  await leases.ready(signal);
+  const max = admission && request.max > 1 && (await space.featureLevel(signal)) >= 2 ? request.max : 1;
+  // A failover restarts the polls of all consumers at once, and with equal durations they would keep ending together.
+  const waitMs = Math.round(Math.min(request.waitMs, HOLD_MS_MAX) * (request.automatic ? uniform(0.8, 1) : 1));
+  const idempotencyKey = space.newKey();
+  const withdrawal = operation('POST /messages/withdraw', { body: { idempotencyKey } });
+  const withdraw = (): void => {
+    const failure = 'failed to withdraw an abandoned receive request, so any message waits for its lease to expire';
+    space.session.background.spawn(() => sendWithRetries(space, failure, () => space.send(withdrawal)));
+  };
+  const disarm = await leases.watchdog({ request: inSpace(space.id, withdrawal), afterMs: (leaseSeconds * 1000) / 3 });
+  let delivered = false;
+  try {
+    const { offers, sentAt } = await poll(
+      space,
+      { ...request, max, waitMs },
+      { idempotencyKey, holdMs: waitMs, busyUntil: waitMs > 0 ? now() + OVERTIME_MS : undefined, signal },
+    );
+    if (offers.length === 0) {
+      if (space.isInDoubt(idempotencyKey)) withdraw();
+      return [];
+    }
+    delivered = true;
+    const slice = new TimeSlice();
+    const outcomes = await Promise.allSettled(
+      offers.map(async (offer) => {
+        const lease = await track(space, offer, sentAt, request);
+        return new LeasedMessage(space, offer.message, lease, mailboxId, offer.token, slice);
+      }),
+    );
+    const received = outcomes.flatMap((outcome) => (outcome.status === 'fulfilled' ? [outcome.value] : []));
+    // A lease that ended before the response was read does not affect the others.
+    const failure = outcomes
+      .filter((outcome) => outcome.status === 'rejected')
+      .find(({ reason }) => signal?.aborted || !(reason instanceof LeaseLostError));
+    if (failure === undefined && disarm()) {
+      space.acknowledge(idempotencyKey, offers.length);
+      return received;
+    }
+    received.forEach(({ lease }) => lease.end());
+    if (failure !== undefined) throw failure.reason;
+    withdraw(); // the watchdog's request may have failed
+    return [];
+  } catch (error) {
+    if (hasCode(error, 'IDEMPOTENCY_CONFLICT') && !disarm()) return []; // the watchdog withdrew the request
+    if (delivered || space.isInDoubt(idempotencyKey)) withdraw();
+    throw error;
+  } finally {
+    disarm();
+  }
+}
+
+/** A delivery whose lease is not tracked yet. */
+type Offer = Pick<Wire<'Received'>, 'token' | 'leaseExpiresAt'> & { message: Message };
+
+async function poll(
+  space: Space,
+  request: Receive,
+  options: SendOptions,
+): Promise<{ offers: Offer[]; sentAt: Instant }> {
+  const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants } = request;
+  const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
+  const maxTasks = Math.min(max, ADMIT_MAX);
+  const { status, body, sentAt } = await (!admission
+    ? space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body: fields, ...options })
+    : max === 1
+      ? space.request('POST /tasks/admit', { body: { ...fields, mailboxId }, ...options })
+      : space.request('POST /tasks/admit-many', { body: { ...fields, mailboxId, maxTasks }, ...options }));
+  if (status === 204) return { offers: [], sentAt };
+  if ('message' in body) return { offers: [body], sentAt };
+  const offers = ('tasks' in body ? body.tasks : [body]).map(({ token, leaseExpiresAt, ...task }) => ({
+    token,
+    leaseExpiresAt,
+    message: { ...task, id: task.messageId },
+  }));
+  return { offers, sentAt };
+}
+
+function track(space: Space, offer: Offer, sentAt: Instant, request: Receive): Promise<Lease> {
+  const { leaseSeconds, automatic, signal } = request;
+  const { message, token, leaseExpiresAt } = offer;
+  return space.connection.leases.track(
+    {
+      label: message.taskKey === undefined ? `message ${message.id}` : `task '${message.taskKey}'`,
+      identity: token,
+      proof: { token },
+      spaceId: space.id,
+      renewal: operation('POST /messages/{messageId}/renew', { params: { messageId: message.id }, body: { token } }),
+      seconds: leaseSeconds,
+      sentAt,
+      expiresAt: leaseExpiresAt,
+      automatic,
+    },
+    signal,
+  );
+}
