@@ -37,7 +37,7 @@ class Resources(TypedDict):
         grants: IDs of pool grants, which last as long as the delivery.
         consumptions: IDs of quota consumptions, which are never refunded.
         reservations: IDs of budget reservations. Each lasts until it is settled or voided, and expires at most an hour
-            after the delivery.
+            after the delivery, or with a lease that is lost.
     """
 
     grants: list[str]

@@ -39,6 +39,7 @@ SILENT = {
     "groups.submit": IN_USE,
     "groups.abandon": IN_USE,
     "tasks.submit": "an existing task takes the caller's shorter TTL",
+    "tasks.cancel": "a group gives up a running task, which emits an event when it ends",
     "cluster.genesis": "there is no space yet",
     "messages.withdraw": BOOKKEEPING,
     "spaces.delete": BOOKKEEPING,

@@ -152,9 +152,6 @@ class TasksModel:
     def tick(self) -> None:
         """Process what is due at the next entry."""
         now = self.now()
-        for reserved in self.loose:
-            if reserved.by_ms is not None and reserved.by_ms <= now:
-                reserved.left = 0
         for task in self.tasks:
             if task.ended:
                 continue
@@ -162,6 +159,9 @@ class TasksModel:
                 self.end(task, "EXPIRED", "deadline")
             elif task.state == "RUNNING" and task.until_ms <= now:
                 self.lapse(task)
+        for reserved in self.loose:
+            if reserved.by_ms is not None and reserved.by_ms <= now:
+                reserved.left = 0
 
     def lapse(self, task: Task) -> None:
         if task.run in self.ended:
@@ -183,8 +183,7 @@ class TasksModel:
 
     def let_go(self, task: Task) -> None:
         for reserved in task.reserved:
-            if reserved.left:
-                reserved.by_ms = self.now() + HOUR_MS
+            reserved.by_ms = reserved.by_ms or task.until_ms  # unless the worker has reported
         task.units, task.reserved, task.holder = 0, [], ""
 
     # ------------------------------------------------------------------ derived state
@@ -381,6 +380,8 @@ class TasksModel:
         assert done["state"] == task.state
 
     def settle(self, task: Task, what: str, **given: Any) -> Result:
+        for reserved in task.reserved:
+            reserved.by_ms = self.now() + HOUR_MS
         return self.driver.do(what, message_id=task.message, token=task.token, **given)
 
     def renew(self, which: int, seconds: int) -> None:
