@@ -112,26 +112,6 @@ function rebuildRefusal(error: Thrown): errors.RunstateError | undefined {
   return new (isClass ? (kind as typeof errors.RunstateError) : errors.RunstateError)(message, fields);
 }
 
-/** Returns whether work failed because the space is full, even if another error wraps the SDK's. */
-export function isSpaceFull(error: unknown): boolean {
-  return sdkErrorsIn(error).some((each) => each.details.spaceFull === true);
-}
-
-/** Returns the SDK's error if work failed because its key of a split budget is spent, or its run lacks the budget's tag. */
-export function capError(error: unknown): errors.RunstateError | undefined {
-  return sdkErrorsIn(error).find(
-    ({ code, details }) => details.exhausted === true || (code === 'VALIDATION_FAILED' && 'tag' in details),
-  );
-}
-
-function sdkErrorsIn(error: unknown): errors.RunstateError[] {
-  try {
-    return [...(causeChain(error) as unknown[]), refusalOf(error)].filter((each) => errors.isRunstateError(each));
-  } catch {
-    return []; // the getters of a thrown value can throw
-  }
-}
-
 /** Returns whether a failed write may have been applied: its outcome is unknown, or the caller aborted it. */
 export function mayHaveApplied(error: unknown, signal: AbortSignal | undefined): boolean {
   return (

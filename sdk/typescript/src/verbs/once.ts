@@ -6,23 +6,16 @@
  */
 
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
-import { isOutage, isSpaceFull, mayHaveApplied } from '../codes.js';
+import { isOutage, mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
-import {
-  ConfigError,
-  LeaseLostError,
-  NonRetryableError,
-  OnceFailedError,
-  StoppedError,
-  ValidationError,
-} from '../errors.js';
+import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
 import type { Lease } from '../leases/lease.js';
 import { ignoreLoss, sendWithRetries } from '../operations/background-retry.js';
 import { type AnyFunction, type Call, unwrap } from '../operations/call.js';
 import { waiting } from '../operations/deadlocks/tracking.js';
 import { currentJob } from '../operations/job-context.js';
-import { RetryLater } from '../operations/queues/retry-later.js';
+import { classify } from '../operations/failures.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
@@ -52,7 +45,10 @@ export interface OnceOptions<This = unknown, Args extends unknown[] = unknown[]>
   name: string;
   /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
   key?: ((this: This, ...args: Args) => string) | undefined;
-  /** The number of failures after which the call fails permanently, from 1 to 100. Defaults to 3. */
+  /**
+   * The number of failures after which the call fails permanently, from 1 to 100. Defaults to 3. In a queue handler, the
+   * default is no limit, so that the job's attempts apply.
+   */
   attempts?: number | undefined;
   /** How soon another process takes over if this one dies, from 5 seconds to 10 minutes. Defaults to 30 seconds. */
   lease?: Duration | undefined;
@@ -98,11 +94,8 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
   if (key !== undefined && name.includes(':')) {
     throw new ConfigError(`once: with key, the name '${name}' must not contain a colon, which separates the two`);
   }
-  const settings = {
-    attempts: checkAttempts(options.attempts ?? 3),
-    leaseSeconds: leaseSeconds(options.lease),
-    ttlMs: ttlMs(options.ttl),
-  };
+  const ownAttempts = options.attempts == null ? undefined : checkAttempts(options.attempts);
+  const settings = { leaseSeconds: leaseSeconds(options.lease), ttlMs: ttlMs(options.ttl) };
   const adapt = (args: unknown[]): unknown[] => {
     if (key !== undefined || !isArrayCallback(args)) return args;
     if (takesOneArgument(unwrap(fn))) return args.slice(0, 1);
@@ -125,10 +118,16 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
         if (key !== undefined || identify(receiver, args) === id) return;
         throw new ConfigError(`once '${name}': the arguments changed before the function started; pass a copy`);
       };
+      const attempts = ownAttempts ?? (currentJob() ? ATTEMPTS_MAX : 3);
       const shared = usedRun.getStore() !== undefined && !followsUse(home);
       const callIn = async (scopeId: string, space: Space, signal: AbortSignal | undefined): Promise<OnceCall> => {
         if (settings.ttlMs !== undefined) await space.requireLevel(3, `once '${name}' with ttl`, signal);
-        return new OnceCall(space, call, { scopeId, key: `${name}:${id}` }, { ...settings, shared, checkArguments });
+        return new OnceCall(
+          space,
+          call,
+          { scopeId, key: `${name}:${id}` },
+          { ...settings, attempts, shared, checkArguments },
+        );
       };
       return {
         begin: async (signal) => (await callIn((await run.join(signal)).id, run.space.pin(), signal)).begin(signal),
@@ -238,9 +237,12 @@ class OnceCall {
   /** Forgets a failed key for a retried job, which would only get the failure again. Returns whether to acquire it. */
   async #reopen(signal: AbortSignal | undefined): Promise<boolean> {
     const [job, key] = [currentJob(), JSON.stringify(this.#target)];
-    if (job?.delivery.message.retryOf === undefined || job.delivery.message.attempt > 1) return false;
-    if (job.reopened.has(key)) return false;
-    await this.#space.call('POST /once/forget', { body: { ...this.#target, failedOnly: true }, signal });
+    if (job === undefined || job.reopened.has(key)) return false;
+    const failedBefore = job.retriedAt && (await this.#space.featureLevel(signal)) >= 4 ? job.retriedAt : undefined;
+    const { retryOf, attempt } = job.delivery.message;
+    // Without the time, only the first attempt knows that the failure is older than the retry.
+    if (failedBefore === undefined && (retryOf === undefined || attempt > 1)) return false;
+    await this.#space.call('POST /once/forget', { body: { ...this.#target, failedOnly: true, failedBefore }, signal });
     job.reopened.add(key);
     return true;
   }
@@ -337,7 +339,7 @@ class OnceCall {
     } catch (error) {
       if (error instanceof ConfigError || error instanceof ValidationError) {
         this.#call.unstorable = true;
-        await this.#recordFailure(lease, token, error, send);
+        await this.#fail(lease, token, error, send);
       }
       throw error;
     } finally {
@@ -347,38 +349,20 @@ class OnceCall {
 
   async #fail(lease: Lease, token: string, error: unknown, send: SendEnd): Promise<void> {
     if (lease.isLost) return;
-    const requestEnded = this.#settings.shared && error instanceof StoppedError; // must not fail the key for others
-    if (
-      !this.#call.started ||
-      this.#call.cancelled ||
-      requestEnded ||
-      isSpaceFull(error) ||
-      error instanceof RetryLater
-    ) {
+    const { started, unstorable, cancelled } = this.#call;
+    const verdict = classify(error, { unstarted: !started, unstorable, shared: this.#settings.shared }).once;
+    if (cancelled || verdict === 'release') {
       lease.end();
       return this.#release(token, error, send);
     }
-    const failed = await this.#recordFailure(lease, token, error, send);
-    if (failed?.state === 'FAILED' && !(error instanceof ConfigError)) {
-      throw new OnceFailedError(describeError(error), failed.attempts - this.#unstarted, { cause: error });
-    }
-  }
-
-  async #recordFailure(
-    lease: Lease,
-    token: string,
-    error: unknown,
-    send: SendEnd,
-  ): Promise<Wire<'OnceTried'> | undefined> {
     lease.end();
-    const attempts = this.#call.unstorable || error instanceof NonRetryableError ? 1 : this.#settings.attempts;
-    try {
-      return await this.#sendFailure(token, error, attempts, this.#unstarted, send);
-    } catch (failure) {
-      this.#space.session.warn(
-        `failed to record the failure of ${lease.label}, so its lease will expire: ${describeError(failure)}`,
-      );
-      return undefined;
+    const attempts = verdict === 'fail' ? 1 : this.#settings.attempts;
+    const failed = await this.#sendFailure(token, error, attempts, this.#unstarted, send).catch((failure: unknown) => {
+      const warning = `failed to record the failure of ${lease.label}, so its lease will expire`;
+      this.#space.session.warn(`${warning}: ${describeError(failure)}`);
+    });
+    if (failed?.state === 'FAILED' && !unstorable && !(error instanceof ConfigError)) {
+      throw new OnceFailedError(describeError(error), failed.attempts - this.#unstarted, { cause: error });
     }
   }
 

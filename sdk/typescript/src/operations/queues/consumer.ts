@@ -10,19 +10,19 @@
  * once, and a misconfiguration ends it. A full space is a temporary refusal even if the handler has started.
  */
 
-import { isSpaceFull, isTransient } from '../../codes.js';
-import * as errors from '../../errors.js';
+import { LeaseLostError, StoppedError } from '../../errors.js';
 import { now, sleep, uniform, waitAtMost } from '../../runtime/clock.js';
 import { describeError, errorReport } from '../../runtime/log.js';
 import { abortable, LinkedController, whenAborted } from '../../runtime/signals.js';
 import { drained } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import { Call } from '../call.js';
+import { classify, isMisconfiguration } from '../failures.js';
 import { JobContext } from '../job-context.js';
 import { watchCancellation } from './cancellations.js';
 import type { LeasedMessage } from './deliveries.js';
 import { retryTransient } from '../long-poll.js';
-import { handlerError, RetryLater } from './retry-later.js';
+import { handlerError } from './retry-later.js';
 
 const MIN_POLL_INTERVAL_MS = 250; // between polls that return nothing
 const REFUSAL_PAUSE_MS = { first: 250, max: 10_000 };
@@ -75,7 +75,7 @@ export class Consumer {
     try {
       for (;;) await this.#takeNext(signal);
     } catch (error) {
-      if (!signal.aborted && !(error instanceof errors.StoppedError)) this.#fatal ??= { error };
+      if (!signal.aborted && !(error instanceof StoppedError)) this.#fatal ??= { error };
       this.#logStop(signal.aborted ? signal.reason : error);
     }
     this.#stop.unlink();
@@ -91,7 +91,7 @@ export class Consumer {
     };
     if (this.#fatal) log(`of ${describeError(this.#fatal.error)}`);
     else if (reason instanceof StopRequest) log(reason.message);
-    else if (reason instanceof errors.StoppedError) log('the run has ended', this.#settings.endRequested?.());
+    else if (reason instanceof StoppedError) log('the run has ended', this.#settings.endRequested?.());
     else log('its signal was aborted', true);
   }
 
@@ -141,9 +141,10 @@ export class Consumer {
     try {
       await this.#settings.work(job, call);
     } catch (thrown) {
-      if (isRefusal(call, thrown)) return this.#refuse(job, thrown);
       const error = await handlerError(job.space, thrown);
-      if (!lease.isLost && !(error instanceof RetryLater)) {
+      const verdict = classify(error, { unstarted: !call.started });
+      if (verdict.job === 'return') return this.#refuse(job, error, verdict.refusal?.details.spaceFull === true);
+      if (!lease.isLost && verdict.job !== 'postpone') {
         const what = `${lease.label} of ${this.#settings.label}`;
         this.#space.session.warn(`${what} failed in attempt ${message.attempt}: ${errorReport(error)}`);
       }
@@ -153,9 +154,8 @@ export class Consumer {
     this.#endPause(); // the handler may have freed what was missing
   }
 
-  async #refuse(job: JobContext, error: unknown): Promise<void> {
-    const full = isSpaceFull(error);
-    if (full || isShortage(error)) {
+  async #refuse(job: JobContext, error: unknown, full: boolean): Promise<void> {
+    if (full || !isMisconfiguration(error)) {
       const refusal = `${job.delivery.lease.label} ${full ? 'found the space full' : 'did not start'} and keeps its attempts: ${describeError(error)}`;
       this.#pause ??= { refusal, wake: new LinkedController([this.#stop.signal]) };
     } else {
@@ -207,7 +207,7 @@ export class Consumer {
       if (!lease.ended && !lease.isLost) {
         this.#space.session.warn(`returning ${description} to ${label}, because ${because}`);
       }
-      const reason = new errors.LeaseLostError('the worker shut down, and returned it to its queue');
+      const reason = new LeaseLostError('the worker shut down, and returned it to its queue');
       job.interrupt(reason);
       const returning = job.takeBack();
       lease.lose(reason);
@@ -215,24 +215,4 @@ export class Consumer {
     });
     await Promise.all(returns);
   }
-}
-
-/** Errors of the job itself, such as an input without a key or a deadlock, are not refusals: they would recur. */
-export function isRefusal(call: Call, error: unknown): boolean {
-  if (isSpaceFull(error)) return true;
-  if (call.started || (error instanceof errors.TimeoutError && 'suspectedCycle' in error.details)) return false;
-  if (isShortOfOwnBudget(error)) return false;
-  const misconfigured = error instanceof errors.AuthError || error instanceof errors.NotFoundError;
-  return misconfigured || (error instanceof errors.ConflictError && 'differs' in error.details) || isShortage(error);
-}
-
-/** A pause for the job's own key of a split budget would let one run or customer hold back all others. */
-function isShortOfOwnBudget(error: unknown): boolean {
-  if (!(error instanceof errors.RunstateError && 'key' in error.details)) return false;
-  return error instanceof errors.BudgetExceededError || error.details.kind === 'budget';
-}
-
-function isShortage(error: unknown): boolean {
-  const kinds = [errors.BudgetExceededError, errors.RateLimitError, errors.TimeoutError];
-  return kinds.some((kind) => error instanceof kind) || isTransient(error);
 }

@@ -9,6 +9,7 @@ import type { TimeSlice } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
 import type { Wire } from '../../transport/routes.js';
 import { ignoreLoss, sendWithRetries } from '../background-retry.js';
+import { classify } from '../failures.js';
 import { complete, type Completed } from './completions.js';
 import { RetryLater } from './retry-later.js';
 
@@ -98,12 +99,13 @@ export class LeasedMessage {
     }
   }
 
-  /** Reports a failed attempt, or a permanent failure if `retry` is false. Feature level 1 takes no stack trace. */
+  /** Reports a failed attempt, or a permanent failure if `retry` is false. */
   async nack(error: unknown, fields: Nack): Promise<void> {
-    const traceback = (await this.space.featureLevel()) >= 2 ? stackTrace(error) : undefined;
+    const level = await this.space.featureLevel();
     const body = {
       error: error === undefined ? undefined : describeError(error),
-      traceback,
+      traceback: level >= 2 ? stackTrace(error) : undefined,
+      cause: level >= 4 ? classify(error).cause : undefined,
       ...fields,
       token: this.#token,
     };
@@ -115,7 +117,7 @@ export class LeasedMessage {
     return (this.#givingUp ??= this.#giveUp(() =>
       error instanceof RetryLater
         ? this.#postpone(error.delayMs)
-        : this.nack(error, { error: describeError(error), ...fields }),
+        : this.nack(error, { error: describeError(classify(error).refusal ?? error), ...fields }),
     ));
   }
 

@@ -5,16 +5,15 @@
  * error is final or the result cannot be stored. The budget is charged whether or not the result is recorded.
  */
 
-import { capError } from '../../codes.js';
 import { ConfigError, TimeoutError, ValidationError } from '../../errors.js';
 import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
+import { classify } from '../../operations/failures.js';
 import type { JobContext } from '../../operations/job-context.js';
-import { isRefusal } from '../../operations/queues/consumer.js';
-import type { LeasedMessage, Nack } from '../../operations/queues/deliveries.js';
-import { handlerError, RetryLater } from '../../operations/queues/retry-later.js';
+import type { LeasedMessage } from '../../operations/queues/deliveries.js';
+import { handlerError } from '../../operations/queues/retry-later.js';
 import { getByName, withBudget } from '../../operations/lookup.js';
 import { copyPayload, pack, unpack } from '../../operations/payloads.js';
 import { startTimer } from '../../runtime/clock.js';
@@ -74,10 +73,8 @@ export class Attempt {
         timeout?.signal,
       );
     } catch (thrown) {
-      if (isRefusal(call, thrown)) throw thrown;
       const error = await handlerError(this.#received.space, thrown);
-      if (error instanceof RetryLater) await this.#job.fail(error);
-      else await this.#fail(error, timeout?.signal.aborted === true);
+      await this.#fail(error, timeout?.signal.aborted === true);
     } finally {
       cancelTimer();
     }
@@ -129,10 +126,16 @@ export class Attempt {
   async #fail(error: unknown, timedOut: boolean): Promise<void> {
     const received = this.#received;
     const { space, lease, message } = received;
+    const { started, unstorable } = this.#call;
+    const verdict = classify(error, { unstarted: !started, unstorable, listed: (each) => this.#isListed(each) }).job;
+    if (verdict === 'return') throw error;
+    if (verdict === 'postpone') return this.#job.fail(error);
     const wasLost = lease.isLost; // the lease has reported that itself
     // Charge first, because returning a job frees its reservation for other workers.
     if (timedOut) await Promise.all(this.#bills.map((bill) => bill.payUnknown()));
-    const failing = this.#job.fail(capError(error) ?? error, await this.#nextStep(error));
+    const retry = verdict === 'retry';
+    const ms = retry ? this.#queue.retries.delayMs(message.attempt, this.#address.hasRetryDelay) : undefined;
+    const failing = this.#job.fail(error, { retry, ...(ms !== undefined && (await delayField(space, ms))) });
     if (timedOut) lease.lose(error as TimeoutError); // the handler may still be running
     await failing;
     const job = `${received.description} of queue '${this.#queue.name}'`;
@@ -148,16 +151,14 @@ export class Attempt {
     return this.#run.signal.aborted || state === 'CANCELLED' || state === 'EXPIRED';
   }
 
-  /** Decides whether and when the job is retried. */
-  async #nextStep(error: unknown): Promise<Nack> {
-    const [{ retries, name }, { space, message }] = [this.#queue, this.#received];
+  #isListed(error: unknown): boolean {
+    const { retries, name } = this.#queue;
     try {
-      if (this.#call.unstorable || retries.isFinal(error)) return { retry: false };
+      return retries.lists(error);
     } catch (failure) {
-      space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
+      this.#job.space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
+      return false;
     }
-    const ms = retries.delayMs(message.attempt, this.#address.hasRetryDelay);
-    return { retry: true, ...(ms !== undefined && (await delayField(space, ms))) };
   }
 }
 

@@ -1,9 +1,8 @@
 /** The retry policy of a queue: the delay between attempts, the time limit of each, and which errors are final. */
 
 import { checkOptions, show } from '../../arguments.js';
-import { capError } from '../../codes.js';
 import { delayMs, type Duration, timeoutMs } from '../../durations.js';
-import { ConfigError, DeadlockError, NonRetryableError, OnceFailedError } from '../../errors.js';
+import { ConfigError } from '../../errors.js';
 import { uniform } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 
@@ -32,23 +31,16 @@ export interface RetryOptions {
 
 export class RetryPolicy {
   readonly timeoutMs: number;
+  /** Returns whether `nonRetryable` matches an error. Throws what the user's predicate throws. */
+  readonly lists: (error: unknown) => boolean;
   readonly #backoff: ((attempt: number) => number) | undefined;
-  readonly #matches: (error: unknown) => boolean;
 
   constructor({ backoff, timeout, nonRetryable = [] }: RetryOptions) {
     this.timeoutMs = timeoutMs(timeout);
     if (this.timeoutMs === 0) throw new ConfigError('timeout: must be more than 0; omit it for no time limit');
     if (backoff !== undefined)
       this.#backoff = parseBackoff(typeof backoff === 'object' ? backoff : { initial: backoff });
-    this.#matches = parseNonRetryable(nonRetryable);
-  }
-
-  /** Returns whether an error fails its job without a retry. Throws what the user's predicate throws. */
-  isFinal(error: unknown): boolean {
-    if (error instanceof OnceFailedError && error.cause !== undefined && this.isFinal(error.cause)) return true;
-    // Retries would keep the job's callers, and their worker slots, from serving other customers.
-    if (capError(error) !== undefined) return true;
-    return error instanceof NonRetryableError || error instanceof DeadlockError || this.#matches(error);
+    this.lists = parseNonRetryable(nonRetryable);
   }
 
   /** Returns the delay after a failed attempt, or `undefined` to use the queue's `retryDelaySeconds`. */

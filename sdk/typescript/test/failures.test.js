@@ -1,0 +1,34 @@
+import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
+import { test } from 'node:test';
+import * as sdk from 'runstate-cluster-sdk';
+import { classify } from '../dist/operations/failures.js';
+
+const { errors, verdicts } = JSON.parse(readFileSync(new URL('../../fixtures/failures.json', import.meta.url), 'utf8'));
+
+class Listed extends Error {}
+
+function build(name) {
+  const { class: kind, members, cause, details } = errors[name];
+  if (members) return new AggregateError(members.map(build));
+  if (kind === 'RetryLater') return new sdk.RetryLater(1);
+  const fields = { details, ...(cause && { cause: build(cause) }) };
+  if (kind === 'OnceFailedError') return new sdk.OnceFailedError(name, 3, fields);
+  return new { ...sdk, Error, Listed }[kind](name, fields);
+}
+
+test('each error costs a job and a once key what the fixtures say', () => {
+  assert.ok(verdicts.length > 0);
+  for (const [name, flags, ...expected] of verdicts) {
+    const circumstances = Object.fromEntries(flags.map((flag) => [flag, true]));
+    const { job, once, cause } = classify(build(name), { ...circumstances, listed: (each) => each instanceof Listed });
+    assert.deepEqual(JSON.parse(JSON.stringify([job, once, cause])), expected, `${name} ${flags}`);
+  }
+});
+
+test('errors that contain themselves, or whose getters throw, are ordinary', () => {
+  const group = new AggregateError([]);
+  group.errors.push(new Error('member', { cause: group }), null);
+  const hostile = Object.defineProperty(new Error('hostile'), 'cause', { get: assert.fail });
+  for (const error of [group, hostile, undefined]) assert.equal(classify(error).job, 'retry');
+});
