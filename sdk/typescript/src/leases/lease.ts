@@ -5,13 +5,18 @@
  * renewal was first sent. The client therefore reports the loss before the lease can pass to another worker.
  */
 
+import { isOutage } from '../codes.js';
 import type { Config } from '../config.js';
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { instant } from '../runtime/clock.js';
+import { describeError } from '../runtime/log.js';
+import { retry } from '../runtime/retry.js';
 import { LinkedController } from '../runtime/signals.js';
 import { expiryError, isFinal, type LeaseTerms } from './messages.js';
 import type { RenewalThread } from './renewal-thread.js';
 import { SharedLease } from './shared-state.js';
+
+const RETRY_MS = 1000;
 
 /** The request fields that prove ownership of a lease of any kind. */
 export interface Proof {
@@ -154,6 +159,17 @@ export class Lease {
     } finally {
       if (--this.#finishing === 0 && this.#reason !== undefined) this.onLost(this.#reason);
     }
+  }
+
+  /** Like `finish`, for a request that carries a result. It is retried through an outage until the lease is lost. */
+  record<T>(send: () => Promise<T>): Promise<T> {
+    let last: unknown; // unlike the loss, it says whether the result may have been recorded
+    return retry(() => this.finish(send), {
+      when: (error) => isOutage((last = error)),
+      delayMs: () => RETRY_MS,
+      signal: this.signal,
+      onRetry: (error) => this.#owner.warn(`failed to record the completion of ${this.label}: ${describeError(error)}`),
+    }).catch(() => Promise.reject(last));
   }
 
   /** Marks the lease as given back. */

@@ -4,12 +4,13 @@ import { hasCode, isOutage, isTransient, mayHaveApplied } from '../codes.js';
 import { LeaseLostError, RunstateError, UnavailableError } from '../errors.js';
 import { sleep } from '../runtime/clock.js';
 import { debug, describeError } from '../runtime/log.js';
+import { type Retries, retry } from '../runtime/retry.js';
 import type { Space } from '../session/space.js';
 import { operation, type RequestParts, type ResponseOf, type Route } from '../transport/routes.js';
 import type { Reply, SendOptions } from '../transport/transport.js';
 
-const RETRY_SECONDS = [1, 5, 30, 120, 600];
-const CHARGE_RETRY_MS = { first: 1000, second: 5000, later: 30_000 };
+const FIRST_RETRY_MS = 1000;
+const LATER_RETRY_MS = [5000, 30_000, 120_000, 600_000];
 const LASTING_CODES = ['OPERATIONS_EXHAUSTED', 'SPACE_SUSPENDED']; // these end too, but too late for a caller that waits
 
 /**
@@ -17,23 +18,8 @@ const LASTING_CODES = ['OPERATIONS_EXHAUSTED', 'SPACE_SUSPENDED']; // these end 
  *
  * @param failure The start of the warning if the call finally fails.
  */
-export async function sendWithRetries(space: Space, failure: string, call: () => Promise<unknown>): Promise<void> {
-  const attempt = async (isLast: boolean): Promise<boolean> => {
-    try {
-      await call();
-    } catch (error) {
-      if (isOutage(error) && !isLast) return false;
-      space.session.warn(`${failure}: ${describeError(error)}`);
-    }
-    return true;
-  };
-  if (await attempt(false)) return;
-  space.session.background.spawn(async () => {
-    for (const [index, seconds] of RETRY_SECONDS.entries()) {
-      await sleep(seconds * 1000);
-      if (await attempt(index === RETRY_SECONDS.length - 1)) return;
-    }
-  });
+export function sendWithRetries(space: Space, failure: string, call: () => Promise<unknown>): Promise<void> {
+  return sendThenRetry(space, failure, call, { when: isOutage, delayMs: (count) => LATER_RETRY_MS[count] ?? Infinity });
 }
 
 /**
@@ -43,30 +29,37 @@ export async function sendWithRetries(space: Space, failure: string, call: () =>
  * @param failure The start of the warning if the call is delayed or fails.
  * @param call Sends the request. Its argument says whether an earlier attempt may have been applied.
  */
-export async function sendCharge(
+export function sendCharge(space: Space, failure: string, call: (inDoubt: boolean) => Promise<unknown>): Promise<void> {
+  const { session } = space;
+  let inDoubt = false;
+  const send = (): Promise<unknown> =>
+    call(inDoubt).catch((error: unknown) => {
+      inDoubt ||= mayHaveApplied(error, undefined);
+      throw error;
+    });
+  const retries: Retries<unknown> = {
+    when: (error) => isTransient(error) || hasCode(error, ...LASTING_CODES),
+    delayMs: (count) => LATER_RETRY_MS[Math.min(count, 1)]!,
+    resend: (ms) => new Promise((sent, failed) => session.background.spawnLater(ms, () => send().then(sent, failed))),
+  };
+  return sendThenRetry(space, failure, send, retries, `${failure}, retrying while the process runs`);
+}
+
+async function sendThenRetry(
   { session }: Space,
   failure: string,
-  call: (inDoubt: boolean) => Promise<unknown>,
+  send: () => Promise<unknown>,
+  retries: Retries<unknown>,
+  delayed?: string,
 ): Promise<void> {
-  let inDoubt = false;
-  /** Returns the error if the call must be retried. */
-  const attempt = async (): Promise<unknown> => {
-    try {
-      await call(inDoubt);
-    } catch (error) {
-      inDoubt ||= mayHaveApplied(error, undefined);
-      if (isTransient(error) || hasCode(error, ...LASTING_CODES)) return error;
-      session.warn(`${failure}: ${describeError(error)}`);
-    }
-    return undefined;
-  };
-  const retry = async (nextMs: number): Promise<void> => {
-    if (await attempt()) session.background.spawnLater(nextMs, () => retry(CHARGE_RETRY_MS.later));
-  };
-  const error = await attempt();
-  if (!error) return;
-  session.warn(`${failure}, retrying while the process runs: ${describeError(error)}`);
-  session.background.spawn(() => sleep(CHARGE_RETRY_MS.first).then(() => retry(CHARGE_RETRY_MS.second)));
+  const warn = (error: unknown, start = failure): void => session.warn(`${start}: ${describeError(error)}`);
+  try {
+    await send();
+  } catch (error) {
+    if (!retries.when(error)) return warn(error);
+    if (delayed !== undefined) warn(error, delayed);
+    session.background.spawn(() => sleep(FIRST_RETRY_MS).then(() => retry(send, retries).catch(warn)));
+  }
 }
 
 /**

@@ -3,6 +3,7 @@
 import { hasCode } from '../codes.js';
 import { type RunstateError, TimeoutError, UnsupportedError } from '../errors.js';
 import { now, sleep, uniform } from '../runtime/clock.js';
+import { backoff, type Retries, retry } from '../runtime/retry.js';
 import type { Space } from '../session/space.js';
 import { memberResponse, responseError } from '../transport/responses.js';
 import type { Operation } from '../transport/routes.js';
@@ -10,7 +11,7 @@ import { encodeBody, type SendOptions } from '../transport/transport.js';
 
 const BATCH_ITEMS = 256;
 const BATCH_BYTES = 1_000_000; // the server accepts 1 MiB; the remainder is for the enclosing JSON
-const BACKOFF_MS = { first: 250, max: 5000 };
+const busyDelayMs = backoff(5000);
 
 function isBusy(error: unknown): boolean {
   return hasCode(error, 'RATE_LIMITED', 'SERVICE_RATE_LIMITED', 'CONCURRENCY_LIMITED', 'BACKLOG_FULL');
@@ -27,24 +28,21 @@ export async function retryWhileBusy<T>(
   signal?: AbortSignal,
 ): Promise<T> {
   const { timeoutMs } = space.connection.config.transport;
-  let until = now() + timeoutMs;
-  for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
-    try {
-      return await call({ busyUntil: until, signal });
-    } catch (cause) {
-      if (!isBusy(cause)) throw cause;
+  const retries: Retries<T> = {
+    when: isBusy,
+    delayMs(failure, error) {
       // The wait for the write limit, before the first rejection, does not count.
-      if (backoff === BACKOFF_MS.first && !hasCode(cause, 'SERVICE_RATE_LIMITED')) until = now() + timeoutMs;
-      const { retryAfterMs = backoff, message } = cause as RunstateError;
-      if (now() + retryAfterMs > until) {
-        const remedy = "retry later or raise the client's timeout";
-        throw new TimeoutError(`the cluster is still too busy after ${timeoutMs / 1000} s: ${message}; ${remedy}`, {
-          cause,
-        });
-      }
-      await sleep(retryAfterMs * uniform(1, 1.25), signal);
-    }
-  }
+      if (failure === 0 && error.code !== 'SERVICE_RATE_LIMITED') retries.until = now() + timeoutMs;
+      return busyDelayMs(failure, error);
+    },
+    until: now() + timeoutMs,
+    signal,
+  };
+  return retry(() => call({ busyUntil: retries.until, signal }), retries).catch((cause: RunstateError) => {
+    if (!isBusy(cause)) throw cause;
+    const busy = `the cluster is still too busy after ${timeoutMs / 1000} s: ${cause.message}`;
+    throw new TimeoutError(`${busy}; retry later or raise the client's timeout`, { cause });
+  });
 }
 
 /**
@@ -75,7 +73,7 @@ export async function sendBatch<Body>(
   };
   while (pending.length > 0) {
     await retryWhileBusy(space, sendPending, signal);
-    if (pending.length > 0) await sleep(BACKOFF_MS.first * uniform(1, 1.25), signal);
+    if (pending.length > 0) await sleep(250 * uniform(1, 1.25), signal);
   }
   return writes.map((write) => {
     const { body, error } = outcomes.get(write)!;

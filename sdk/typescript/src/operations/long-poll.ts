@@ -1,8 +1,8 @@
 /** Waits for a state change with long polls. An outage does not end the wait, because the work continues elsewhere. */
 
 import { isOutage, isTransient } from '../codes.js';
-import type { RunstateError } from '../errors.js';
 import { clamp, now, sleep, uniform } from '../runtime/clock.js';
+import { backoff, retry } from '../runtime/retry.js';
 import type { Space } from '../session/space.js';
 import type { SendOptions } from '../transport/transport.js';
 import { duringAttempt } from './job-context.js';
@@ -11,7 +11,6 @@ export const HOLD_MS_MAX = 30_000; // the server's limit on a long poll
 export const HOLD_MS = 25_000;
 export const OVERTIME_MS = 2000; // grace period after the timeout of a wait, for retries
 const EARLY_MS = 500;
-const BACKOFF_MS = { first: 250, max: 10_000 };
 
 /** When a wait ends: at the time `until` by `now()`, or when the signal aborts. */
 export interface Wait {
@@ -25,23 +24,14 @@ export interface Wait {
 export type Poll<T> = (waitMs: number, options: SendOptions) => Promise<T>;
 
 /** Returns the result of an idempotent request, retrying transient errors with exponential backoff. */
-export async function retryTransient<T>(space: Space, send: () => Promise<T>, wait: Wait): Promise<T> {
-  const { until = Infinity, signal } = wait;
+export function retryTransient<T>(space: Space, send: () => Promise<T>, { until, signal }: Wait): Promise<T> {
   let warned = false;
-  for (let backoff = BACKOFF_MS.first; ; backoff = Math.min(2 * backoff, BACKOFF_MS.max)) {
-    try {
-      return await send();
-    } catch (error) {
-      signal?.throwIfAborted();
-      if (!isTransient(error)) throw error;
-      const { retryAfterMs, message } = error as RunstateError;
-      const pause = (retryAfterMs || backoff) * uniform(1, 1.25);
-      if (now() + pause > until) throw error;
-      if (isOutage(error) && !warned) space.session.warn(`a request failed while waiting, and is retried: ${message}`);
-      warned ||= isOutage(error);
-      await sleep(pause, signal);
-    }
-  }
+  const onRetry = (error: Error): void => {
+    if (isOutage(error) && !warned)
+      space.session.warn(`a request failed while waiting, and is retried: ${error.message}`);
+    warned ||= isOutage(error);
+  };
+  return retry(send, { when: isTransient, delayMs: backoff(10_000), until, signal, onRetry });
 }
 
 /** Pauses briefly if a long poll returned well before `heldUntil`, as it does from a node that is shutting down. */

@@ -6,7 +6,7 @@
  */
 
 import { type Abortable, checkCallback, checkName, checkOptions } from '../arguments.js';
-import { isOutage, mayHaveApplied } from '../codes.js';
+import { mayHaveApplied } from '../codes.js';
 import type { Duration } from '../durations.js';
 import { ConfigError, LeaseLostError, OnceFailedError, ValidationError } from '../errors.js';
 import { checkKey, hashArguments } from '../keys.js';
@@ -19,7 +19,7 @@ import { classify } from '../operations/failures.js';
 import { ALONE, sendAlone, type SendEnd } from '../operations/endings.js';
 import { type Poll, pollWhile } from '../operations/long-poll.js';
 import { copyPayload, pack, unpack } from '../operations/payloads.js';
-import { type Instant, sleep } from '../runtime/clock.js';
+import type { Instant } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import { withController } from '../runtime/signals.js';
 import type { Space } from '../session/space.js';
@@ -31,7 +31,6 @@ import type { Begun, Hold, Step } from './plan.js';
 import { type Run, usedRun } from './run.js';
 import { checkFunction, splitSignal, wrap } from './wrapper.js';
 
-const RETRY_MS = 1000;
 // A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last
 // error how many failures do not count.
 const UNSTARTED = / \[attempts that never started: (\d{1,7})\]$/;
@@ -326,16 +325,9 @@ class OnceCall {
     try {
       const result = copyPayload(value, 'result');
       const body = { ...this.#target, token, result: pack(result, 'result') };
-      for (;;) {
-        try {
-          await lease.finish(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
-          this.#space.acknowledge(idempotencyKey);
-          return result;
-        } catch (error) {
-          if (!isOutage(error) || lease.isLost) throw error;
-        }
-        await sleep(RETRY_MS);
-      }
+      await lease.record(() => send(this.#space, 'completeOnce', { body, idempotencyKey }));
+      this.#space.acknowledge(idempotencyKey);
+      return result;
     } catch (error) {
       if (error instanceof ConfigError || error instanceof ValidationError) {
         this.#call.unstorable = true;

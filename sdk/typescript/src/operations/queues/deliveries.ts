@@ -3,7 +3,6 @@
 import { isOutage } from '../../codes.js';
 import { LeaseLostError } from '../../errors.js';
 import type { Lease } from '../../leases/lease.js';
-import { sleep } from '../../runtime/clock.js';
 import { describeError, stackTrace } from '../../runtime/log.js';
 import type { TimeSlice } from '../../runtime/turns.js';
 import type { Space } from '../../session/space.js';
@@ -12,8 +11,6 @@ import { ignoreLoss, sendWithRetries } from '../background-retry.js';
 import { classify } from '../failures.js';
 import { complete, type Completed } from './completions.js';
 import { RetryLater } from './retry-later.js';
-
-const RETRY_MS = 1000;
 
 /** A message or task, and the resources that admission acquired with it. */
 export type Message = Wire<'ReceivedMessage'> &
@@ -85,18 +82,12 @@ export class LeasedMessage {
   }
 
   /** Reports success, retrying through an outage for as long as the lease is valid. */
-  async complete(result?: Wire<'MessageResult'>, finishScopeId?: string): Promise<void> {
+  complete(result?: Wire<'MessageResult'>, finishScopeId?: string): Promise<void> {
     const completion = { ...this.#params, token: this.#token, result, finishScopeId };
-    for (;;) {
-      try {
-        return await this.#finish(() => complete(this.space, completion));
-      } catch (error) {
-        if (!isOutage(error)) throw error;
-        this.space.session.warn(`failed to record the completion of ${this.lease.label}: ${describeError(error)}`);
-        this.lease.throwIfLost();
-      }
-      await sleep(RETRY_MS);
-    }
+    return this.#finish(() => complete(this.space, completion), 'record').catch((error: unknown) => {
+      if (isOutage(error)) this.lease.throwIfLost();
+      throw error;
+    });
   }
 
   /** Reports a failed attempt, or a permanent failure if `retry` is false. */
@@ -159,10 +150,10 @@ export class LeasedMessage {
   }
 
   /** Sends an outcome, unless one was already reported. After any error but `LeaseLostError`, it can be retried. */
-  #finish(send: () => Promise<object>): Promise<void> {
+  #finish(send: () => Promise<object>, how: 'finish' | 'record' = 'finish'): Promise<void> {
     const finishing = this.#finishing.then(async () => {
       if (this.lease.ended) this.lease.throwIfLost();
-      else this.state = (await this.lease.finish<Completed>(send)).state;
+      else this.state = (await this.lease[how]<Completed>(send)).state;
     });
     this.#finishing = finishing.catch(() => {});
     return finishing;
