@@ -72,7 +72,7 @@ export class JobContext {
 
   /** Ends the attempt while its handler may still be running. */
   interrupt(cause: RunstateError, message = explainLoss(cause)): void {
-    if (!this.#running) return;
+    if (!this.#running || this.delivery.lease.ended) return;
     this.#running = false;
     this.#controller.abort(new LeaseLostError(message, { code: cause.code, status: 409, cause }));
     void this.#finishRuns();
