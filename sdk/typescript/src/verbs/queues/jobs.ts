@@ -316,6 +316,7 @@ export function taskFailed(space: Space, task: Task, input = keptInput(task)): T
     return new TaskFailedError('accept rejected the result', { ...fields, reason: 'not_accepted' });
   }
   const reason = outcomeReason ?? state.toLowerCase();
+  const details = state === 'FAILED' ? task.cause : undefined; // a cancelled job keeps that of an earlier attempt
   const message = state === 'FAILED' ? failureText(task) : `job ${jobId} is ${state}: ${reason}`;
-  return new TaskFailedError(message, { ...fields, reason, traceback });
+  return new TaskFailedError(message, { ...fields, reason, traceback, details });
 }
