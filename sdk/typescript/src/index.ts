@@ -48,6 +48,7 @@ export type { BudgetOptions } from './verbs/budget.js';
 export type { OptionalBudget } from './verbs/budget-settings.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
+export type { FailedOptions } from './verbs/queues/failed-jobs.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
 export { Job, type ResultOptions, TaskFailedError, type TaskFailedFields } from './verbs/queues/jobs.js';
 export type { JobStatus } from './verbs/queues/job-status.js';

@@ -79,6 +79,43 @@ describe('job control', { concurrency: true }, () => {
     for (const method of ['status', 'wake', 'cancel']) assert.equal((await report.job(jobId)[method]()).id, job.id);
   });
 
+  it("cancel ends a handler's waits and its unnamed gather, and refuses it new ones", async (t) => {
+    const { rs, serve, states } = await start(t);
+    const [step, ended] = [rs.queue('step'), deferred()];
+    const handler = async () => {
+      const sent = await step.send('sent');
+      const waits = (input) => [
+        step.gather([input]),
+        step.gather([input], { name: input }),
+        step(input),
+        sent.result(),
+        sent.events().next(),
+      ];
+      const outcomes = [...(await Promise.allSettled(waits('early'))), ...(await Promise.allSettled(waits('late')))];
+      ended.resolve([outcomes.map(({ reason }) => String(reason)), (await sent.cancel()).state]);
+    };
+    const job = await rs.queue('report', handler).send(1);
+    serve();
+    await eventually(async () => (await states()).length === 5);
+    await job.cancel('the user left');
+    const [errors, cleanup] = await ended.promise;
+    assert.deepEqual(
+      [errors, cleanup],
+      [Array(10).fill('LeaseLostError: the job was cancelled: the user left'), 'cancelled'],
+    );
+    await eventually(async () => (await states()).sort().join() === 'CANCELLED,CANCELLED,CANCELLED,PENDING,PENDING');
+  });
+
+  it('a gather that outlives a finished attempt continues', async (t) => {
+    const { rs, serve } = await start(t);
+    const [step, gathered] = [rs.queue('step', (input) => input), deferred()];
+    const report = rs.queue('report', () => void step.gather([1]).then(gathered.resolve, gathered.reject));
+    serve({ queues: [report] });
+    await report(1);
+    serve({ queues: [step] });
+    assert.deepEqual(await gathered.promise, [1]);
+  });
+
   it('an idle worker does not ask for cancellations', async (t) => {
     const { proxied, serve } = await start(t);
     const { proxy, client } = await proxied();

@@ -3,6 +3,7 @@
 import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
+import { context } from 'runstate-cluster-sdk';
 import { nextRequest, requested } from '../support/proxy.js';
 import { eventually, range } from '../support/server.js';
 import { start } from './helpers.js';
@@ -92,5 +93,21 @@ describe('a named gather', { concurrency: true }, () => {
     const stopped = assert.rejects(gather({ name: 'more' }), { name: 'StoppedError' });
     await eventually(async () => (await states()).length === 5);
     await Promise.all([rs.stop(), stopped]);
+  });
+
+  it('gives a new job with the same key new results, and warns a job with another key', async (t) => {
+    const { rs, serve, server } = await start(t);
+    let price = 0;
+    const quote = rs.queue('quote', () => ++price);
+    const refresh = rs.queue('refresh', (own) => quote.gather(['a'], { name: own ? context().key : name }), { ttl: 0 });
+    const other = rs.queue('other', () => quote.gather(['a'], { name }));
+    serve();
+    assert.deepEqual([await refresh(true), await refresh(true), await refresh(false)], [[1], [2], [3]]);
+    assert.deepEqual([await quote.gather(['a'], { name }), server.warnings], [[3], []]);
+    assert.deepEqual([await other(1), await other(2)], [[3], [3]]);
+    assert.match(
+      server.warnings.join('\n'),
+      /^runstate: gather .parts.: .* another job started.*context\(\).key in the name.$/,
+    );
   });
 });

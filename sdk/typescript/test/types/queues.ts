@@ -48,6 +48,7 @@ for (const outcome of outcomes) {
   else typeOf(outcome).is<Verdict>();
 }
 typeOf((await review.failed())[0]!.job!.retry()).is<Promise<Job<Verdict>>>();
+typeOf(await review.retryFailed({ tag: 'customer=acme' })).is<number>();
 queue('reviews', check, {
   backoff: { initial: '5s', factor: 3 },
   timeout: '1m',

@@ -1,21 +1,48 @@
 /** Lists and retries the failed jobs of a queue, in a run and its descendants. */
 
+import { type Abortable, checkOptions, show } from '../../arguments.js';
+import { ConfigError } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
-import type { Space } from '../../session/space.js';
+import { currentRun } from '../current-run.js';
+import type { Run } from '../run.js';
 import { type Address, jobError, TaskFailedError } from './jobs.js';
 
 const PAGE_SIZE = 32; // also the number of concurrent reads
 
-export async function listFailed(
-  space: Space,
-  { scopeId, mailboxId }: Address,
-  signal: AbortSignal | undefined,
-): Promise<TaskFailedError[]> {
-  await space.requireLevel(2, 'listing failed jobs', signal);
+export interface FailedOptions extends Abortable {
+  /** Selects the jobs whose run has or inherits this tag, such as `'customer=acme'`. Needs feature level 4. */
+  tag?: string | undefined;
+}
+
+/** What these functions need from a queue. */
+interface Source {
+  run: Run;
+  address(run: Run, signal: AbortSignal | undefined): Promise<Address>;
+}
+
+/** Returns the request fields that select the jobs. */
+async function select(
+  queue: Source,
+  options: FailedOptions,
+  method: string,
+  action: string,
+): Promise<{ scopeId: string; mailboxId: string; tag: string | undefined }> {
+  const { tag, signal } = checkOptions(options, ['tag', 'signal'], method);
+  if (tag !== undefined && !(typeof tag === 'string' && tag.includes('='))) {
+    throw new ConfigError(`${method}: tag must have the form 'name=value', such as 'customer=acme', not ${show(tag)}`);
+  }
+  const { scopeId, mailboxId } = await queue.address(currentRun(queue.run), signal);
+  await queue.run.space.requireLevel(tag ? 4 : 2, `${action} failed jobs${tag ? ' by tag' : ''}`, signal);
+  return { scopeId, mailboxId, tag };
+}
+
+export async function listFailed(queue: Source, options: FailedOptions): Promise<TaskFailedError[]> {
+  const [space, selection] = [queue.run.space.pin(), await select(queue, options, 'failed', 'listing')];
+  const { signal } = options;
   const errors: Error[] = [];
   let cursor: string | undefined;
   do {
-    const query = { scopeId, mailboxId, limit: PAGE_SIZE, cursor };
+    const query = { ...selection, limit: PAGE_SIZE, cursor };
     const page = await space.call('GET /failed-tasks', { query, signal });
     const reads = page.tasks.map(({ id }) => space.call('GET /tasks/{taskId}', { params: { taskId: id }, signal }));
     errors.push(...(await Promise.all(reads)).map((task) => jobError(space, task)));
@@ -25,20 +52,16 @@ export async function listFailed(
 }
 
 /** Returns the number of jobs that were retried. */
-export async function retryFailed(
-  space: Space,
-  { scopeId, mailboxId }: Address,
-  signal: AbortSignal | undefined,
-): Promise<number> {
-  await space.requireLevel(2, 'retrying failed jobs', signal);
+export async function retryFailed(queue: Source, options: FailedOptions): Promise<number> {
+  const [space, selection] = [queue.run.space.pin(), await select(queue, options, 'retryFailed', 'retrying')];
   let retried = 0;
   let cursor: string | undefined;
   do {
-    const body = { scopeId, mailboxId, cursor };
+    const body = { ...selection, cursor };
     const page = await retryWhileBusy(
       space,
-      (options) => space.call('POST /failed-tasks/retry', { body, ...options }),
-      signal,
+      (sending) => space.call('POST /failed-tasks/retry', { body, ...sending }),
+      options.signal,
     );
     retried += page.changed;
     cursor = page.nextCursor ?? undefined;

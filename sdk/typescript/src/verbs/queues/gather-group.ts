@@ -3,11 +3,14 @@
  *
  * A call that only needs all jobs to end long-polls the group, and then lists them. Any other watches the group's
  * events, which carry the results. A member that was retried is replaced by its successor, in the group's parent run.
+ *
+ * A named call also replaces the members that can be reopened, but only if the other results do not decide its `need`.
  */
 
 import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../../errors.js';
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import { retryWhileBusy, sendBatch, sendInBulk } from '../../operations/batch.js';
+import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { currentJob } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
@@ -17,11 +20,14 @@ import { operation, type RequestParts, type ResponseOf, type Route, type Wire } 
 import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields, type JobRequest } from './jobs.js';
 import { byEnd, joinNamedGroup } from './named-groups.js';
+import { callingJob, isOldFailure, reopen } from './reopening.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this are read by listing the group's tasks
 const PAGE_SIZE = 100; // small, because results may be large
+const MAX_REOPENS = 32; // concurrent ones, which the transport combines into one batch
 const RUN_ENDED = 'scope_cancelled';
+const UNNEEDED = 'group_finalized';
 const EVENT_TYPES = 'task.succeeded,task.failed,task.cancelled,task.expired,group.finalized';
 
 /** One job, and the positions of the inputs that share it. */
@@ -29,6 +35,11 @@ export interface Member {
   request: JobRequest;
   indexes: number[];
 }
+
+type Ended = [Task, Member];
+
+/** Whether a call has got as many results as it needs. */
+export type Outcome = 'reached' | 'missed';
 
 export interface GroupPlan {
   members: readonly Member[];
@@ -41,18 +52,20 @@ export interface GroupPlan {
 }
 
 export class GatherGroup {
-  /** Set when `submit` has created the group. */
-  id = '';
   readonly #space: Space;
   readonly #plan: GroupPlan;
   readonly #signal: AbortSignal;
+  readonly #retriedAt: string | undefined;
   /** The members that have not been seen to end, by the ID of their latest generation. */
   readonly #pending = new Map<string, Member>();
   /** The pending jobs whose end the next wait could miss. */
   readonly #unread = new Set<string>();
   readonly #successors = new Set<string>();
+  #id = '';
   #scopeId = '';
   #parentId = '';
+  /** The run of the successors, if there are any. It includes the group's run. */
+  #retriedIn: string | undefined;
   #level = 1;
   #cursor: string | undefined;
   #canWatch = true;
@@ -62,6 +75,7 @@ export class GatherGroup {
     this.#space = space;
     this.#plan = plan;
     this.#signal = signal;
+    this.#retriedAt = callingJob(space)?.retriedAt;
   }
 
   /** Creates or rejoins the group, and submits all jobs, because an earlier caller may have died halfway. */
@@ -84,22 +98,25 @@ export class GatherGroup {
       name === undefined
         ? (await createOrUndo(space, 'POST /task-groups', { body: { ...body, ttlMs } }, undo, signal)).body
         : await joinNamedGroup(space, { ...body, name }, requests, signal);
-    [this.id, this.#scopeId] = [created.groupId, created.scopeId];
+    [this.#id, this.#scopeId] = [created.groupId, created.scopeId];
     if (incremental) await this.#watch(); // get a cursor before any job can end
-    const submitted = await this.#submitTasks(requests.map((job) => jobFields(job, address, this.#level)));
+    const submitted = await this.#submitTasks(
+      requests.map((job) => jobFields(job, address, this.#level, this.#retriedAt)),
+    );
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);
-      if (!created && incremental) this.#unread.add(taskId);
+      if (!created && (incremental || this.#retriedAt)) this.#unread.add(taskId);
     });
   }
 
   /** Yields the latest generation of each member, in the order of their ends. Throws `StoppedError` if the run ends. */
-  async *ended(): AsyncGenerator<[Task, Member], void> {
+  async *ended(): AsyncGenerator<Ended, void> {
     while (this.#pending.size > 0) {
-      const ended: [Task, Member][] = [];
+      const ended: Ended[] = [];
       do {
         for (const task of await this.#nextTasks()) {
           const member = this.#pending.get(task.id);
+          if (this.#successors.has(task.id)) this.#retriedIn = task.scopeId;
           if (member === undefined || isUnfinished(task)) continue;
           this.#pending.delete(task.id);
           if (task.retriedAs === undefined) ended.push([task, member]);
@@ -108,9 +125,19 @@ export class GatherGroup {
       } while (this.#unread.size > 0);
       const cancelled = ended.filter(([task]) => task.outcomeReason === RUN_ENDED);
       if (cancelled.length > 0) await this.#throwIfRunEnded();
-      for (const [task] of cancelled) task.outcomeReason = 'group_finalized';
-      yield* ended.sort(([a], [b]) => byEnd(a, b));
+      const heldBack = new Set(ended.filter(([task]) => this.#canReopen(task)));
+      for (const [task] of cancelled) task.outcomeReason = UNNEEDED;
+      yield* ended.filter((each) => !heldBack.has(each)).sort(([a], [b]) => byEnd(a, b));
+      yield* await this.#reopen([...heldBack]);
     }
+  }
+
+  /** Returns what the call is blocked on. The group omits successors, so one that must end stands in for it. */
+  waitTarget(unusableJobs: number): WaitTarget {
+    const { members, threshold = Infinity } = this.#plan;
+    const minEnded = Math.min(threshold + unusableJobs, members.length);
+    const taskId = minEnded === members.length && [...this.#successors].find((id) => this.#pending.has(id));
+    return taskId ? { taskId } : { groupId: this.#id, minEnded };
   }
 
   /** Returns a job with its stack trace, which events and lists omit. */
@@ -118,17 +145,26 @@ export class GatherGroup {
     return job.state !== 'FAILED' || 'input' in job ? job : this.#readTask(job.id);
   }
 
-  /** Sends the verdicts and cancels the remaining jobs, unless the group is named and not `decided`. Never throws. */
-  async close(verdicts: ReadonlyMap<string, boolean>, decided: boolean): Promise<void> {
-    if (this.id === '' || (this.#finalized && verdicts.size === 0)) return;
-    if (this.#plan.name !== undefined && !decided) return;
+  /** Sends the verdicts and cancels the remaining jobs, unless a named call has no outcome. Never throws. */
+  async close(verdicts: ReadonlyMap<string, boolean>, outcome: Outcome | undefined): Promise<void> {
+    if (this.#id === '' || (this.#plan.name !== undefined && outcome === undefined)) return;
     const ofMembers = [...verdicts].filter(([taskId]) => !this.#successors.has(taskId));
     const writes = ofMembers.map(([taskId, accepted]) =>
       operation(`POST /task-groups/{groupId}/tasks/{taskId}/${accepted ? 'accept' : 'reject'}`, {
-        params: { groupId: this.id, taskId },
+        params: { groupId: this.#id, taskId },
       }),
     );
-    writes.push(operation('POST /scopes/{scopeId}/cancel', { params: { scopeId: this.#scopeId } }));
+    // The jobs of a cancelled run cannot be reopened, so a missed `need` leaves it to the verdicts to end the group.
+    // They may not if inputs share a job, because the threshold is then lower than `need`.
+    const keepsRun = this.#reopens && outcome === 'missed';
+    const cancelsMembers = keepsRun && this.#plan.members.some(({ indexes }) => indexes.length > 1);
+    for (const taskId of this.#reopens ? this.#pending.keys() : []) {
+      if (!cancelsMembers && !this.#successors.has(taskId)) continue;
+      writes.push(operation('POST /tasks/{taskId}/cancel', { params: { taskId }, body: { byGroup: true } }));
+    }
+    if (!keepsRun && !this.#finalized) {
+      writes.push(operation('POST /scopes/{scopeId}/cancel', { params: { scopeId: this.#scopeId } }));
+    }
     await sendWithRetries(this.#space, 'failed to cancel the remaining jobs of a gather', () =>
       sendBatch(this.#space, writes).catch((error: unknown) => {
         if (!(error instanceof ConflictError && 'verdict' in error.details)) throw error; // else another caller's stands
@@ -137,7 +173,7 @@ export class GatherGroup {
   }
 
   #submitTasks(jobs: ReturnType<typeof jobFields>[]): Promise<Wire<'GroupSubmitted'>[]> {
-    const [space, params, signal] = [this.#space, { groupId: this.id }, this.#signal];
+    const [space, params, signal] = [this.#space, { groupId: this.#id }, this.#signal];
     if (this.#level < 2) {
       const writes = jobs.map((body) => operation('POST /task-groups/{groupId}/tasks', { params, body }));
       return sendBatch(space, writes, signal);
@@ -147,6 +183,28 @@ export class GatherGroup {
         space.call('POST /task-groups/{groupId}/tasks/submit-many', { params, body: { tasks }, ...options });
       return (await retryWhileBusy(space, send, signal)).tasks;
     });
+  }
+
+  get #reopens(): boolean {
+    return this.#plan.name !== undefined && this.#level >= 4;
+  }
+
+  #canReopen(task: Task): boolean {
+    const wasUnneeded = task.state === 'CANCELLED' && task.outcomeReason === UNNEEDED;
+    return this.#reopens && (wasUnneeded || isOldFailure(task, this.#retriedAt));
+  }
+
+  /** Replaces members by new generations. Returns those that the cluster refuses. */
+  async #reopen(ended: Ended[]): Promise<Ended[]> {
+    const refused: Ended[] = [];
+    const resend = async ([task, member]: Ended): Promise<void> => {
+      const body = { retriedAt: this.#retriedAt, input: member.request.input };
+      const successorId = await reopen(this.#space, task.id, body, { signal: this.#signal });
+      if (successorId === undefined) refused.push([task, member]);
+      else this.#replace(member, successorId);
+    };
+    while (ended.length > 0) await Promise.all(ended.splice(0, MAX_REOPENS).map(resend));
+    return refused;
   }
 
   #replace(member: Member, successorId: string): void {
@@ -165,22 +223,22 @@ export class GatherGroup {
 
   /** Waits once, unless there are unread jobs. Returns the jobs that may have ended. */
   async #nextTasks(): Promise<Task[]> {
-    const watches = this.#canWatch && (this.#plan.incremental || this.#successors.size > 0);
+    const watches = this.#canWatch && (this.#plan.incremental || this.#retriedIn !== undefined);
     const included = this.#unread.size > 0 ? [] : await (watches ? this.#watch() : this.#poll());
     return included.concat(await this.#readUnread());
   }
 
   /** Returns the tasks that the response includes, and marks the others that may have ended as unread. */
   async #watch(): Promise<Task[]> {
-    const [cursor, inParent] = [this.#cursor, this.#successors.size > 0];
+    const [cursor, retriedIn] = [this.#cursor, this.#retriedIn];
     const holdMs = cursor === undefined ? 0 : HOLD_MS;
     const query = {
-      scopeId: inParent ? this.#parentId : this.#scopeId,
+      scopeId: retriedIn ?? this.#scopeId,
       types: EVENT_TYPES,
       limit: 1000,
       waitSeconds: holdMs / 1000,
       cursor,
-      includeTasks: (this.#level >= 2 && !inParent) || undefined, // the parent also has the results of other callers
+      includeTasks: (this.#level >= 2 && !retriedIn) || undefined, // that run also has the results of other callers
     };
     const included: Task[] = [];
     try {
@@ -188,7 +246,7 @@ export class GatherGroup {
       this.#cursor = nextCursor;
       if (cursor === undefined) this.#markAllUnread();
       for (const { aggregate, payload, task } of events) {
-        if (aggregate.id === this.id && (payload as { reason?: string }).reason === RUN_ENDED)
+        if (aggregate.id === this.#id && (payload as { reason?: string }).reason === RUN_ENDED)
           await this.#throwIfRunEnded();
         if (task !== undefined) included.push(task);
         else if (this.#pending.has(aggregate.id)) this.#unread.add(aggregate.id);
@@ -211,7 +269,7 @@ export class GatherGroup {
       const task = await this.#read('GET /tasks/{taskId}', { params: { taskId }, query }, query.waitMs);
       if (!incremental) return [task];
     } else {
-      const params = { groupId: this.id };
+      const params = { groupId: this.#id };
       const group = await this.#read('GET /task-groups/{groupId}', { params, query }, query.waitMs);
       this.#finalized = group.state === 'FINALIZED';
       if (group.outcomeReason === RUN_ENDED) await this.#throwIfRunEnded();

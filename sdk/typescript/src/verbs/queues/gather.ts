@@ -5,20 +5,21 @@ import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, TimeoutError } from '../../errors.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { waitingForQueue } from '../../operations/job-context.js';
+import { currentJob, waitingForQueue } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
 import { abortable, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
-import { GatherGroup, type Member } from './gather-group.js';
+import { GatherGroup, type Member, type Outcome } from './gather-group.js';
 import { type Address, jobResult, type JobRequest, taskFailed, TaskFailedError } from './jobs.js';
 import type { Run } from '../run.js';
 
 export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
   /**
    * A later call with this name in the same run rejoins the jobs, instead of sending them again. They keep running after
-   * a timeout, an abort or an error in a callback. Needs feature level 3.
+   * a timeout, an abort or an error in a callback. Needs feature level 3. From level 4, a call that still needs results
+   * also resends the jobs that an earlier call cancelled and, in a job that was retried, those that had failed.
    */
   name?: string | undefined;
   /** The number of accepted results to return. With `'all'`, the default, the call waits until every job has ended. */
@@ -64,15 +65,14 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const [members, space, until] = [[...byKey.values()], queue.run.space.pin(), now() + ms];
   const [threshold, incremental] = [need && fewestJobs(members, need), (need ?? accept ?? progress) !== undefined];
 
-  return withController([options.signal], async (controller) => {
+  const caller = currentJob();
+  if (!options.signal?.aborted) caller?.throwIfEnded();
+  return withController([options.signal, caller?.signal], async (controller) => {
     const { signal } = controller;
     const cancelTimer = startTimer(ms, () => controller.abort(timeoutError(ms, name)));
     const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.ttlMs, incremental }, signal);
     const tally = new Tally(space, group, inputs, need, options, signal);
-    const target = (): WaitTarget => ({
-      groupId: group.id,
-      minEnded: Math.min((threshold ?? Infinity) + tally.unusableJobs, members.length),
-    });
+    const target = (): WaitTarget => group.waitTarget(tally.unusableJobs);
     const wait = { target, until, signal, abortable: isOwnSignal(options.signal) };
     try {
       return await queue.submitting(signal, (address) =>
@@ -84,8 +84,8 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
     } finally {
       cancelTimer();
       controller.abort();
-      const close = (): Promise<void> => group.close(tally.verdicts, tally.decided);
-      if (options.signal?.aborted) space.session.background.spawn(close);
+      const close = (): Promise<void> => group.close(tally.verdicts, tally.outcome);
+      if (options.signal?.aborted || caller?.signal.aborted) space.session.background.spawn(close);
       else await close();
     }
   });
@@ -112,8 +112,8 @@ class Tally {
   readonly verdicts = new Map<string, boolean>();
   /** The number of jobs that failed or were rejected. */
   unusableJobs = 0;
-  /** Whether `need` has been reached or missed, without an error in a callback. */
-  decided = false;
+  /** Set when `need` is decided, unless a callback has thrown. */
+  outcome: Outcome | undefined;
   // These are by input index, in order of arrival.
   readonly #accepted = new Map<number, unknown>();
   readonly #unusable = new Map<number, Task>();
@@ -149,7 +149,7 @@ class Tally {
       this.#counting = false;
       return this.#reported;
     });
-    this.decided = true;
+    this.outcome = this.#accepted.size < (this.need ?? 0) ? 'missed' : 'reached';
     return this.#value();
   }
 
@@ -177,12 +177,12 @@ class Tally {
       return inputs.map((_, index) => items.get(index));
     }
     const failures = [...this.#unusable].filter(([, { state }]) => state !== 'SUCCEEDED');
-    const [first] = failures;
-    if (need !== undefined && this.#accepted.size < need) {
+    const first = failures.find(([, { state, cause }]) => state === 'FAILED' && cause) ?? failures[0];
+    if (this.outcome === 'missed') {
       const cause = first && (await error(first));
       const why = cause?.message ?? 'too many results were not accepted';
       const message = `gather: failed to reach need ${need} (accepted so far: ${this.#accepted.size}): ${why}`;
-      throw new TaskFailedError(message, { reason: cause?.reason ?? why, cause });
+      throw new TaskFailedError(message, { reason: cause?.reason ?? why, details: cause?.details, cause });
     }
     if (need === undefined && first !== undefined) {
       space.session.warn(

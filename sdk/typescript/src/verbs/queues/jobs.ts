@@ -17,18 +17,19 @@ import {
 import type { EventPage } from '../../handles/events.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { waitingForQueue } from '../../operations/job-context.js';
+import { duringAttempt, waitingForQueue } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
-import type { Wire } from '../../transport/routes.js';
+import type { BodyOf, Wire } from '../../transport/routes.js';
 import { isOwnSignal } from '../context.js';
 import { checkAfter, type EventsOptions, runEvent, type RunEvent } from '../events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import type { PartitionFields } from './partitions.js';
+import { callingJob, isOldFailure, reopen } from './reopening.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {
@@ -58,8 +59,9 @@ export function jobFields(
   job: JobRequest,
   { requirements, useRun }: Address,
   featureLevel: number,
-): JobRequest & Pick<Address, 'requirements' | 'useRun'> {
-  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements, useRun };
+  retriedAt: string | undefined,
+): BodyOf<'POST /task-groups/{groupId}/tasks'> {
+  return { ...job, label: featureLevel >= 2 ? job.label : undefined, requirements, useRun, retriedAt };
 }
 
 export interface ResultOptions extends Abortable {
@@ -85,7 +87,8 @@ export class Job<R = unknown> {
   /**
    * Waits for the job to end, and returns its handler's result. After a retry, it waits for the new generation.
    *
-   * A timeout or an abort does not cancel the job.
+   * A timeout or an abort does not cancel the job. In a handler, the wait ends with the attempt. If the handler's own job
+   * was retried, a failed job from before that retry runs again.
    *
    * @throws TaskFailedError The job failed, expired or was cancelled.
    * @throws StoppedError The run ended before the job did.
@@ -96,9 +99,15 @@ export class Job<R = unknown> {
     const { timeout, signal } = checkOptions(options, ['timeout', 'signal'], 'result');
     const ms = timeoutMs(timeout);
     const until = now() + ms;
-    const wait = { target: () => ({ taskId: this.id }), until, signal, abortable: isOwnSignal(signal) };
+    const [space, abortable, retriedAt] = [this.#space, isOwnSignal(signal), callingJob(this.#space)?.retriedAt];
     const untilEnded = async (signal: AbortSignal | undefined): Promise<Task> => {
       const task = await this.#latest({ until, signal });
+      if (isOldFailure(task, retriedAt)) {
+        const successorId = await reopen(space, task.id, { retriedAt }, { until, signal });
+        if (successorId === undefined) return task;
+        this.id = successorId;
+        return untilEnded(signal);
+      }
       if (!isUnfinished(task)) return task;
       throw new TimeoutError(
         `job ${this.id} has not ended within ${ms / 1000} s and was not cancelled. ` +
@@ -106,9 +115,12 @@ export class Job<R = unknown> {
           'what else it waits for. Then wait again or raise timeout.',
       );
     };
-    const mailboxId = await retryTransient(this.#space, () => this.#mailboxId(signal), wait);
-    const task = await waitingForQueue(mailboxId, () => waiting(this.#space, wait, untilEnded));
-    if (task.state !== 'SUCCEEDED') throw jobError(this.#space, task);
+    const task = await duringAttempt(signal, async (signal) => {
+      const wait = { target: () => ({ taskId: this.id }), until, signal, abortable };
+      const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
+      return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
+    });
+    if (task.state !== 'SUCCEEDED') throw jobError(space, task);
     return jobResult(task) as R;
   }
 
@@ -150,7 +162,7 @@ export class Job<R = unknown> {
    */
   async *events(options: Omit<EventsOptions, 'types'> = {}): AsyncGenerator<RunEvent, void> {
     const [space, { after, signal }] = [this.#space, checkOptions(options, ['after', 'signal'], 'events')];
-    const fetch = async (cursor: string | undefined): Promise<EventPage> => {
+    const fetch = async (cursor: string | undefined, signal: AbortSignal | undefined): Promise<EventPage> => {
       // The state is read first. If the job ends later, the cluster's event for that ends the long poll.
       const unfinished = isUnfinished(await this.#current(signal));
       const query = { aggregate: `task:${this.id}`, cursor };
@@ -161,7 +173,9 @@ export class Job<R = unknown> {
     };
     try {
       for (let [cursor, more] = [checkAfter(after) === 'start' ? undefined : after, true]; more;) {
-        const page = await retryTransient(space, () => fetch(cursor), { signal });
+        const page = await duringAttempt(signal, (signal) =>
+          retryTransient(space, () => fetch(cursor, signal), { signal }),
+        );
         for (const event of page.events.filter(({ type }) => !type.includes('.'))) {
           signal?.throwIfAborted();
           yield runEvent({ ...event, payload: event.payload as Record<string, unknown> });

@@ -6,6 +6,7 @@ import type { Task } from '../../operations/queues/tasks.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
 import type { JobRequest } from './jobs.js';
+import { callingJob } from './reopening.js';
 
 const DIFFERENCES: Record<string, string> = {
   mailboxId: 'another queue',
@@ -22,8 +23,18 @@ export async function joinNamedGroup(
   jobs: readonly JobRequest[],
   signal: AbortSignal,
 ): Promise<Wire<'GroupCreated'>> {
+  const caller = callingJob(space);
+  const owner = caller?.originId === undefined ? undefined : { ownerKey: caller.taskKey, ownerId: caller.originId };
+  const body = { ...fields, ...owner, fingerprint: fingerprint(jobs) };
   try {
-    return await space.call('POST /task-groups', { body: { ...fields, fingerprint: fingerprint(jobs) }, signal });
+    const group = await space.call('POST /task-groups', { body, signal });
+    if (owner && group.ownerKey !== undefined && group.ownerKey !== owner.ownerKey) {
+      space.session.warnOnce(
+        `gather '${fields.name}': this job continues a gather that another job started, and gets its results. ` +
+          'To give each job its own, put context().key in the name.',
+      );
+    }
+    return group;
   } catch (error) {
     if (!(error instanceof ConflictError && 'differs' in error.details)) throw error;
     const differs = error.details.differs as string[];

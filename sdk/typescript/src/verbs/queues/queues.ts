@@ -13,11 +13,12 @@ import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
+import { duringAttempt } from '../../operations/job-context.js';
 import { copyPayload, pack } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
 import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, leaseSeconds, ttlMs } from '../declarations.js';
-import { listFailed, retryFailed } from './failed-jobs.js';
+import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
 import {
   type Address,
@@ -29,6 +30,7 @@ import {
   type TaskFailedError,
 } from './jobs.js';
 import { Partitioning, type PartitionOptions } from './partitions.js';
+import { callingJob } from './reopening.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';
@@ -85,6 +87,7 @@ export interface Queue<I = unknown, R = unknown> {
    * Sends one job for each input, waits for enough results, and cancels the remaining jobs.
    *
    * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
+   * In a handler, the call ends with the attempt.
    *
    * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
    * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
@@ -109,10 +112,10 @@ export interface Queue<I = unknown, R = unknown> {
   unschedule(name: string, options?: Abortable): Promise<boolean>;
 
   /** Returns an error for each failed job of this queue in the current run and its child runs, unless it was retried. */
-  failed(options?: Abortable): Promise<TaskFailedError<I, R>[]>;
+  failed(options?: FailedOptions): Promise<TaskFailedError<I, R>[]>;
 
   /** Retries the jobs that `failed` lists, and returns how many were retried. Jobs of ended runs are skipped. */
-  retryFailed(options?: Abortable): Promise<number>;
+  retryFailed(options?: FailedOptions): Promise<number>;
 }
 
 /** The validated definition of a queue. `run` is that of its client, which its workers serve. */
@@ -227,7 +230,7 @@ export class QueueDefinition {
     const expiry = this.ttlMs !== undefined && { ttlMs: this.ttlMs, submissionId: randomUUID() };
     return this.submitting(signal, async (address) => {
       const { scopeId, mailboxId } = address;
-      const fields = jobFields(request, address, await space.featureLevel(signal));
+      const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space)?.retriedAt);
       const body = { ...fields, ...expiry, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
       const { taskId } = await retryWhileBusy(
         space,
@@ -283,7 +286,7 @@ export function queue(
   const call = async (input: unknown, given?: ResultOptions): Promise<unknown> => {
     const wait = checkOptions(orNone(given), ['timeout', 'signal'], `queue '${name}'`);
     timeoutMs(wait.timeout); // an invalid timeout must not send the job
-    return (await definition.send(input, { signal: wait.signal })).result(wait);
+    return (await duringAttempt(wait.signal, (signal) => definition.send(input, { signal }))).result(wait);
   };
   const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
     send: async (input: unknown, given?: SendOptions) =>
@@ -297,14 +300,8 @@ export function queue(
     },
     schedule: (scheduleName: string, given: ScheduleOptions) => schedule(definition, scheduleName, given),
     unschedule: (scheduleName: string, given: Abortable = {}) => unschedule(definition, scheduleName, given),
-    async failed(given: Abortable = {}) {
-      const { signal } = checkOptions(given, ['signal'], 'failed');
-      return listFailed(run.space.pin(), await definition.address(currentRun(run), signal), signal);
-    },
-    async retryFailed(given: Abortable = {}) {
-      const { signal } = checkOptions(given, ['signal'], 'retryFailed');
-      return retryFailed(run.space.pin(), await definition.address(currentRun(run), signal), signal);
-    },
+    failed: (given: FailedOptions = {}) => listFailed(definition, given),
+    retryFailed: (given: FailedOptions = {}) => retryFailed(definition, given),
   });
   definitions.set(created, definition);
   if (handler !== undefined) register(definition);
