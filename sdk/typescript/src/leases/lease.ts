@@ -107,6 +107,11 @@ export class Lease {
     return this.signal.reason as LeaseLostError;
   }
 
+  /** Whether the lease was lost because its run ended. The cluster then accepts a result until the lease expires. */
+  get lostWithRun(): boolean {
+    return this.isLost && isEndOfRun(this.lostError.cause as RunstateError);
+  }
+
   throwIfLost(): void {
     if (this.isLost) throw this.lostError;
   }

@@ -35,7 +35,7 @@ export class Call {
   result: { value: unknown; cancelledBy: AbortSignal | undefined } | undefined;
   /** Whether it returned something that cannot be stored. Another attempt would only repeat the work. */
   unstorable = false;
-  /** Whether it has finished its own run. That aborts its signal, but does not make its result incomplete. */
+  /** Whether it has finished its own run. The end of that run then does not discard its result. */
   finishedRun = false;
   /** Called just before the user's function. */
   onStart: (() => void) | undefined;

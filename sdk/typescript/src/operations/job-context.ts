@@ -13,6 +13,9 @@ import type { Wire } from '../transport/routes.js';
 import { sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './queues/deliveries.js';
 
+const RUN_ENDED = 'the job was cancelled, because its run has ended';
+const REPLACED = 'the attempt was replaced';
+
 const jobs = callStorage<JobContext>();
 
 /** Returns the job whose handler is running, also in work that outlives the attempt. */
@@ -65,9 +68,16 @@ export class JobContext {
   }
 
   /** Throws the reason of `signal`. Unlike that, it also works in code that blocks. */
-  throwIfEnded(): void {
+  throwIfLost(): void {
     void this.delivery.lease.isLost; // detects an expiry
     this.signal.throwIfAborted();
+  }
+
+  /** Like `throwIfLost`, but throws `StoppedError` in an ended run, as the cluster would. */
+  throwIfEnded(): void {
+    const cause = this.signal.reason as Error | undefined;
+    if (cause?.message === RUN_ENDED) throw new StoppedError(RUN_ENDED, { cause });
+    this.throwIfLost();
   }
 
   /** Ends the attempt while its handler may still be running. */
@@ -75,6 +85,7 @@ export class JobContext {
     if (!this.#running || this.delivery.lease.ended) return;
     this.#running = false;
     this.#controller.abort(new LeaseLostError(message, { code: cause.code, status: 409, cause }));
+    if (message.startsWith(REPLACED)) this.#finishedRuns.clear(); // the next attempt needs its run
     void this.#finishRuns();
   }
 
@@ -146,11 +157,9 @@ function explainLoss(reason: RunstateError): string {
   const byCaller = /^the \w+ was cancelled(: .*)?$/s.exec(why);
   if (byCaller) return `the job was cancelled${byCaller[1] ?? ''}`;
   if (why.includes('group was finalized')) return 'the job was cancelled, because its gather no longer needs it';
-  if (reason instanceof StoppedError || why.includes('run has ended')) {
-    return 'the job was cancelled, because its run has ended';
-  }
+  if (reason instanceof StoppedError || why.includes('run has ended')) return RUN_ENDED;
   if (why.includes('deadline has passed')) return 'the job was cancelled, because its deadline has passed';
-  return `the attempt was replaced: ${why}`;
+  return `${REPLACED}: ${why}`;
 }
 
 /** Runs a wait, whose signal also aborts if the current job's attempt is interrupted. */

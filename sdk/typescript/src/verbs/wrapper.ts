@@ -114,7 +114,7 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
     let value: unknown;
     try {
       value = await inContext(run, call, hold, lease ? () => holding(lease, work) : work);
-      lease?.throwIfLost();
+      if (!(call.finishedRun && lease?.lostWithRun)) lease?.throwIfLost();
       // Some libraries end a stream without an error when it is aborted, so the result may be incomplete.
       if (hold.shares && !call.finishedRun) call.result?.cancelledBy?.throwIfAborted();
     } catch (thrown) {
@@ -139,7 +139,7 @@ async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<u
       key: hold.key ?? outer?.key,
       jobId: job?.taskId,
       throwIfLost() {
-        job?.throwIfEnded();
+        job?.throwIfLost();
         hold.lease?.throwIfLost();
         outer?.throwIfLost();
       },

@@ -194,6 +194,20 @@ describe('finish in a handler', { concurrency: true }, () => {
     });
   }
 
+  it('is left to the next attempt if the worker shuts down', async (t) => {
+    const { rs, server, serve } = await start(t);
+    const [leaving, work, stop] = [server.client(), gated(), new AbortController()];
+    leaving.queue('research', () => leaving.finish().then(work));
+    const serving = leaving.serve({ signal: stop.signal, shutdownTimeout: 0 });
+    const job = await use(rs.child('request'), () => rs.queue('research').send('tides'));
+    await work.started;
+    stop.abort();
+    await serving;
+    rs.queue('research', () => 'report');
+    serve();
+    assert.equal(await job.result(), 'report');
+  });
+
   it('is sent at once for another run, and after the attempt has ended', async (t) => {
     const started = await start(t);
     const [{ rs }, other] = [started, started.rs.run('other')];

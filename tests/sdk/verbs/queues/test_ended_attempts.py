@@ -1,5 +1,6 @@
 """A synchronous handler cannot be cancelled, so the SDK refuses its waits and spending after its attempt."""
 
+import asyncio
 import threading
 from contextlib import suppress
 from queue import Queue
@@ -193,3 +194,20 @@ def test_finish_takes_effect_if_the_handler_then_fails(client, name):
 
     with serving(client), use(client.child()), pytest.raises(StoppedError):
         research(None)
+
+
+def test_finish_is_left_to_the_next_attempt_if_the_worker_shuts_down(client, name, memory_server):
+    leaving, finished = memory_server.client(run=name), threading.Event()
+
+    @leaving.queue(name)
+    async def research(_):
+        await leaving.afinish()
+        finished.set()
+        await asyncio.Event().wait()
+
+    with use(client.child()):
+        job = client.queue(name, lambda _: "report").send(None)
+    with serving(leaving, shutdown_timeout=0):
+        assert finished.wait(10)
+    with serving(client):
+        assert job.result(10) == "report"
