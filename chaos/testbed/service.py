@@ -8,7 +8,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -69,8 +69,9 @@ class Service:
             "PYTHONUNBUFFERED": "1",
         }
 
-    def start_worker(self, name: str) -> Program:
-        return self._start(name, "service.jobs")
+    def start_worker(self, name: str, examples: Path | None = None) -> Program:
+        """Start a worker. `examples` is a directory that holds another version of the package `service`."""
+        return self._start(name, "service.jobs", examples=examples)
 
     def start_web(self, name: str = "web") -> Program:
         """Start the front end, and wait until it accepts connections."""
@@ -81,9 +82,9 @@ class Service:
             raise RuntimeError(f"the front end failed to start:\n{web.log_tail()}")
         return web
 
-    def _start(self, name: str, *arguments: str) -> Program:
+    def _start(self, name: str, *arguments: str, examples: Path | None = None) -> Program:
         command, log = [sys.executable, "-m", *arguments], self.directory / f"{name}.log"
-        program = Program(name, command, log, environ=self._environ, directory=self._examples, group=True)
+        program = Program(name, command, log, environ=self._environ, directory=examples or self._examples, group=True)
         self._cleanup.callback(program.close)
         return program
 
@@ -97,7 +98,11 @@ def service(provider: Provider, port: int) -> Iterator[tuple[LocalCluster, Servi
 
 def _supervise(cluster: LocalCluster, running: Service) -> None:
     """Start the processes, and restart each one that exits, as systemd or Kubernetes would."""
-    starters = {"worker-1": running.start_worker, "worker-2": running.start_worker, "web": running.start_web}
+    starters: dict[str, Callable[[str], Program]] = {
+        "worker-1": running.start_worker,
+        "worker-2": running.start_worker,
+        "web": running.start_web,
+    }
     programs = {name: start(name) for name, start in starters.items()}
     print(f"Service:    {running.url}")
     print(f"Console:    {cluster.nodes[0].url}/console, with the key {cluster.api_key}")

@@ -1,8 +1,10 @@
-"""Drive the example service of sdk/examples/service as its customers do, through kills, a redeploy and an upgrade."""
+"""Drive the example service of sdk/examples/service as its customers do, through kills, deploys and an upgrade."""
 
 import asyncio
 import json
+import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -32,6 +34,13 @@ PER_PARTITION = 4  # of the queue "steps"
 REQUEST_CAP = Decimal("0.50")
 CUSTOMER_CAP = Decimal("0.05")  # less than two reports
 RESERVATION_MAX = Decimal("0.01")
+BAD_DEPLOY_REQUESTS = int(os.environ.get("BAD_DEPLOY_REQUESTS", "10"))  # 200 take minutes at the example's rate limits
+# For each function of jobs.py, when it fails in the bad deploy. Of a request's six steps, three fail or are cancelled.
+BUGS = {
+    "plan": "'/plan' in question.text",
+    "read": "'/read' in step.question.text and step.topic in ('history', 'models', 'disputes')",
+    "write_report": "'/write_report' in question.text",
+}
 
 
 class RecordingProvider(ResearchProvider):
@@ -68,7 +77,7 @@ class Customers:
 
     def __init__(self, url):
         self.http = httpx.Client(base_url=url, timeout=120, trust_env=False)
-        self.threads = ThreadPoolExecutor(32)
+        self.threads = ThreadPoolExecutor(64)
         self.outcomes, self.progress = {}, {}
 
     def send(self, method, question, suffix="", **options):
@@ -89,16 +98,17 @@ class Customers:
     def path(self, question):
         return "/customers/{}/requests/{}".format(*question.split("/"))
 
-    def follow(self, question):
+    def follow(self, question, *, past_failures=False):
         while not self.http.is_closed:
             try:
                 with self.http.stream("GET", self.path(question) + "/events") as response:
                     for line in response.iter_lines():
                         if line.startswith("data: "):
                             update = json.loads(line.removeprefix("data: "))
-                            if "text" not in update:
+                            if "text" in update:
+                                self.progress[question] = update["text"]
+                            elif not (past_failures and "failure" in update):
                                 return update
-                            self.progress[question] = update["text"]
             except httpx.TransportError:
                 pass
             time.sleep(0.5)
@@ -192,9 +202,9 @@ def test_three_customers_through_a_worker_kill_a_redeploy_and_a_leader_kill():
     assert not [prompt for prompt in set(provider.abandoned) - interrupted if not re.search("capped|endless", prompt)]
 
     # Each cap was reached, and held.
-    assert "per-request" in outcomes["large/endless"]["error"]
+    assert outcomes["large/endless"] == {"failure": "The request has reached its spending limit."}
     assert REQUEST_CAP - 10 * RESERVATION_MAX < provider.bills["large/endless"] <= REQUEST_CAP
-    assert sum("per-customer[capped]" in outcomes[question].get("error", "") for question in capped) >= 2
+    assert sum(outcomes[question] == {"failure": "The account capped needs a top-up."} for question in capped) >= 2
     assert 0 < provider.bills["capped"] <= charged["capped"] <= CUSTOMER_CAP
 
     # A call that ended without a response is charged its reservation, and every other call its price.
@@ -245,6 +255,151 @@ def test_the_released_service_keeps_running_while_its_cluster_is_upgraded_and_ra
         assert len(set(cluster.digests().values())) == 1
 
 
+@pytest.fixture(scope="module")
+def deployment():
+    """A cluster and a front end without workers. Each test has its own customers, and leaves no failed job."""
+    provider = RecordingProvider()
+    with PortBlock() as block, service(provider, block.ports[0]) as (_, running):
+        running.start_web()
+        customers = Customers(running.url)
+        with customers.http:
+            yield provider, running, customers
+
+
+@contextmanager
+def serving(running, name, examples=None):
+    program = running.start_worker(name, examples)
+    try:
+        yield
+    finally:
+        program.terminate()
+
+
+def with_bugs(directory):
+    """Copy the example into the directory, and make the functions of `BUGS` fail before their paid call."""
+    jobs = shutil.copytree(ROOT / "sdk/examples/service", directory / "service") / "jobs.py"
+    text = jobs.read_text().replace("concurrency=", "backoff=0.1, concurrency=")  # the default takes 15 seconds
+    for name, condition in BUGS.items():
+        text, count = re.subn(rf"async def {name}\(.*\n", rf"\g<0>    if {condition}: raise KeyError('secret')\n", text)
+        assert count == 1, name
+    jobs.write_text(text)
+    return directory
+
+
+def failed_requests(running, *filters):
+    """Return the questions of the failed requests that can be retried."""
+    rows = command(running, "failed", "--queue=research", "--limit=1000", *filters)
+    return {row["runKey"] for row in rows if row["retryable"]}
+
+
+def assert_each_call_was_paid_once(provider, running, questions):
+    answered = {prompt: count for prompt, count in provider.answered.items() if prompt.endswith(tuple(questions))}
+    assert Counter(answered.values()) == {1: 8 * len(questions)}  # a plan, six steps and a report
+    names, charged = {question.partition("/")[0] for question in questions}, charges(running)
+    assert {name: charged[name] for name in names} == {name: provider.bills[name] for name in names}
+
+
+@contextmanager
+def retry_by_command(running, _):
+    yield lambda: command(running, "retry", "--all")
+
+
+@contextmanager
+def retry_in_console(running, watched_path):
+    """Also keep a customer's page open, from the failure to the report."""
+    from playwright.sync_api import expect, sync_playwright
+
+    from tests.console.screen import browser_path, launch, screen
+
+    if browser_path() is None:
+        pytest.skip("no Chromium here; on Debian: apt-get install chromium")
+    node = running.environment["RUNSTATE_ENDPOINTS"].split(",")[0]
+    with sync_playwright() as playwright, launch(playwright) as browser, screen(browser, node) as console:
+        page = browser.new_page()
+
+        def retry():
+            page.goto(f"{running.url}/#{watched_path}")
+            expect(page.locator("#progress")).to_have_text("Something went wrong.")
+            console.sign_in(running.environment["RUNSTATE_API_KEY"])
+            console.button("Retry all…").click()
+            console.dialog_button("Retry all").click()
+            console.expect_toast("jobs retried.")
+
+        yield retry
+        expect(page.locator("#report")).to_contain_text("A mock report")
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("remedy", [retry_by_command, retry_in_console])
+def test_one_retry_finishes_every_request_that_a_bad_deploy_failed(deployment, remedy, tmp_path):
+    provider, running, customers = deployment
+    causes = ("read", "plan", "read", "write_report")
+    questions = [f"{remedy.__name__}{n % 3}/{causes[n % 4]}-{n}" for n in range(BAD_DEPLOY_REQUESTS)]
+    watched, seconds = questions[::5], 120 + 3 * len(questions)
+
+    with remedy(running, customers.path(watched[0])) as retry:
+        with serving(running, "bad deploy", with_bugs(tmp_path)):
+            for question in questions:
+                customers.send("PUT", question, json={"text": question})
+                if "write_report" in question:
+                    customers.approve(question)
+            for outcome in customers.threads.map(customers.follow, watched, timeout=seconds):
+                assert outcome == {"failure": "Something went wrong."}
+            eventually(lambda: failed_requests(running) == {*questions}, within_seconds=seconds, what="all have failed")
+
+        with serving(running, "fix"):
+            still_open = [customers.threads.submit(customers.follow, one, past_failures=True) for one in watched]
+            retry()
+            # The service has stored only the ID of each request's first job.
+            eventually(
+                lambda: customers.progress.get(watched[0]) == "Waiting for approval",
+                within_seconds=seconds,
+                what="the retry's events arrive",
+            )
+            for question in questions:
+                customers.approve(question)
+            outcomes = list(customers.threads.map(customers.follow, questions, timeout=seconds))
+
+        for question, outcome in zip(questions, outcomes, strict=True):
+            assert f"“{question}”" in outcome.get("report", ""), (question, outcome)
+        assert [stream.result(60) for stream in still_open] == outcomes[::5]
+    assert command(running, "failed") == []
+    assert_each_call_was_paid_once(provider, running, questions)
+
+
+@pytest.mark.timeout(600)
+def test_a_top_up_and_a_retry_finish_only_that_customers_requests(deployment):
+    provider, running, customers = deployment
+    limits = {"acme": "0.02", "globex": "0"}  # reached in a step, and in the plan
+    questions = ["acme/1", "acme/2", "globex/1"]
+
+    def set_limit(name, limit):
+        command(running, "limits", "set", "per-customer", "--key", name, "--limit", limit)
+
+    with serving(running, "top-up"):
+        customers.ask("initech/1")  # the first call creates the budget
+        wait(lambda: customers.progress.get("initech/1") == "Waiting for approval", "the notes are taken")
+        for name, limit in limits.items():
+            set_limit(name, limit)
+        for question in questions:
+            customers.ask(question)
+            customers.approve(question)
+        for question in questions:
+            expected = f"The account {question.partition('/')[0]} needs a top-up."
+            assert customers.outcomes[question].result(120) == {"failure": expected}
+
+        set_limit("acme", "1")
+        assert customers.http.post("/customers/acme/retry").json() == 2
+        assert all("report" in customers.follow(question) for question in questions[:2])
+        assert failed_requests(running) == failed_requests(running, "--tag=customer=globex") == {"globex/1"}
+
+        set_limit("globex", "1")
+        assert command(running, "retry", "--all", "--tag=customer=globex") == {"changed": 1, "skipped": 0}
+        assert "report" in customers.follow("globex/1")
+    assert command(running, "failed") == []
+    assert_each_call_was_paid_once(provider, running, questions)
+
+
 def test_readme_service_repeats_no_call_for_a_retried_request(tmp_path):
     (shown,) = (block for block in blocks(ROOT / "README.md") if "def handle(" in block.text)
     main = """
@@ -287,7 +442,7 @@ def test_page_of_make_service_follows_approves_and_cancels_requests(tmp_path):
             page.wait_for_selector("text=A mock report on “What causes tides?”")
             page.click("text=Ask")
             page.click("#cancel")
-            page.wait_for_selector("text=was cancelled because its run ended")
+            page.wait_for_selector("text=The request was cancelled.")
         finally:
             status = launcher.terminate()
     assert status == 0, launcher.log_tail()

@@ -21,6 +21,10 @@ STATUSES = {  # after any other error of the SDK, the client should retry
     runstate.NotFoundError: 404,
     runstate.ResultTooLargeError: 413,
 }
+CAPS: dict[str | None, str] = {
+    "per-customer": "The account {key} needs a top-up.",
+    "per-request": "The request has reached its spending limit.",
+}
 
 
 async def find(customer: str, id: str) -> tuple[runstate.Runstate, runstate.Job[str]]:
@@ -50,14 +54,20 @@ async def submit(customer: str, id: str, text: Annotated[str, Body(embed=True, m
 @app.get(REQUEST + "/events", response_class=EventSourceResponse)
 async def follow(found: Found) -> AsyncIterator[dict[str, str]]:
     request, job = found
-    async for event in job.aevents():
-        yield event.data
+    if (await job.astatus()).state != "failed":
+        async for event in job.aevents():
+            yield event.data
     try:
-        outcome = {"report": await job.aresult()}
-    except (runstate.TaskFailedError, runstate.StoppedError) as error:
-        outcome = {"error": str(error)}
-    await request.afinish()
-    yield outcome
+        report = await job.aresult(timeout=0)
+    except runstate.TimeoutError:
+        return  # it has just been retried, and the browser reconnects
+    except runstate.StoppedError:
+        yield {"error": "The request was cancelled."}
+    except runstate.TaskFailedError as error:
+        yield {"failure": CAPS.get(error.budget, "Something went wrong.").format(key=error.key)}
+    else:
+        await request.afinish()  # only after a success, because a finished run cannot be retried
+        yield {"report": report}
 
 
 @app.post(REQUEST + "/approval", status_code=202)
@@ -71,6 +81,11 @@ async def approve(found: Found) -> None:
 async def cancel(found: Found) -> None:
     request, _ = found
     await request.astop()
+
+
+@app.post("/customers/{customer}/retry", status_code=202)  # call it after a top-up
+async def retry(customer: str) -> int:
+    return await research.aretry_failed(tag=f"customer={customer}")
 
 
 @app.exception_handler(runstate.RunstateError)
