@@ -66,6 +66,7 @@ class Group:
         self._incremental = incremental
         self._id = self._scope_id = self._parent_id = self._watched_id = self._queue_id = ""
         self._members: frozenset[str] = frozenset()
+        self._successors: set[str] = set()
         self._inputs: dict[str, Any] = {}  # by task key, if jobs can be reopened
         self._reopenable: list[Task] = []
         self._cursor: str | None = None  # of the last event received
@@ -120,13 +121,14 @@ class Group:
         and the rest of its timeout.
         """
         ended: list[Task] = []
-        target = {"groupId": self._id, "minEnded": min_ended}
-        with until_attempt_ends(self._queue_id), deadlocks.waiting(self.space, target, seconds):
+        with until_attempt_ends(self._queue_id):
             while not ended:
                 await self._reopen()
-                for job in await self._latest(await self._wait()):
-                    if job["state"] in TERMINAL_STATES:
-                        (self._reopenable if self._can_reopen(job) else ended).append(job)
+                with deadlocks.waiting(self.space, target := self._wait_target(min_ended), seconds):
+                    while not (ended or self._reopenable) and target == self._wait_target(min_ended):
+                        for job in await self._latest(await self._wait()):
+                            if job["state"] in TERMINAL_STATES:
+                                (self._reopenable if self._can_reopen(job) else ended).append(job)
         # A cancellation that the cluster has yet to record has no time. One with a failure's time follows from it.
         ended.sort(key=lambda job: (job.get("endedAt", "~"), job["state"] == "CANCELLED", job["id"]))
         failed = [index for index, job in enumerate(ended) if job["state"] == "FAILED"]
@@ -146,7 +148,7 @@ class Group:
         the group's run would look like a person's stop.
         """
         calls: list[tuple[str, Mapping[str, Any]]] = []
-        unneeded = self.pending - self._members if self._inputs else set()
+        unneeded = self.pending & self._successors if self._inputs else set()
         if self._id and not self._finalized:
             calls += [
                 (f"/task-groups/{self._id}/tasks/{job_id}/{'accept' if accepted else 'reject'}", {})
@@ -195,9 +197,16 @@ class Group:
         """Follow a successor instead of a job. The group does not wait for it, but its run's events include it."""
         self.pending.discard(old_id)
         self.pending.add(new_id)
+        self._successors.add(new_id)
         self._watched_id, self._incremental = scope_id, True
 
     # ------------------------------------------------------------------ waiting
+
+    def _wait_target(self, min_ended: int) -> dict[str, Any]:
+        """Return what the call is blocked on. The group omits successors, so one that must end stands in for it."""
+        if min_ended >= len(self._members) and (successors := self.pending & self._successors):
+            return {"taskId": min(successors)}
+        return {"groupId": self._id, "minEnded": min_ended}
 
     async def _wait(self) -> list[Task]:
         """Wait once, and return pending jobs that may have ended. Raises StoppedError if the run has ended."""

@@ -59,6 +59,24 @@ def test_retry_reopens_nothing_if_the_gather_has_enough_results(client, name):
     assert steps.calls == {0: 1, 1: 1, 2: 1}
 
 
+def test_request_vacates_its_slot_for_a_resent_step_that_calls_its_queue(client, name):
+    broken = [True]
+
+    @client.queue(f"{name} steps", attempts=1)
+    def step(_):
+        assert not broken
+        return request("inner")
+
+    @client.queue(name, attempts=1)
+    def request(text):
+        return text if text == "inner" else step.gather([1], name="steps", need=1)
+
+    with serving(client):
+        failure(job := request.send("tides"))
+        broken.clear()
+        assert job.retry().result(20) == ["inner"]
+
+
 def test_retry_fills_the_gaps_of_a_gather_without_need(client, name):
     steps = Steps(client, name, {1})
 
