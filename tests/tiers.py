@@ -19,7 +19,12 @@ SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.slow\b", re.MULTILINE)
 # These files take much longer than the others. They run first, because a core would be idle if they ran last.
 LONG_FILES = {
     TESTS / name
-    for name in ("statemachine/test_two_builds.py", "typescript/test_package.py", "typescript/test_suite.py")
+    for name in (
+        "incidents/test_incidents.py",
+        "statemachine/test_two_builds.py",
+        "typescript/test_package.py",
+        "typescript/test_suite.py",
+    )
 }
 
 # `seeded` draws the same examples on every run. `long` draws new ones, and prints a blob that replays a failure.

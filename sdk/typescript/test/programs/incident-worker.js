@@ -1,0 +1,127 @@
+// The TypeScript versions of programs.py and workers.py in tests/incidents. One process runs the workers of all rows.
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { appendFileSync, existsSync } from 'node:fs';
+import { createServer } from 'node:http';
+import { json } from 'node:stream/consumers';
+import OpenAI from 'openai';
+import { context, Meter, RetryLater, Runstate, TaskFailedError } from 'runstate-cluster-sdk';
+import { report } from './output.js';
+
+const byText = (job) => job[1];
+
+const PROGRAMS = {
+  steps(app) {
+    return async (question) => app.once('review', await app.onceLimited('draft', await app.once('plan', question)));
+  },
+
+  cache(app) {
+    const fetch = app.rs.run('cache').once(app.ask, { name: 'fetch', ttl: '1d' });
+    return async (question) => app.once('write', question, await fetch('fetch', 'tides'));
+  },
+
+  gather(app) {
+    const read = app.queue('steps', (job) => app.ask(...job), { partition: byText, perPartition: 2 });
+    return async (question) => {
+      const plan = await app.once('plan', question);
+      const topics = [...'abc'].map((topic) => [topic, plan]);
+      return app.once('write', ...(await read.gather(topics, { name: 'notes', need: 3 })));
+    };
+  },
+
+  nested(app) {
+    const read = app.queue('pages', (job) => app.ask(...job), { partition: byText, perPartition: 1 });
+    const sections = app.queue('steps', async (job) => {
+      const outline = await app.onceLimited(...job);
+      const pages = [1, 2].map((number) => [job[0] + number, outline]);
+      return (await read.gather(pages, { name: `pages:${context().key}`, need: 2 })).join(' ');
+    });
+    return async (question) => {
+      const jobs = [...'xy'].map((name) => [name, question]);
+      return app.once('write', ...(await sections.gather(jobs, { name: 'sections', need: 2 })));
+    };
+  },
+
+  call(app) {
+    const lookUp = app.queue('steps', (plan) => app.onceLimited('lookup', plan));
+    return async (question) => app.once('write', await lookUp(await app.once('plan', question)));
+  },
+
+  approval(app) {
+    return async (question) => {
+      const draft = await app.once('draft', question);
+      if (!app.isApproved(question)) throw new RetryLater('3d');
+      return app.once('publish', draft);
+    };
+  },
+};
+
+const attempt = new AsyncLocalStorage();
+
+/** Starts a worker, and returns the function that stops it. */
+function start({ server, provider, folder, program, options, bug }) {
+  const { api_key: apiKey, space_id: spaceId, endpoints } = server;
+  const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
+  const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
+  const meter = new Meter('openai', { budgets: { 'per-customer': {} }, prices, runstate: rs });
+  const llm = new OpenAI({ baseURL: provider, apiKey: 'test', maxRetries: 0, fetch: meter.fetch });
+
+  async function ask(step, ...inputs) {
+    const messages = [{ role: 'user', content: `${step}(${inputs.join(' ')})` }];
+    const body = { model: 'gpt-4o', messages, max_tokens: 500, user: attempt.getStore() };
+    for (;;) {
+      const text = (await llm.chat.completions.create(body)).choices[0].message.content;
+      if (step === bug && body.user.startsWith('acme')) throw new TypeError('a bug in this release');
+      if (text !== 'CONTINUE') return text;
+    }
+  }
+
+  const logged = (queue, handler) => async (job) => {
+    const { run, jobId, attempt: number, signal } = context();
+    const name = `${run.tags.customer} ${queue} ${jobId} ${number}`;
+    const log = (event, detail = '') =>
+      appendFileSync(`${folder}/journal`, `${JSON.stringify([name, event, detail])}\n`);
+    const onSignal = () => log('signal', signal.reason.message);
+    let outcome;
+    log('started');
+    signal.addEventListener('abort', onSignal);
+    try {
+      const result = await attempt.run(name, () => handler(job));
+      await rs.emit('finished');
+      return result;
+    } catch (error) {
+      outcome = String(error);
+      throw error;
+    } finally {
+      signal.removeEventListener('abort', onSignal);
+      log('exited', outcome);
+    }
+  };
+
+  const app = {
+    rs,
+    ask,
+    once: rs.once(ask, { name: 'step' }),
+    onceLimited: rs.once(ask, { name: 'limited', attempts: 4 }),
+    queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
+    isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
+  };
+  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError] });
+
+  const stopping = new AbortController();
+  const serving = rs.serve({ signal: stopping.signal, shutdownTimeout: '1s', handleSignals: false });
+  return async () => {
+    stopping.abort();
+    await serving;
+    await rs.close();
+  };
+}
+
+const stops = new Map();
+const control = createServer(async (request, response) => {
+  const settings = await json(request);
+  if (request.url === '/start') stops.set(settings.folder, start(settings));
+  else await stops.get(settings.folder)();
+  response.end('{}');
+});
+control.listen(0, '127.0.0.1', () => report('listening', { url: `http://127.0.0.1:${control.address().port}` }));

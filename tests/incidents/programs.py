@@ -1,0 +1,131 @@
+"""The programs of the incident suite, with sync and async handlers. incident-worker.js has the TypeScript versions.
+
+Each function defines its inner queues, and returns the handler of a request. `app.ask(step, *inputs)` is a paid step,
+`app.once` the same under `once`, and `app.once_limited` one that sets its own `attempts`.
+"""
+
+import asyncio
+
+import runstate
+
+
+def by_text(job):
+    return job[1]
+
+
+class Sync:
+    @staticmethod
+    def steps(app):
+        return lambda question: app.once("review", app.once_limited("draft", app.once("plan", question)))
+
+    @staticmethod
+    def cache(app):
+        fetch = app.rs.run("cache").once(app.ask, name="fetch", ttl="1d")
+        return lambda question: app.once("write", question, fetch("fetch", "tides"))
+
+    @staticmethod
+    def gather(app):
+        read = app.queue("steps", lambda job: app.ask(*job), partition=by_text, per_partition=2)
+
+        def request(question):
+            plan = app.once("plan", question)
+            return app.once("write", *read.gather([[topic, plan] for topic in "abc"], name="notes", need=3))
+
+        return request
+
+    @staticmethod
+    def nested(app):
+        def section(job):
+            outline = app.once_limited(*job)
+            pages = [[job[0] + number, outline] for number in "12"]
+            return " ".join(read.gather(pages, name=f"pages:{runstate.context().key}", need=2))
+
+        sections = app.queue("steps", section)
+        read = app.queue("pages", lambda job: app.ask(*job), partition=by_text, per_partition=1)
+
+        def request(question):
+            return app.once("write", *sections.gather([[name, question] for name in "xy"], name="sections", need=2))
+
+        return request
+
+    @staticmethod
+    def call(app):
+        look_up = app.queue("steps", lambda plan: app.once_limited("lookup", plan))
+        return lambda question: app.once("write", look_up(app.once("plan", question)))
+
+    @staticmethod
+    def approval(app):
+        def request(question):
+            draft = app.once("draft", question)
+            if not app.is_approved(question):
+                raise runstate.RetryLater("3d")
+            return app.once("publish", draft)
+
+        return request
+
+
+class Async:
+    @staticmethod
+    def steps(app):
+        async def request(question):
+            draft = await app.once_limited("draft", await app.once("plan", question))
+            async with asyncio.TaskGroup() as group:  # its errors arrive in an ExceptionGroup
+                review = group.create_task(app.once("review", draft))
+            return review.result()
+
+        return request
+
+    @staticmethod
+    def cache(app):
+        fetch = app.rs.run("cache").once(app.ask, name="fetch", ttl="1d")
+
+        async def request(question):
+            return await app.once("write", question, await fetch("fetch", "tides"))
+
+        return request
+
+    @staticmethod
+    def gather(app):
+        read = app.queue("steps", lambda job: app.ask(*job), partition=by_text, per_partition=2)
+
+        async def request(question):
+            plan = await app.once("plan", question)
+            notes = await read.agather([[topic, plan] for topic in "abc"], name="notes", need=3)
+            return await app.once("write", *notes)
+
+        return request
+
+    @staticmethod
+    def nested(app):
+        async def section(job):
+            outline = await app.once_limited(*job)
+            pages = [[job[0] + number, outline] for number in "12"]
+            return " ".join(await read.agather(pages, name=f"pages:{runstate.context().key}", need=2))
+
+        sections = app.queue("steps", section)
+        read = app.queue("pages", lambda job: app.ask(*job), partition=by_text, per_partition=1)
+
+        async def request(question):
+            texts = await sections.agather([[name, question] for name in "xy"], name="sections", need=2)
+            return await app.once("write", *texts)
+
+        return request
+
+    @staticmethod
+    def call(app):
+        look_up = app.queue("steps", lambda plan: app.once_limited("lookup", plan))
+
+        async def request(question):
+            return await app.once("write", await look_up.acall(await app.once("plan", question)))
+
+        return request
+
+    @staticmethod
+    def approval(app):
+        async def request(question):
+            draft = await app.once("draft", question)
+            if not app.is_approved(question):
+                raise runstate.RetryLater("3d")
+            return await app.once("publish", draft)
+
+        return request

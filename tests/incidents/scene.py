@@ -1,0 +1,204 @@
+"""The setting of one row: a test server, a provider, a worker, and the requests of the customers acme and globex."""
+
+import asyncio
+import json
+import threading
+from concurrent.futures import Future
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from decimal import Decimal
+
+import runstate
+import runstate.testing
+from chaos.harness import http
+from chaos.harness.waiting import eventually
+from chaos.testbed.llm_provider import Provider
+
+WAIT_SECONDS = 30
+POLL_SECONDS = 0.5
+# Test servers change the environment and visit all clients of the process, so rows take turns to use either.
+_shared = threading.Lock()
+
+
+@dataclass
+class Call:
+    """A call that reached the provider. The model replies with the prompt, so a result shows how it was made."""
+
+    prompt: str
+    attempt: str
+    reservation: Decimal
+    reply: str | None  # None for an error
+    released: Future = field(default_factory=Future, repr=False)
+    cut_off: bool = False  # its client left before the reply
+    unusable: bool = False  # the incident may keep its reply from being recorded
+
+    @property
+    def step(self):
+        return self.prompt.partition("(")[0]
+
+
+class HoldingProvider(Provider):
+    """Holds acme's first call of each step in `holds`. The next `outage` calls of the struck step then fail.
+
+    Other calls wait from then until the first release, so that an attempt's replacement cannot overtake the incident.
+    """
+
+    def __init__(self, holds, *, mid_step):
+        """The first of `holds` is the struck step. With `mid_step`, the reply to its call asks for another turn."""
+        super().__init__()
+        self.calls, self.held, self.outage, self.holding = [], {}, 0, threading.Event()
+        self._holds, self._mid_step, self._resumed = holds, mid_step, Future()
+
+    def behavior_for(self, body, behavior):
+        prompt, size = body["messages"][0]["content"], int(self.requests[-1]["headers"]["content-length"])
+        # The reservation as the manual states it, at $2.50 and $10 for a million tokens.
+        call = Call(prompt, body["user"], ((size + 256) * Decimal("2.5") + body["max_tokens"] * 10) / 10**6, prompt)
+        self.calls.append(call)
+        customer = call.attempt.split()[0]
+        struck = (customer, call.step) == ("acme", self._holds[0])
+        if customer == "acme" and call.step in self._holds and call.step not in self.held:
+            call.reply = "CONTINUE" if struck and self._mid_step else prompt
+            self.held[call.step] = call
+            if len(self.held) == len(self._holds):
+                self.holding.set()
+        elif struck and self.outage:
+            call.reply, self.outage = None, self.outage - 1
+        elif self.holding.is_set():
+            call.released = self._resumed
+        else:
+            call.released.set_result(None)
+        payers = (customer, str(len(self.calls) - 1))
+        return replace(behavior, text=call.reply, status=None if call.reply else 503, payers=payers)
+
+    async def generate(self, body, behavior):
+        await asyncio.shield(asyncio.wrap_future(self.calls[int(behavior.payers[1])].released))
+
+    def release(self, *steps):
+        """Reply to the held calls of these steps, or to all."""
+        for future in [self._resumed, *(self.held[step].released for step in steps or list(self.held))]:
+            if not future.done():
+                future.set_result(None)
+
+    def expected_charges(self, customer):
+        """Return a customer's bill, in which a call that was cut off counts as its reservation, and those estimates."""
+        cut = {str(n): call for n, call in enumerate(self.calls) if call.cut_off and call.attempt.startswith(customer)}
+        estimates = sum(call.reservation for call in cut.values())
+        return self.bills[customer] - sum(self.bills[number] for number in cut) + estimates, estimates
+
+
+class Scene(ExitStack):
+    """Everything that a row needs. Attempts are named `CUSTOMER QUEUE JOB_ID NUMBER`.
+
+    Attributes:
+        ended: The attempts that have been told of their end, each with the number of calls made until then.
+        job_ids: The ID of each customer's first job, which is all that the service stores.
+    """
+
+    def __init__(self, row, folder, start_worker):
+        super().__init__()
+        self.row, self.folder, self._start_worker = row, folder, start_worker
+        self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
+        self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
+        (folder / "journal").touch()
+
+    def open(self):
+        with ExitStack() as closing, _shared:
+            self.server = closing.enter_context(runstate.testing.server())
+            self.callback(_close_server, closing.pop_all())
+            self.rs = self.server.client(run="service")
+        self.rs.setup(budgets={"per-customer": {"limit": "100", "by": "customer"}})
+        self.requests = self.rs.queue("requests")
+        self.enter_context(self.provider)
+        self.enter_context(self._worker)
+        self.callback(self.provider.release)
+
+    def deploy(self, *, bug=None, **options):
+        """Replace the worker. `options` are those of its queues."""
+        self._worker.close()
+        server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": self.server.url}
+        settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
+        settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
+        with _shared:
+            self._worker.enter_context(self._start_worker(settings))
+
+    def advance(self, seconds):
+        with _shared:
+            self.server.advance(seconds)
+
+    def api(self, method, path, body=None):
+        url, key = self.server.url, self.server.api_key
+        reply = http.call(url, method, f"/v1/spaces/{self.server.space_id}{path}", body, key=key)
+        assert reply.status == 200, reply.body
+        return reply.body
+
+    def job(self, customer):
+        """Send a customer's request unless that is done, and return a new handle for it."""
+        if customer not in self.job_ids:
+            with runstate.use(self.rs.child("request", key=customer, tags={"customer": customer})):
+                self.job_ids[customer] = self.requests.send(customer).id
+        return self.requests.job(self.job_ids[customer])
+
+    def approve(self, customer):
+        """Approve a request if it is waiting for that. No other job is delayed, because the backoff is 0."""
+        if (job := self.job(customer)).status().state == "delayed":
+            (self.folder / f"approved-{customer}").touch()
+            job.wake()
+
+    def outcome(self, customer):
+        """Wait for a request to end, and return its result or error."""
+
+        def poll():
+            try:
+                return self.job(customer).result(timeout=POLL_SECONDS)
+            except runstate.TaskFailedError as error:
+                return error
+            except runstate.TimeoutError:
+                self.approve(customer)
+
+        return self.wait(poll, f"the end of {customer}'s request")
+
+    def start(self, **release):
+        """Deploy a worker, and let acme's request run until the provider holds its calls. Nothing else is running."""
+        self.deploy(**release)
+        self.job("acme")
+        self.wait(lambda: self.provider.holding.wait(POLL_SECONDS) or self.approve("acme"), "the calls to hold")
+
+    def journal(self):
+        """Return the workers' entries: an attempt, `started`, `signal` or `exited`, and the reason or error."""
+        return [json.loads(line) for line in (self.folder / "journal").read_text().split("\n")[:-1]]
+
+    def running(self, prefix="acme"):
+        """Return the attempts whose handler has not exited."""
+        last = {attempt: event for attempt, event, _ in self.journal() if event != "signal"}
+        return {attempt for attempt, event in last.items() if event == "started" and attempt.startswith(prefix)}
+
+    def logged(self, event, prefix="acme"):
+        """Return the text of each attempt's last event of this kind."""
+        return {name: text for name, kind, text in self.journal() if kind == event and name.startswith(prefix)}
+
+    def expect_end(self, attempts, reason):
+        """Check that these attempts get a signal with this reason, and stop unless a held call blocks them."""
+
+        def is_told(attempt):  # it can exit without a signal if it first learns that its `once` key is lost
+            return attempt in self.logged("signal") or "LeaseLostError" in self.logged("exited").get(attempt, "")
+
+        self.wait(lambda: all(map(is_told, attempts)), f"the signals of {attempts}")
+        self.check_reasons([text for attempt, text in self.logged("signal").items() if attempt in attempts], reason)
+        self.ended |= dict.fromkeys(attempts, len(self.provider.calls))
+        blocked = set()
+        for call in self.provider.held.values():
+            if call.attempt in attempts and not call.released.done():
+                call.unusable, call.cut_off = True, self.row.kind == "async"
+                blocked |= set() if call.cut_off else {call.attempt}
+        self.wait(lambda: self.running() & attempts <= blocked, f"the waits of {attempts - blocked} to end")
+
+    def check_reasons(self, texts, reason):
+        assert [text for text in texts if reason not in text or "nack" in text] == [], f"expected {reason!r}"
+
+    def wait(self, condition, what):
+        return eventually(condition, within_seconds=WAIT_SECONDS, what=what)
+
+
+def _close_server(closing):
+    with _shared:
+        closing.close()

@@ -1,0 +1,315 @@
+"""After an incident and its documented remedy, a user's program has its result and has paid for nothing twice.
+
+A row is a step of a program, an incident and a kind of handler. The incident strikes acme's request while the provider
+holds the call of that step. A second customer, globex, uses the same worker before the remedy.
+
+To add a program, write it in programs.py and incident-worker.js, and list it in PROGRAMS. To add an incident, write a
+function like those below, and list it in INCIDENTS.
+"""
+
+import logging
+import math
+import shutil
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
+from decimal import Decimal
+from functools import partial
+from itertools import product
+
+import pytest
+
+import runstate.testing
+from chaos.harness import node_sdk
+from tests.incidents.scene import Scene
+from tests.incidents.workers import AsyncApp, SyncApp, node_worker, python_worker
+from tests.typescript.peers import NODE_PROGRAMS, Peer
+
+CONCURRENT_ROWS = 8  # enough to overlap the waits; with more, a healthy attempt could time out on a busy machine
+
+
+@dataclass(frozen=True)
+class Step:
+    name: str
+    queue: str = "requests"  # of the job that runs it
+    beside: str | None = None  # the step that runs at the same time; all others have finished or not started
+
+    @property
+    def holds(self):
+        return [self.name, self.beside] if self.beside else [self.name]
+
+
+# Each program's result, with @ for the customer, and its steps.
+PROGRAMS = {
+    "steps": ("review(draft(plan(@)))", [Step("plan"), Step("draft"), Step("review")]),
+    "cache": ("write(@ fetch(tides))", [Step("fetch"), Step("write")]),
+    "gather": (
+        "write(a(plan(@)) b(plan(@)) c(plan(@)))",
+        [Step("plan"), Step("b", "steps", beside="c"), Step("write")],
+    ),
+    "nested": (
+        "write(x1(x(@)) x2(x(@)) y1(y(@)) y2(y(@)))",
+        [Step("y", "steps", beside="x2"), Step("y1", "pages", beside="x2"), Step("write")],
+    ),
+    "call": ("write(lookup(plan(@)))", [Step("plan"), Step("lookup", "steps"), Step("write")]),
+    "approval": ("publish(draft(@))", [Step("draft"), Step("publish")]),
+}
+KINDS = ["sync", "async", "typescript"]
+
+
+def retry_queues(scene, names=("requests", "steps", "pages"), **selection):
+    for name in names:
+        scene.rs.queue(name).retry_failed(**selection)
+
+
+RETRIES = {
+    "request": lambda scene: scene.job("acme").retry(),
+    "all": lambda scene: scene.api("POST", "/failed-tasks/retry", {}),  # `retry --all`, and the console's button
+    "outer_first": retry_queues,
+    "inner_first": partial(retry_queues, names=("pages", "steps", "requests")),
+    "tag": partial(retry_queues, names=["requests"], tag="customer=acme"),
+}
+
+
+def retry(scene):
+    RETRIES[scene.row.remedy](scene)
+
+
+def short_outage(scene):
+    scene.start()
+    scene.provider.outage = 3  # the default attempts of a `once` outside a job; the job has five
+    scene.provider.release()
+    scene.outcome("acme")
+    assert scene.provider.outage == 0
+
+
+def long_outage(scene):
+    scene.start()
+    scene.provider.outage = math.inf
+    expect_failure(scene, "503")
+    check_other_customer(scene)
+    scene.provider.outage = 0
+    retry(scene)
+
+
+def bad_deploy(scene):
+    scene.start(bug=scene.row.step.name)
+    expect_failure(scene, "a bug in this release")
+    for call in scene.provider.calls:
+        call.unusable |= call.step == scene.row.step.name
+    check_other_customer(scene)
+    scene.deploy()
+    retry(scene)
+
+
+def cap(scene):
+    scene.start()
+    scene.rs.budgets.update("per-customer", key="acme", limit=0)
+    for retries in range(3):  # retries before the top-up must not use up a key's attempts
+        if retries:
+            retry(scene)
+        check_cap(expect_failure(scene, "BudgetExceededError"))
+    check_other_customer(scene)
+    scene.rs.budgets.update("per-customer", key="acme", limit=100)
+    retry(scene)
+
+
+def lost_lease(scene):
+    scene.start(lease="5s")  # a Node process notices at its next renewal
+    attempts = scene.running()
+    scene.advance(60)
+    scene.expect_end(attempts, "the attempt was replaced")
+    scene.job("globex")  # it may have to wait for a shared key that the ended attempt still holds
+    scene.provider.release()
+
+
+def timeout(scene):
+    scene.start(timeout="5s")  # real time, which every other attempt must fit into on a busy machine
+    scene.expect_end(scene.running(), "the attempt exceeded")
+    scene.job("globex")
+    scene.provider.release()
+
+
+def cancelled_request(scene):
+    scene.start()
+    attempts = scene.running("acme requests")
+    scene.job("acme").cancel("wrong question")
+    scene.expect_end(attempts, "the job was cancelled: wrong question")
+    scene.job("globex")
+    scene.provider.release()
+    check_other_customer(scene)
+    RETRIES["all"](scene)
+    assert scene.job("acme").status().state == "cancelled"
+    scene.job("acme").retry()
+
+
+def cancelled_step(scene):
+    scene.start()
+    attempt = scene.provider.held[scene.row.step.name].attempt
+    _, queue, job_id, _ = attempt.split()
+    step = scene.rs.queue(queue).job(job_id)
+    step.cancel("wrong source")
+    scene.expect_end({attempt}, "the job was cancelled: wrong source")
+    expect_failure(scene, "wrong source")
+    check_other_customer(scene)
+    retry(scene)  # what a person cancelled stays cancelled
+    expect_failure(scene, "wrong source")
+    step.retry()
+    retry(scene)
+
+
+def expect_failure(scene, cause):
+    """Release the struck call, and return the error with which the request fails, once all its handlers have exited."""
+    scene.provider.release(scene.row.step.name)
+    error = scene.outcome("acme")
+    assert isinstance(error, runstate.TaskFailedError), f"the request did not fail: {error}"
+    assert cause in f"{error} {error.traceback}"
+    if not all(call.released.done() for call in scene.provider.held.values()):  # the step beside it is still running
+        siblings = {*scene.running("acme steps"), *scene.logged("signal", "acme steps")} - scene.ended.keys()
+        scene.expect_end(siblings, "its gather no longer needs it")
+    scene.provider.release()
+    scene.wait(lambda: not scene.running(), "the handlers of the failed request to exit")
+    return error
+
+
+def check_cap(error):
+    assert (error.cause_code, error.budget, error.key) == ("INSUFFICIENT_BUDGET", "per-customer", "acme")
+    assert error.attempts == 1
+
+
+# The rows of an incident use its variants in turn. These differ in the retry that finishes the request, or in whether
+# the held call is its step's last. An ended attempt must stop in the middle of a step, and also before the next one.
+FAILING = [{"remedy": name} for name in RETRIES]
+ENDING = [{"mid_step": True}, {"mid_step": False}]
+INCIDENTS = {
+    short_outage: [{}],
+    long_outage: FAILING,
+    bad_deploy: FAILING,
+    cap: FAILING,
+    cancelled_step: FAILING,
+    lost_lease: ENDING,
+    timeout: ENDING,
+    cancelled_request: ENDING,
+}
+
+
+@dataclass(frozen=True)
+class Row:
+    program: str
+    step: Step
+    incident: Callable
+    kind: str
+    remedy: str | None = None
+    mid_step: bool = True
+
+    def __str__(self):
+        variant = self.remedy or ("mid_step" if self.mid_step else "last_call")
+        return f"{self.program}-{self.step.name}-{self.incident.__name__}-{self.kind}-{variant}"
+
+    def result(self, customer):
+        return PROGRAMS[self.program][0].replace("@", customer)
+
+
+# The rows of the fast tier, without their variants.
+SAMPLE = (
+    "steps-plan-timeout-sync",
+    "steps-review-cap-async",
+    "cache-fetch-cap-typescript",
+    "cache-fetch-cancelled_request-sync",
+    "gather-b-bad_deploy-async",
+    "gather-b-cancelled_step-typescript",
+    "nested-y1-long_outage-sync",
+    "nested-y-bad_deploy-typescript",
+    "call-lookup-long_outage-async",
+    "approval-draft-short_outage-sync",
+    "approval-publish-lost_lease-async",
+)
+
+
+def rows():
+    steps = [(program, step) for program, (_, steps) in PROGRAMS.items() for step in steps]
+    for (s, (program, step)), (i, incident), (k, kind) in product(*map(enumerate, (steps, INCIDENTS, KINDS))):
+        if incident is not cancelled_step or step.queue != "requests":
+            variants = INCIDENTS[incident]
+            row = Row(program, step, incident, kind, **variants[(s + i + k) % len(variants)])
+            yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
+
+
+def check_other_customer(scene):
+    assert scene.outcome("globex") == scene.row.result("globex")
+    seen = [text for attempt, _, text in scene.journal() if attempt.startswith("globex")]
+    assert [text for text in seen if text and "RetryLater" not in text] == [], "globex saw an error or a signal"
+
+
+def check_no_step_repeated(scene):
+    finished = set()
+    for call in scene.provider.calls:
+        assert call.prompt not in finished, f"{call.prompt} was asked again after it had finished"
+        if call.reply == call.prompt and not call.unusable:
+            finished.add(call.prompt)
+    # That allows the repetition of an interrupted step, which is wrong if the cluster recorded it after all.
+    keys = [event["aggregate"]["id"] for event in scene.api("GET", "/events?types=once.completed")["events"]]
+    keys += [task["taskKey"] for task in scene.api("GET", "/tasks?state=SUCCEEDED")["tasks"]]
+    assert [key for key, count in Counter(keys).items() if count > 1] == [], "recorded twice"
+
+
+def check_ended_attempts_paid_no_more(scene):
+    calls = enumerate(scene.provider.calls)
+    assert [call for number, call in calls if number >= scene.ended.get(call.attempt, math.inf)] == [], "a late call"
+
+
+def check_charges(scene):
+    rows = scene.api("GET", "/spending?by=tag&tag=customer")["spending"]
+    charged = {row["name"]: (Decimal(row["amount"]), Decimal(row.get("estimated", 0))) for row in rows}
+    assert charged == {customer: scene.provider.expected_charges(customer) for customer in ("acme", "globex")}
+    assert {Decimal(key["reserved"]) for key in scene.rs.budgets.keys("per-customer")} == {0}
+
+
+def play(row, folder, start_worker):
+    with Scene(row, folder, start_worker) as scene:
+        try:
+            scene.open()
+            row.incident(scene)
+            assert scene.outcome("acme") == row.result("acme")
+            assert "finished" in [event.type for event in scene.job("acme").events()]
+            check_other_customer(scene)
+            scene.wait(lambda: not scene.running(""), "all handlers to exit")
+            check_ended_attempts_paid_no_more(scene)
+            check_no_step_repeated(scene)
+            check_charges(scene)
+        except Exception as error:
+            error.add_note("\n".join([*map(" | ".join, scene.journal()), *map(str, scene.provider.calls)]))
+            raise
+
+
+@pytest.fixture(scope="module")
+def outcomes(request, tmp_path_factory):
+    """Start all selected rows, each on its own server, and return their futures. With xdist, use `--dist loadfile`."""
+    selected = [item.callspec.params["row"] for item in request.session.items if item.module is request.module]
+    workers = {"sync": partial(python_worker, SyncApp), "async": partial(python_worker, AsyncApp)}
+    with ExitStack() as stack:
+        if node_sdk.has_node() and any(row.kind == "typescript" for row in selected):
+            node_sdk.ensure_built()
+            command = [shutil.which("node"), str(NODE_PROGRAMS / "incident-worker.js")]
+            node = Peer("node", command, tmp_path_factory.mktemp("node") / "log")
+            stack.callback(node.close)
+            workers["typescript"] = partial(node_worker, node.wait_for("listening")[0]["url"])
+        # The rows' servers close in any order, so this one restores the environment.
+        stack.enter_context(runstate.testing.server())
+        # Pytest would mix the warnings of all rows. A failure shows its own row's journal instead.
+        logger = logging.getLogger("runstate")
+        stack.callback(logger.setLevel, logger.level)
+        logger.setLevel(logging.ERROR)
+        pool = ThreadPoolExecutor(CONCURRENT_ROWS)
+        stack.callback(pool.shutdown, cancel_futures=True)
+        playable = [row for row in selected if row.kind in workers]
+        yield {row: pool.submit(play, row, tmp_path_factory.mktemp("row"), workers[row.kind]) for row in playable}
+
+
+@pytest.mark.parametrize("row", list(rows()))
+def test_request_finishes_after_an_incident_and_pays_for_nothing_twice(row, outcomes):
+    if row not in outcomes:
+        pytest.skip(f"the TypeScript SDK is not tested: {node_sdk.node_problem()}")
+    outcomes[row].result()
