@@ -23,7 +23,7 @@ def register(commands: "Commands") -> None:
         "retry",
         help="run failed or cancelled tasks again",
         description="Run failed tasks again. Each gets a new task with the same key and input and all its attempts, "
-        "and the failed task stays as a record. Retrying the same task twice creates only one new task. Tasks of a "
+        "and the failed task stays as a record. A task that was retried stands for its latest generation. Tasks of a "
         "run that has ended cannot be retried: naming one is an error, and --all skips them. From feature level 3, a "
         "task that was cancelled on its own, not with its run, can be retried by its ID. --all leaves it cancelled. "
         "From feature level 4, a retried task also reopens the work that it waits for: failed tasks and once keys, and "
@@ -76,13 +76,13 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
     retried = []
     for id_, text in ids.items():
         try:
-            response = space.change("POST", f"/tasks/{segment(id_)}/retry", {})
+            retry_of, response = _retry_latest(space, id_)
         except ApiResponseError as error:
             if error.code == "FORBIDDEN":
                 raise
             print(sanitize(f"runstate: {text}: {error}"), file=sys.stderr)
             continue
-        retried.append({"retryOf": id_, **response})
+        retried.append({"retryOf": retry_of, **response})
         if not arguments.json:
             outcome = "retried as" if response["created"] else "already has a later task,"
             state = f"generation {response['generation']}, {response['state'].lower()}"
@@ -90,6 +90,15 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
     if arguments.json:
         print(json.dumps(retried, indent=2))
     return 0 if len(retried) == len(ids) else EXIT_FAILED
+
+
+def _retry_latest(space: SpaceWriter, id_: str) -> tuple[str, Row]:
+    """Retry the latest generation of a task, as a `Job` does. Return the ID that was retried, and the response."""
+    while True:
+        response = space.change("POST", f"/tasks/{segment(id_)}/retry", {})
+        if response["created"] or response["state"] not in ("FAILED", "CANCELLED"):
+            return id_, response
+        id_ = response["taskId"]
 
 
 def _tasks(count: int) -> str:

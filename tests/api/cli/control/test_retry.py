@@ -28,6 +28,16 @@ def test_retries_by_id_label_or_key_and_only_once(space):
     assert f"It is generation 2, a retry of {first}" in space.run("explain", retried[0]["taskId"]).out
 
 
+def test_the_first_id_retries_the_latest_generation_if_that_has_failed_too(space):
+    run, queue = space.scope(), space.queue()
+    first = failed_task(space, run, queue, "a")
+    space.run("retry", first)
+    second = space.fail_next(run, queue)
+    (retried,) = json.loads(space.run("retry", first, "--json").out)
+    assert (retried["retryOf"], retried["generation"], retried["created"]) == (second, 3, True)
+    assert space.run("retry", first).out.endswith(f"{retried['taskId']} (generation 3, pending)\n")
+
+
 def test_an_ambiguous_or_unknown_name_retries_nothing(space):
     queue = space.queue()
     ids = [failed_task(space, space.scope(name), queue, "a") for name in ("monday", "tuesday")]
