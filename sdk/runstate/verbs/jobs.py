@@ -403,8 +403,9 @@ def job_error(space: Space, codecs: JobCodecs, task: Task) -> RunstateError:
             error.input = codecs.input.decode(error.input)
     if failed and "input" in task:
         when = f"on attempt {error.attempts}" if error.attempts else "before its first attempt"
-        error.__cause__ = RecordedFailure(
-            f"job {job_id} ({error.label}) failed {when}. After you fix the cause, call "
-            f"`error.job.retry()` or run `runstate retry {job_id}`.\n{error.traceback or ''}".rstrip()
-        )
+        remedy = f"call `error.job.retry()` or run `runstate retry {job_id}`"
+        if (caller := job_in(space)) is not None and "originId" in (waiting := caller.delivery.message):  # level 4
+            remedy = f"retry the job that waited for it, which reopens it: `runstate retry {waiting['taskId']}`"
+        text = f"job {job_id} ({error.label}) failed {when}. After you fix the cause, {remedy}."
+        error.__cause__ = RecordedFailure(f"{text}\n{error.traceback or ''}".rstrip())
     return error

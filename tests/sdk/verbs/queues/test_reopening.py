@@ -37,6 +37,7 @@ def test_each_retry_reopens_a_failed_step_one_time(client, name):
     with serving(client):
         job = request.send(None)
         assert "bug in 1" in str(failure(job))
+        assert f"`runstate retry {job.id}`" in failure(job).traceback
         assert "bug in 1" in str(failure(job.retry()))
         steps.broken.clear()
         assert job.retry().result(20) == list(range(6))
