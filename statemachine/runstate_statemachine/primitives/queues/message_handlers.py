@@ -453,11 +453,7 @@ def renew(context: Context, request: RenewMessage) -> MessageRenewed:
     message = find_leased(context, request.message_id, request.token)
     runs.require_active(context, message.through)
     if (reason := cancellation_reason(context, message)) is not None:
-        text = (
-            f"failed to renew the lease: the {_noun(message)} is no longer needed, because "
-            f"{RUN_END_TEXTS.get(reason, reason)}; complete or nack it before the lease expires"
-        )
-        raise ApiError(STALE_CLAIM, text)
+        raise ApiError(STALE_CLAIM, f"failed to renew the lease: {_not_needed(message, reason)}")
     lease = deliveries.renew(context, message, request.lease_seconds).lease
     assert lease is not None
     return MessageRenewed(context.lease_text(lease.deadline_ms), lease.generation)
@@ -468,6 +464,7 @@ def cancellations(view: View, request: ListCancellations) -> Cancellations:
     """List those of the given messages and tasks that were cancelled or whose deadline has passed.
 
     A worker asks about its deliveries, so that it can stop them before their next renewal. Unknown IDs are ignored.
+    From feature level 4, it also lists a delivery whose group no longer needs it, or whose own run was cancelled.
     """
     found = []
     for message in map(view.rows(MESSAGES).get, request.message_ids):
@@ -475,7 +472,23 @@ def cancellations(view: View, request: ListCancellations) -> Cancellations:
             status = effective_status(view, message)
             if status.state in (CANCELLED, EXPIRED):
                 found.append(Cancellation(message.id, leases.stale(_end_of_delivery(message, status)).message))
+            elif status.state == LEASED and view.feature_level >= 4 and (reason := _reason_to_stop(view, message)):
+                found.append(Cancellation(message.id, _not_needed(message, reason)))
     return Cancellations(found)
+
+
+def _reason_to_stop(view: View, message: Message) -> str | None:
+    """A handler in a completed run may have finished it. The end of the polled run is another error."""
+    reason, all_runs = cancellation_reason(view, message), view.rows(runs.RUNS)
+    own, polled = all_runs.get(message.scope_id), all_runs.get(message.through)
+    if reason is None or own is None or polled is None or runs.effective(view, polled) != runs.ACTIVE:
+        return None
+    return None if reason == runs.ENDED_REASON and runs.effective(view, own) == runs.COMPLETED else reason
+
+
+def _not_needed(message: Message, reason: str) -> str:
+    cause = RUN_END_TEXTS.get(reason, reason)
+    return f"the {_noun(message)} is no longer needed, because {cause}; complete or nack it before the lease expires"
 
 
 def find_leased(view: View, message_id: str, token: str) -> Message:
