@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, get_args, overload
 
-from runstate._operations.billing.budgets import SETTLE_SECONDS, Charge, reserve
+from runstate._operations.billing.budgets import Charge, expiry_fields, reserve
 from runstate._operations.billing.charges import Bill
 from runstate._operations.billing.holds import HeldCharge, Hold, acquire_hold, hold_step, record_hold, short_name
 from runstate._operations.billing.settings import BudgetPer
@@ -102,7 +102,7 @@ class Budget(BlockVerb[BudgetContext]):
                 raise ConfigError("reserve: must be more than 0; reserve the expected cost of the call")
             if self._uses_hold:
                 return HeldCharge(space, budget, run_id, await self._hold(space, run_id, amount))
-            held = await reserve(space, budget, run_id, amount, await space.timestamp_after(SETTLE_SECONDS))
+            held = await reserve(space, budget, run_id, amount, await expiry_fields(space))
             return Charge(space, budget, run_id, [held["reservationId"]])
 
         return self.bill(await self.declaration.use(space, open_charge), amount, progress)
@@ -115,8 +115,7 @@ class Budget(BlockVerb[BudgetContext]):
         """Return the step of `POST /calls/begin` that reserves the amount as `open_bill` does."""
         if self._uses_hold:
             return {"hold": hold_step(self._requirements(amount), charge_on_expiry=self._charge_on_expiry)}
-        settle_by = await space.timestamp_after(SETTLE_SECONDS)
-        return {"budget": {"budgetId": budget_id, "amount": money.text(amount), "settleBy": settle_by}}
+        return {"budget": {"budgetId": budget_id, "amount": money.text(amount), **await expiry_fields(space)}}
 
     def _requirements(self, amount: int) -> dict[str, Any]:
         return {"budgets": [{"name": self.name, "reserve": money.text(amount)}]}

@@ -1,7 +1,8 @@
 """Reserve money from a budget, then charge or release it. For the private loop only.
 
-A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes longer
-is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the budget's limit.
+A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no money.
+Work that takes longer is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at
+the budget's limit.
 
 A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so waits
 while the cluster rejects new work.
@@ -20,6 +21,7 @@ from typing import Any
 
 from runstate._operations.background_retry import create_or_undo, send_charge, send_with_retries
 from runstate._operations.endings import send_end
+from runstate._operations.job_context import job_in
 from runstate._operations.lookup import forget, get_by_name
 from runstate._runtime import clock, money
 from runstate._session.session import Space
@@ -75,8 +77,17 @@ def may_be_deleted(first_sent_at: float) -> bool:
     return clock.now() - first_sent_at > RETRIES_KEPT_SECONDS
 
 
-async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, settle_by: str | None) -> Mapping[str, Any]:
-    """Reserve money for work in a run. The reservation expires at `settle_by` (RFC 3339), or never if that is None.
+async def expiry_fields(space: Space) -> dict[str, str]:
+    """Return the request fields that end a call's reservation if this process dies."""
+    job = job_in(space) if await space.feature_level() >= 4 else None
+    message_id = None if job is None else job.delivery.lease.message_id
+    return drop_none(settleBy=await space.timestamp_after(SETTLE_SECONDS), messageId=message_id)
+
+
+async def reserve(
+    space: Space, budget: Budget, scope_id: str, amount: int, expiry: Mapping[str, str]
+) -> Mapping[str, Any]:
+    """Reserve money for work in a run. Without `expiry_fields`, the reservation never expires.
 
     Raises BudgetExceededError if the budget does not cover the amount.
     """
@@ -84,8 +95,7 @@ async def reserve(space: Space, budget: Budget, scope_id: str, amount: int, sett
     async def undo(reply: Reply) -> None:
         await void(space, budget, reply.body["reservationId"])
 
-    body = drop_none(scopeId=scope_id, holder=space.session.holder, settleBy=settle_by)
-    body |= await amount_field(space, budget, amount)
+    body = {"scopeId": scope_id, "holder": space.session.holder, **expiry, **await amount_field(space, budget, amount)}
     return (await create_or_undo(space, f"/budgets/{budget['id']}/reserve", body, undo)).body
 
 
@@ -259,7 +269,7 @@ class Charge:
             await self._release(held)
 
     async def _reserve_nothing(self, scope_id: str) -> str:
-        return str((await reserve(self._space, self.budget, scope_id, 0, None))["reservationId"])
+        return str((await reserve(self._space, self.budget, scope_id, 0, {}))["reservationId"])
 
     async def _charge(self, reservation_id: str, amount: int) -> None:
         space, budget = self._space, self.budget

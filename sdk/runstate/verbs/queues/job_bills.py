@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runstate._operations.billing.budgets import SETTLE_SECONDS, Budget, Charge, is_split, reserve
+from runstate._operations.billing.budgets import Budget, Charge, expiry_fields, is_split, reserve
 from runstate._operations.billing.charges import Bill
 from runstate._operations.call_tracking import Progress
 from runstate._operations.lookup import get_by_name, with_named
@@ -57,7 +57,7 @@ async def _charge_own(
     rounded_down = needs.reserve_minor(budget["scale"]) * money.minor_unit(budget["scale"]) < amount
 
     async def reserve_own(current: Mapping[str, Any]) -> Charge:
-        own = await reserve(space, current, run_of(current), amount, await space.timestamp_after(SETTLE_SECONDS))
+        own = await reserve(space, current, run_of(current), amount, await expiry_fields(space))
         return Charge(space, current, run_of(current), [own["reservationId"]])
 
     if not held or (rounded_down and await space.feature_level() < 2):

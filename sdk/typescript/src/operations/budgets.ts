@@ -1,8 +1,9 @@
 /**
  * Reserves money from a budget, then charges or releases it.
  *
- * A reservation that is not settled expires after an hour, so that a dead process holds no money. Work that takes
- * longer is still charged. At feature level 1, amounts are rounded up to minor units and charges stop at the limit.
+ * A reservation that is not settled expires after an hour, or with its job's lease, so that a dead process holds no
+ * money. Work that takes longer is still charged. At feature level 1, amounts are rounded up to minor units and charges
+ * stop at the limit.
  *
  * A cost that has no reservation left is charged directly. Below feature level 3 it needs a new reservation, and so
  * waits while the cluster rejects new work.
@@ -21,9 +22,10 @@ import type { Wire } from '../transport/routes.js';
 import { createOrUndo, sendCharge, sendWithRetries } from './background-retry.js';
 import type { Account } from './bills.js';
 import { sendAlone, type SendEnd } from './endings.js';
+import { callingJob } from './job-context.js';
 import { getByName, uncache } from './lookup.js';
 
-export const SETTLE_MS = 3_600_000;
+const SETTLE_MS = 3_600_000;
 const KEPT_MS = 86_400_000; // from feature level 3, an expired reservation is kept for this long
 const MINOR_MAX = 2n ** 63n - 1n;
 
@@ -64,14 +66,22 @@ export async function amountField(
   return { amountMinor: String(amount / unit + 1n) };
 }
 
+type Expiry = Pick<Wire<'BudgetStep'>, 'settleBy' | 'messageId'>;
+
+/** Returns the request fields that end a call's reservation if this process dies. */
+export async function expiryFields(space: Space, signal: AbortSignal | undefined): Promise<Expiry> {
+  const job = (await space.featureLevel(signal)) >= 4 ? callingJob(space) : undefined;
+  return { settleBy: await space.timestampAfter(SETTLE_MS, signal), messageId: job?.delivery.message.id };
+}
+
 /** Reserves money for work in a run. Throws `BudgetExceededError` if the budget does not cover the amount. */
 export async function reserve(
   space: Space,
   budget: Budget,
-  { scopeId, amount, settleBy }: { scopeId: string; amount: bigint; settleBy?: string | undefined },
+  { amount, ...fields }: { scopeId: string; amount: bigint } & Expiry,
   signal?: AbortSignal,
 ): Promise<Wire<'Reserved'>> {
-  const body = { scopeId, holder: space.identity.holder, settleBy, ...(await amountField(space, budget, amount)) };
+  const body = { ...fields, holder: space.identity.holder, ...(await amountField(space, budget, amount)) };
   const undo = ({ reservationId }: Wire<'Reserved'>): Promise<void> => release(space, budget, reservationId);
   return createOrUndo(
     space,
@@ -90,8 +100,8 @@ export async function reserveForCall(
   amount: bigint,
   signal: AbortSignal | undefined,
 ): Promise<Charge> {
-  const settleBy = await space.timestampAfter(SETTLE_MS, signal);
-  const { reservationId } = await reserve(space, budget, { scopeId, amount, settleBy }, signal);
+  const expiry = await expiryFields(space, signal);
+  const { reservationId } = await reserve(space, budget, { scopeId, amount, ...expiry }, signal);
   return new Charge(space, budget, scopeId, [reservationId]);
 }
 

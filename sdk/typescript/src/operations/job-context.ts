@@ -8,7 +8,7 @@
 import { LeaseLostError, type RunstateError, StoppedError } from '../errors.js';
 import { callStorage } from '../runtime/call-state.js';
 import { LinkedController, onAbort, withController } from '../runtime/signals.js';
-import type { Space } from '../session/space.js';
+import { isSameSpace, type Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { sendWithRetries } from './background-retry.js';
 import type { LeasedMessage, Nack } from './queues/deliveries.js';
@@ -21,6 +21,12 @@ const jobs = callStorage<JobContext>();
 /** Returns the job whose handler is running, also in work that outlives the attempt. */
 export function currentJob(): JobContext | undefined {
   return jobs.getStore();
+}
+
+/** Returns the job whose handler is running, unless it is in another space. */
+export function callingJob(space: Space): JobContext | undefined {
+  const job = currentJob();
+  return job && isSameSpace(job.space, space) ? job : undefined;
 }
 
 export class JobContext {

@@ -242,6 +242,7 @@ export interface components {
             budgetId: string;
             amount: string;
             settleBy?: string | null;
+            messageId?: string;
         };
         BudgetView: {
             id: string;
@@ -309,6 +310,7 @@ export interface components {
             settleBy?: string | null;
             amount?: string;
             onExpiry?: "CHARGE" | "RELEASE";
+            messageId?: string;
         };
         BudgetsRestoreKeyRequest: {
             key: string;

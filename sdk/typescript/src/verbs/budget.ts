@@ -7,7 +7,7 @@ import { BudgetExceededError, ConfigError, type RunstateError } from '../errors.
 import { type Amount, formatAmount, parseAmount } from '../money.js';
 import { type Account, Bill } from '../operations/bills.js';
 import { BUDGET_OPTIONS } from '../operations/budget-fields.js';
-import { type Budget, Charge, chargeable, release, reserveForCall, SETTLE_MS } from '../operations/budgets.js';
+import { type Budget, Charge, chargeable, expiryFields, release, reserveForCall } from '../operations/budgets.js';
 import type { AnyFunction } from '../operations/call.js';
 import type { HoldRequest, ResourceHold } from '../operations/holds.js';
 import type { Space } from '../session/space.js';
@@ -125,9 +125,9 @@ export function budget(
             };
             return holdStep(space, request, (hold) => bill(heldMoney(space, found, hold)));
           }
-          const settleBy = await space.timestampAfter(SETTLE_MS, signal);
+          const expiry = await expiryFields(space, signal);
           return {
-            request: { budget: { budgetId: found.id, amount: formatAmount(amount), settleBy } },
+            request: { budget: { budgetId: found.id, amount: formatAmount(amount), ...expiry } },
             adopt: ({ budget }) => bill(new Charge(space, found, scopeId, [budget!.reservationId])),
             undo: ({ budget }) => release(space, found, budget!.reservationId),
           };

@@ -55,6 +55,27 @@ describe("the reason of a handler's signal", { concurrency: true }, () => {
 });
 
 describe('an interrupted attempt', { concurrency: true }, () => {
+  for (const stacked of [false, true]) {
+    it(`leaves no reservation of a ${stacked ? 'stacked ' : ''}budget call to block the next one`, async (t) => {
+      const { rs, server, serve } = await start(t);
+      const work = gated();
+      const pay = rs.budget('llm', (blocks) => (blocks ? work() : null), {
+        reserve: 0.4,
+        limit: 0.5,
+        cost: () => 0.01,
+      });
+      const step = stacked ? rs.once(pay, { name: 'step' }) : pay;
+      await step(false); // a stack begins with one request once it knows the budget
+      const handler = () => (context().attempt === 1 ? step(true) : pay(false).then(() => 'report'));
+      const job = await rs.queue('research', handler, { concurrency: 2, attempts: 2 }).send('tides');
+      serve();
+      await work.started;
+      await server.advance(60);
+      assert.equal(await job.result({ timeout: 10 }), 'report');
+      work.resolve();
+    });
+  }
+
   it('starts no paid call, but can clean up', async (t) => {
     const started = await start(t);
     const { rs, server } = started;

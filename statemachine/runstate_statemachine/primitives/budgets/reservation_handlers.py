@@ -66,6 +66,8 @@ class Reserve(Request, frozen=True):
         settle_by: When the unsettled remainder is released. Without it, the reservation has no deadline.
         amount: Exact, in major units. Give either this or `amount_minor`.
         on_expiry: With CHARGE, the remainder is charged at `settle_by`. A final settlement still replaces that charge.
+        message_id: The message or task whose handler makes the call. If its worker dies, or it is cancelled, the
+            reservation expires with the lease of that delivery.
     """
 
     budget_id: Id
@@ -75,6 +77,7 @@ class Reserve(Request, frozen=True):
     settle_by: Time | None = None
     amount: Exact | UnsetType = UNSET
     on_expiry: OnExpiry = "RELEASE"
+    message_id: Id | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         amounts.require_either("amountMinor", self.amount_minor, self.amount)
@@ -162,7 +165,7 @@ class Voided(Response, frozen=True):
     "POST /budgets/{budgetId}/reserve",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, INSUFFICIENT_BUDGET),
     events=("budget.reserved", "budget.released", "budget.reset"),
-    later_fields={"amount": 2, "on_expiry": 2},
+    later_fields={"amount": 2, "on_expiry": 2, "message_id": 4},
 )
 def reserve(context: Context, request: Reserve) -> Reserved:
     """Reserve an amount of a budget before spending it.
@@ -183,7 +186,14 @@ def reserve(context: Context, request: Reserve) -> Reserved:
     if shortage is not None:
         raise shortage
     created = reservations.reserve(
-        context, budget, request.scope_id, request.holder, amount, settle_by_ms, charge_on_expiry=charged
+        context,
+        budget,
+        request.scope_id,
+        request.holder,
+        amount,
+        settle_by_ms,
+        charge_on_expiry=charged,
+        message_id=request.message_id,
     )
     context.mark_created()
     return Reserved(

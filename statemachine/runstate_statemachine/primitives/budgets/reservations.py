@@ -49,6 +49,8 @@ SETTLED = "SETTLED"
 VOIDED = "VOIDED"
 RELEASED = "RELEASED"
 
+IN_HANDLER_MAX = 100  # reservations that end with one delivery; any others keep their deadline
+
 
 class Reservation(Record, frozen=True):
     """An amount held against a budget. All times are wall time.
@@ -70,6 +72,7 @@ class Reservation(Record, frozen=True):
         key: The key, in a split budget.
         estimated: The spending report counts the provisional charge as an estimate, as it does from feature level 3.
         orphaned: It expires early, and accepts partial settlements after that. Set only from feature level 4.
+        message_id: The message whose handler made it, from feature level 4. It ends with a dead worker's delivery.
     """
 
     id: str
@@ -96,6 +99,7 @@ class Reservation(Record, frozen=True):
     key: str | UnsetType = UNSET
     estimated: bool | UnsetType = UNSET
     orphaned: bool | UnsetType = UNSET
+    message_id: str | UnsetType = UNSET
 
     @property
     def account_id(self) -> str:
@@ -164,6 +168,9 @@ ENDED_LATE: Ordered[Reservation] = Ordered(
 BY_CHARGE_KEY: Unique[Reservation] = Unique(by=lambda r: None if r.charge_key is UNSET else (r.budget_id, r.charge_key))
 IN_RUN: Ordered[Reservation] = Ordered(
     group=lambda r: r.scope_id if r.state == ACTIVE else None, order=lambda r: r.number
+)
+IN_HANDLER: Ordered[Reservation] = Ordered(
+    group=lambda r: (r.space, r.message_id) if r.state == ACTIVE and r.message_id else None, order=lambda r: r.number
 )
 
 
@@ -270,6 +277,7 @@ def reserve(
     charge_on_expiry: bool = False,
     model: str | UnsetType = UNSET,
     charge_key: str | UnsetType = UNSET,
+    message_id: str | UnsetType = UNSET,
 ) -> Reservation:
     """Reserve an amount. `shortage` must have returned None."""
     budget = current(context, budget)
@@ -288,6 +296,7 @@ def reserve(
         charge_on_expiry=charge_on_expiry or UNSET,
         model=model,
         charge_key=charge_key,
+        message_id=message_id,
         key=budget.key or UNSET,
         **amounts.stored(amount=amount, left=amount),
     )
@@ -407,6 +416,12 @@ def settle_within(context: Context, reservation: Reservation, ms: int) -> Reserv
     if reservation.settle_by_ms is not None:
         by_ms = min(by_ms, reservation.settle_by_ms)
     return context.rows(RESERVATIONS).put(msgspec.structs.replace(reservation, settle_by_ms=by_ms))
+
+
+def end_with_handler(context: Context, message: tuple[str, str], ms: int) -> None:
+    """Release the reservations of a message's handler after `ms`. `message` is its space and ID."""
+    for reservation in list(islice(context.rows(RESERVATIONS).ordered(IN_HANDLER, message), IN_HANDLER_MAX)):
+        settle_within(context, msgspec.structs.replace(reservation, message_id=UNSET), ms)
 
 
 def keep_for_retries(context: Context, reservation_id: str) -> None:
@@ -613,6 +628,7 @@ RESERVATIONS = Table(
         ENDED_LATE,
         BY_CHARGE_KEY,
         IN_RUN,
+        IN_HANDLER,
         CLOSED_IN_RUN,
         AWAITING_FINAL_IN_RUN,
     ),

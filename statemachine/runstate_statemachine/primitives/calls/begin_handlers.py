@@ -76,6 +76,7 @@ class BudgetStep(Request, frozen=True):
     budget_id: Id
     amount: Exact
     settle_by: Time | None = None
+    message_id: Id | UnsetType = UNSET
 
 
 class HoldStep(Request, frozen=True):
@@ -136,7 +137,8 @@ def _single_request(call: BeginCall, step: Any) -> tuple[str, Any]:
             slots = AcquireUnits(step.permit_id, run, holder, session, step.units, step.lease_seconds, key=step.key)
             return "permits.acquire", slots
         case BudgetStep():
-            return "budgets.reserve", Reserve(step.budget_id, run, holder, amount=step.amount, settle_by=step.settle_by)
+            money = Reserve(step.budget_id, run, holder, UNSET, step.settle_by, step.amount, message_id=step.message_id)
+            return "budgets.reserve", money
     hold = AcquireHold(run, holder, session, step.requirements, step.lease_seconds, on_expiry=step.on_expiry)
     return "holds.acquire", hold
 
@@ -165,7 +167,7 @@ def _apply(context: Context, single: tuple[str, Any]) -> Any:
     events=("once.acquired", "once.lapsed", "once.exhausted", *ACQUIRE_EVENTS),
     shortcut=_known_outcome,
     since=2,
-    later_fields={"steps.once.ttlMs": 3, f"steps.hold.requirements.{THIRD_BUDGET}": 3},
+    later_fields={"steps.once.ttlMs": 3, f"steps.hold.requirements.{THIRD_BUDGET}": 3, "steps.budget.messageId": 4},
 )
 def begin(context: Context, request: BeginCall) -> CallBegun:
     """Acquire several resources in the given order, without waiting.

@@ -24,6 +24,7 @@ from msgspec import UNSET, UnsetType
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
@@ -265,6 +266,7 @@ def _end_delivery(context: Context, message: Message, changes: dict[str, Any], *
     lease_left_ms = None
     if lease is not None and not changes.get("returned") and context.feature_level >= 4:  # the worker may be dead
         lease_left_ms = max(lease.deadline_ms - context.lease_now_ms, 0)
+        reservations.end_with_handler(context, (message.space, message.id), lease_left_ms)
     queue_resources.release(context, message.grants, message.reservations, lease_left_ms)
     if lease is not None:
         length_ms = context.lease_now_ms - lease.acquired_at_ms if succeeded else None

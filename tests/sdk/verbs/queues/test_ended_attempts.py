@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import suppress
+from decimal import Decimal
 from queue import Queue
 
 import pytest
@@ -211,3 +212,26 @@ def test_finish_is_left_to_the_next_attempt_if_the_worker_shuts_down(client, nam
         assert finished.wait(10)
     with serving(client):
         assert job.result(10) == "report"
+
+
+@pytest.mark.parametrize("stacked", [False, True])
+def test_reservation_of_a_budget_call_ends_with_the_jobs_lease(client, name, memory_server, stacked):
+    started, resume = threading.Event(), threading.Event()
+
+    @client.budget(name, reserve=0.4, limit=0.5, cost=lambda _: 0.01)
+    def pay(blocks):
+        if blocks:
+            started.set()
+            resume.wait(20)
+
+    step = client.once(pay) if stacked else pay
+    step(False)  # a stack begins with one request once it knows the budget
+    request = client.queue(name, lambda _: step(True) if runstate.context().attempt == 1 else pay(False), concurrency=2)
+    with serving(client):
+        job = request.send(None)
+        assert started.wait(10)
+        memory_server.advance(60)
+        job.result(10)
+        assert job.status().attempt == 2
+        resume.set()
+    assert client.scope(client.run_id()).budget(name).status()["spent"] == Decimal("0.03")

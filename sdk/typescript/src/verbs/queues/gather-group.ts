@@ -11,7 +11,7 @@ import { AuthError, ConflictError, CursorExpiredError, StoppedError } from '../.
 import { createOrUndo, sendWithRetries } from '../../operations/background-retry.js';
 import { retryWhileBusy, sendBatch, sendInBulk } from '../../operations/batch.js';
 import type { WaitTarget } from '../../operations/deadlocks/holder.js';
-import { currentJob } from '../../operations/job-context.js';
+import { callingJob, currentJob } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient } from '../../operations/long-poll.js';
 import { isUnfinished, type Task } from '../../operations/queues/tasks.js';
 import { debug } from '../../runtime/log.js';
@@ -20,7 +20,7 @@ import { operation, type RequestParts, type ResponseOf, type Route, type Wire } 
 import type { Reply, SendOptions } from '../../transport/transport.js';
 import { type Address, jobFields, type JobRequest } from './jobs.js';
 import { byEnd, joinNamedGroup } from './named-groups.js';
-import { callingJob, isOldFailure, reopen } from './reopening.js';
+import { isOldFailure, reopen } from './reopening.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
 const MAX_SINGLE_READS = 10; // more members than this are read by listing the group's tasks

@@ -17,7 +17,7 @@ import {
 import type { EventPage } from '../../handles/events.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
-import { duringAttempt, waitingForQueue } from '../../operations/job-context.js';
+import { callingJob, duringAttempt, waitingForQueue } from '../../operations/job-context.js';
 import { HOLD_MS, retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
@@ -29,7 +29,7 @@ import { isOwnSignal } from '../context.js';
 import { checkAfter, type EventsOptions, runEvent, type RunEvent } from '../events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import type { PartitionFields } from './partitions.js';
-import { callingJob, isOldFailure, reopen } from './reopening.js';
+import { isOldFailure, reopen } from './reopening.js';
 
 /** The destination of a queue's jobs, and the resources that each requires. */
 export interface Address {

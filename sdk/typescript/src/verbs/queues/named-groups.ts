@@ -2,11 +2,11 @@
 
 import { createHash } from 'node:crypto';
 import { ConflictError } from '../../errors.js';
+import { callingJob } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
 import type { JobRequest } from './jobs.js';
-import { callingJob } from './reopening.js';
 
 const DIFFERENCES: Record<string, string> = {
   mailboxId: 'another queue',

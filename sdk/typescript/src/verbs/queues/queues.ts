@@ -13,7 +13,7 @@ import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
-import { duringAttempt } from '../../operations/job-context.js';
+import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { copyPayload, pack } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
 import { currentRun, followsUse } from '../current-run.js';
@@ -30,7 +30,6 @@ import {
   type TaskFailedError,
 } from './jobs.js';
 import { Partitioning, type PartitionOptions } from './partitions.js';
-import { callingJob } from './reopening.js';
 import { type RequirementOptions, Requirements } from './requirements.js';
 import { delayField, type RetryOptions, RetryPolicy } from './retries.js';
 import { schedule, type ScheduleOptions, unschedule } from './schedules.js';

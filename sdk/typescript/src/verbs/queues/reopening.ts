@@ -1,17 +1,10 @@
 /** How a retry reaches the jobs that its handler waits for. They inherit its time, so it reaches any depth. */
 
 import { hasCode } from '../../codes.js';
-import { currentJob, type JobContext } from '../../operations/job-context.js';
 import { retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { Task } from '../../operations/queues/tasks.js';
-import { isSameSpace, type Space } from '../../session/space.js';
+import type { Space } from '../../session/space.js';
 import type { BodyOf } from '../../transport/routes.js';
-
-/** Returns the job whose handler is running, unless it is in another space. */
-export function callingJob(space: Space): JobContext | undefined {
-  const job = currentJob();
-  return job && isSameSpace(job.space, space) ? job : undefined;
-}
 
 /** Returns whether a job has failed, and was sent before the retry. A retry thus reopens each job only once. */
 export function isOldFailure({ state, createdAt }: Task, retriedAt: string | undefined): boolean {
