@@ -358,7 +358,7 @@ class _Budget:
         self.name = name
 
     async def _reserve(self, amount: Amount, settle_by: Moment | None) -> _ReserveResult:
-        by = timestamps.to_rfc3339(settle_by, "settle_by")
+        by = drop_none(settleBy=timestamps.to_rfc3339(settle_by, "settle_by"))
 
         async def reserve(budget: Resource) -> _ReserveResult:
             return budget, await budgets.reserve(self._space, budget, self.scope_id, money.parse(amount, "amount"), by)

@@ -87,7 +87,7 @@ async def expiry_fields(space: Space) -> dict[str, str]:
 async def reserve(
     space: Space, budget: Budget, scope_id: str, amount: int, expiry: Mapping[str, str]
 ) -> Mapping[str, Any]:
-    """Reserve money for work in a run. Without `expiry_fields`, the reservation never expires.
+    """Reserve money for work in a run. `expiry` has the fields that end the reservation, such as `settleBy`, if any.
 
     Raises BudgetExceededError if the budget does not cover the amount.
     """
