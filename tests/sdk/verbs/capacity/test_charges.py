@@ -183,7 +183,8 @@ def test_jobs_that_gather_no_longer_needs_are_charged(rs: Runstate, memory: Serv
     with serving(rs):
         queue.gather([False, True], need=1)
         memory.advance(60)
-    assert spent(rs) == charge  # the worker has stopped, so it has sent its late charge
+        eventually(lambda: spent(rs) == charge, within_seconds=20, what="the late charge")
+    assert spent(rs) == charge
 
 
 @BOTH_LEVELS

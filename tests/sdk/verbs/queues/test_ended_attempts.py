@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from contextlib import suppress
-from decimal import Decimal
 from queue import Queue
 
 import pytest
@@ -234,4 +233,5 @@ def test_reservation_of_a_budget_call_ends_with_the_jobs_lease(client, name, mem
         job.result(10)
         assert job.status().attempt == 2
         resume.set()
-    assert client.scope(client.run_id()).budget(name).status()["spent"] == Decimal("0.03")
+        budget = client.scope(client.run_id()).budget(name)
+        eventually(lambda: budget.status()["spent"] == "0.03", within_seconds=10, what="the late charge")
