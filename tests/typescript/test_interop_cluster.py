@@ -59,11 +59,11 @@ def test_both_languages_share_results_limits_and_queues_while_the_leader_and_wor
         victim.kill()
     for survivor in survivors.values():
         survivor.wait_for("finished")
-    # The last charge may still be in flight. The reservations of killed workers last for an hour.
+    # The last charge may still be in flight. The reservations of killed workers end with their jobs' leases.
     eventually(
-        lambda: Decimal(listed(space, "budgets")[0]["reserved"]) == len(victims) * Decimal("0.002"),
+        lambda: Decimal(listed(space, "budgets")[0]["reserved"]) == 0,
         within_seconds=WAIT_SECONDS,
-        what=lambda: f"only the victims' reservations remain: {listed(space, 'budgets')}",
+        what=lambda: f"no reservation remains: {listed(space, 'budgets')}",
     )
     with client(space) as rs:
         rs.finish()

@@ -45,7 +45,7 @@ GOOD = Evidence(
         CallFinished(2, "two", Decimal("0.0002")),
     ],
     spent_usd=Decimal("0.0003"),
-    reserved_usd=RESERVE_USD,
+    reserved_usd=Decimal(0),
     failover=Failover("n1", "n3", 0.42),
 )
 
@@ -67,8 +67,7 @@ def test_good_evidence_passes_all_checks() -> None:
         ({"records": GOOD.records[1:]}, "Rate limit respected", "1 call started without a grant"),
         ({"spent_usd": Decimal("0.000300000001")}, "Exact spending", "$0.000300000001; the workers recorded $0.0003"),
         ({"spent_usd": Decimal("0.0001")}, "Exact spending", "charged $0.0001; the workers recorded $0.0003"),
-        ({"reserved_usd": 2 * RESERVE_USD}, "Exact spending", "$0.004 is still reserved; expected $0.002"),
-        ({"reserved_usd": Decimal(0)}, "Exact spending", "$0 is still reserved; expected $0.002"),
+        ({"reserved_usd": RESERVE_USD}, "Exact spending", "$0.002 is still reserved"),
         ({"failover": None}, "Leader failover", "not measured"),
         ({"failover": Failover("n1", "n1", 0.01)}, "Leader failover", "n1 -> n1"),
     ],

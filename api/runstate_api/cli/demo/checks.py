@@ -100,23 +100,19 @@ def check_rate(evidence: Evidence) -> Check:
 
 
 def check_spending(evidence: Evidence) -> Check:
-    """The cluster charged exactly what the finished calls cost, and only unfinished calls still hold a reservation."""
+    """The cluster charged exactly what the finished calls cost, and nothing is still reserved."""
     costs = [record.usd for record in evidence.records if isinstance(record, CallFinished)]
     recorded = sum(costs, Decimal(0))
     unfinished = sum(isinstance(record, CallStarted) for record in evidence.records) - len(costs)
-    expected_reserved = unfinished * RESERVE_USD
     lines = [f"the cluster charged {_usd(evidence.spent_usd)}; the workers recorded {_usd(recorded)}"]
-    if evidence.reserved_usd != expected_reserved:
-        lines.append(
-            f"{_usd(evidence.reserved_usd)} is still reserved; "
-            f"expected {_usd(expected_reserved)} for {_count(unfinished, 'unfinished call')}"
-        )
+    if evidence.reserved_usd:
+        lines.append(f"{_usd(evidence.reserved_usd)} is still reserved, although every job has ended")
     elif unfinished:
         lines += [
             f"not charged: {_count(unfinished, 'killed call')}, which a real provider might bill;",
-            f"its {_usd(evidence.reserved_usd)} reservation stays open and expires after an hour",
+            f"its {_usd(unfinished * RESERVE_USD)} reservation was released when its job's lease expired",
         ]
-    exact = evidence.spent_usd == recorded and evidence.reserved_usd == expected_reserved
+    exact = evidence.spent_usd == recorded and not evidence.reserved_usd
     return Check("Exact spending", bool(costs) and exact, lines)
 
 
