@@ -55,7 +55,7 @@ verdict void_reservation waiter waiter_ids waits window_start woken work_key wor
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
-    **dict.fromkeys(("data", "label", "tags", "template", "traceback"), Kind.PAYLOAD),
+    **dict.fromkeys(("data", "label", "tag", "tags", "template", "traceback"), Kind.PAYLOAD),
     **dict.fromkeys(("members", "awaited", "spoken", "connected", "peers"), Kind.BY_NODE),
 }
 
