@@ -150,7 +150,9 @@ def test_state_after_random_requests_survives_a_move(seed):
     for timer in list(chaos.driver.first.store.rows(TIMERS).all()):
         if timer.recurrence and timer.recurrence.cron:  # a node checks these fields, but the generator bypasses it
             valid = replace(timer.recurrence, cron="30 2 * * *", time_zone="Europe/Berlin")
-            chaos.driver.write(TIMERS, replace(timer, recurrence=valid))
+            # A leader would have computed the next time. One that has passed since would fire at the import.
+            after_ms = None if timer.after_ms is None else chaos.driver.first.wall_now_ms
+            chaos.driver.write(TIMERS, replace(timer, recurrence=valid, after_ms=after_ms))
     check_move(chaos.driver, random)
 
 
