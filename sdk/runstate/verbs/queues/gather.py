@@ -15,6 +15,7 @@ from itertools import accumulate
 from typing import Any
 
 from runstate._runtime.loop import run_async, running_loop
+from runstate._values import payloads
 from runstate.errors import TaskFailedError, TimeoutError
 from runstate.signals import Signal
 from runstate.units import Duration
@@ -41,9 +42,8 @@ class GatherCall:
         self._inputs = inputs
         self._accept = accept
         self._run_ended = run_ended
-        self._in_order = (
-            group.name is not None and tally.need is not None
-        )  # so that all callers choose the same results
+        # All callers of a named group must choose the same results.
+        self._in_order = group.name is not None and tally.need is not None
         self._input_indexes: dict[str, list[int]] = {}  # by task key, which a retry keeps
         self._verdicts: dict[str, bool] = {}
         self._min_ended = 0  # the fewest jobs that must end before the call can return
@@ -112,11 +112,13 @@ class GatherCall:
                 waits: list[asyncio.Future[Any]] = [*reading, *([any_evaluated] if len(evaluating) > 1 else evaluating)]
                 await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
                 for job in reading.pop().result() if reading and waits[0].done() else ():
-                    if not self._in_order:
+                    if self._in_order and self._tally.is_decided:
+                        break
+                    if self._in_order or self._evaluates_at_once(job):
+                        await self._evaluate(job)
+                    else:
                         evaluating.add(evaluation := asyncio.ensure_future(self._evaluate(job)))
                         evaluation.add_done_callback(on_evaluated)
-                    elif not self._tally.is_decided:
-                        await self._evaluate(job)
                 any_evaluated = loop.create_future()
                 while evaluated:
                     evaluating.discard(evaluated[-1])
@@ -127,6 +129,10 @@ class GatherCall:
             for task in unfinished:
                 task.cancel()
             await asyncio.gather(*unfinished, return_exceptions=True)
+
+    def _evaluates_at_once(self, job: Task) -> bool:
+        """Return whether `_evaluate` will not wait, so that it needs no task."""
+        return self._accept is None and job["state"] == "SUCCEEDED" and not payloads.is_reference(job["outcome"])
 
     async def _evaluate(self, job: Task) -> None:
         """Add the result or failure of a job that has ended to the tally."""
