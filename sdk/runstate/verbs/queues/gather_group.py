@@ -124,11 +124,8 @@ class Group:
         with until_attempt_ends(self._queue_id):
             while not ended:
                 await self._reopen()
-                with deadlocks.waiting(self.space, target := self._wait_target(min_ended), seconds):
-                    while not (ended or self._reopenable) and target == self._wait_target(min_ended):
-                        for job in await self._latest(await self._wait()):
-                            if job["state"] in TERMINAL_STATES:
-                                (self._reopenable if self._can_reopen(job) else ended).append(job)
+                for job in await self._wait_for_ends(min_ended, seconds):
+                    (self._reopenable if self._can_reopen(job) else ended).append(job)
         # A cancellation that the cluster has yet to record has no time. One with a failure's time follows from it.
         ended.sort(key=lambda job: (job.get("endedAt", "~"), job["state"] == "CANCELLED", job["id"]))
         failed = [index for index, job in enumerate(ended) if job["state"] == "FAILED"]
@@ -201,6 +198,14 @@ class Group:
         self._watched_id, self._incremental = scope_id, True
 
     # ------------------------------------------------------------------ waiting
+
+    async def _wait_for_ends(self, min_ended: int, seconds: float) -> list[Task]:
+        """Return some pending jobs that have ended, or none if the call is now blocked on something else."""
+        ended: list[Task] = []
+        with deadlocks.waiting(self.space, target := self._wait_target(min_ended), seconds):
+            while not ended and target == self._wait_target(min_ended):
+                ended = [job for job in await self._latest(await self._wait()) if job["state"] in TERMINAL_STATES]
+        return ended
 
     def _wait_target(self, min_ended: int) -> dict[str, Any]:
         """Return what the call is blocked on. The group omits successors, so one that must end stands in for it."""
