@@ -165,9 +165,7 @@ class JobContext:
 def job_in(space: Space) -> JobContext | None:
     """Return the context of the running handler, if it has a job of this space and cluster."""
     job = JOB.get()
-    if job is None or "taskId" not in job.delivery.message or job.delivery.space.id != space.id:
-        return None
-    return None if set(space.session.config.endpoints).isdisjoint(job.delivery.space.session.config.endpoints) else job
+    return job if job is not None and "taskId" in job.delivery.message and space.is_same(job.delivery.space) else None
 
 
 def raise_if_attempt_ended() -> None:

@@ -201,6 +201,10 @@ class Space:
         space.acknowledge(key)
         return reply
 
+    def is_same(self, other: Space) -> bool:
+        """Return whether both are one space of one cluster. IDs repeat across clusters, so they must share a node."""
+        return self.id == other.id and not set(self.session.config.endpoints).isdisjoint(other.session.config.endpoints)
+
     def new_key(self) -> str:
         """Return an idempotency key for a caller that may resend its request. That caller also acknowledges it."""
         return self._transport.keys.new()

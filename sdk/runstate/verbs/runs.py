@@ -149,8 +149,8 @@ class Run:
             return self
         if used.space is self.space:
             return used
-        own, other = self.space.session.config, used.space.session.config
-        if used.space.id != self.space.id or set(own.endpoints).isdisjoint(other.endpoints):
+        if not self.space.is_same(used.space):
+            own, other = self.space.session.config, used.space.session.config
             raise ConfigError(
                 f"the current run is in space {used.space.id} at {other.base_url}, but this client uses space "
                 f"{self.space.id} at {own.base_url}. Give both clients the same space and endpoints, or make this call "

@@ -5,8 +5,7 @@ import { ConfigError } from '../errors.js';
 import { eventsApi, type EventsAPI, watch, type WatchedEvent, type WatchOptions } from '../handles/events.js';
 import { isPlainObject } from '../json.js';
 import { copyPayload } from '../operations/payloads.js';
-import { currentJob } from '../operations/job-context.js';
-import { isSameSpace } from '../session/space.js';
+import { callingJob } from '../operations/job-context.js';
 import { currentRun } from './current-run.js';
 import type { Run } from './run.js';
 
@@ -97,12 +96,12 @@ export async function emit(run: Run, type: string, data: object | undefined, opt
   if (!isPlainObject(payload)) {
     throw new ConfigError(`emit: the data must be a plain object, such as { done: 3 }, not ${show(data)}`);
   }
-  const [space, received] = [run.space.pin(), currentJob()?.delivery];
+  const space = run.space.pin();
   return run.monitor(async () => {
     await space.requireLevel(3, 'emit', signal);
     const { id: scopeId } = await run.join(signal);
     const send = async (delivery?: object): Promise<string> =>
       (await space.call('POST /events', { body: { scopeId, type, payload, ...delivery }, signal })).eventId;
-    return received !== undefined && isSameSpace(received.space, space) ? received.withProof(send) : send();
+    return callingJob(space)?.delivery.withProof(send) ?? send();
   });
 }

@@ -6,7 +6,7 @@
  */
 
 import { ConflictError, StoppedError } from '../errors.js';
-import { currentJob } from '../operations/job-context.js';
+import { callingJob } from '../operations/job-context.js';
 import { isMissingRun, purgeRun } from '../operations/purges.js';
 import { callStorage } from '../runtime/call-state.js';
 import { sleep } from '../runtime/clock.js';
@@ -14,7 +14,7 @@ import { detach } from '../runtime/detached.js';
 import { debug } from '../runtime/log.js';
 import { LinkedController } from '../runtime/signals.js';
 import { SingleFlightCache } from '../runtime/single-flight.js';
-import { isSameSpace, type Space } from '../session/space.js';
+import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { contexts, type RunInfo } from './context.js';
 import { isStable, openRun, type Origin } from './run-origins.js';
@@ -122,8 +122,7 @@ export class Run {
     joined.endRequested = true;
     try {
       const { id: scopeId } = await this.info();
-      const job = currentJob();
-      const deferred = how === 'complete' && job && isSameSpace(job.space, space) && job.defersFinish(scopeId);
+      const deferred = how === 'complete' && callingJob(space)?.defersFinish(scopeId);
       if (deferred || (how === 'complete' && scopeId === usedRun.getStore()?.knownId)) {
         for (let each = contexts.getStore(); each; each = each.outer) each.call.finishedRun ||= !each.call.cancelled;
       }
