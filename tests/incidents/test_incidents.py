@@ -126,7 +126,7 @@ def lost_lease(scene):
 
 
 def timeout(scene):
-    scene.start(timeout="5s")  # real time, which every other attempt must fit into on a busy machine
+    scene.start(timeout="15s")  # real time, which every other attempt must fit into on a busy machine
     scene.expect_end(scene.running(), "the attempt exceeded")
     scene.job("globex")
     scene.provider.release()
