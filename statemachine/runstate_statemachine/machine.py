@@ -38,6 +38,7 @@ from runstate_statemachine.core.declarations import (
     Operation,
     request_decoder,
 )
+from runstate_statemachine.diagnostics import event_topics
 from runstate_statemachine.idempotency import late_copies
 from runstate_statemachine.idempotency import state as idempotency
 from runstate_statemachine.membership.feature_level import require_fields, require_operation
@@ -227,7 +228,8 @@ class Machine:
         self._may_need_room.clear()
         events.record(self.store, entry_number(self.store, index), self.wall_now_ms)
         self.chain = chain.digest()
-        return ApplyResult(outcomes, events=self.store.events, touched=self.store.commit())
+        emitted, of_events = self.store.events, event_topics.of_events(self.store)
+        return ApplyResult(outcomes, self.store.commit() + of_events, emitted)
 
     def _context(self, space: str, actor: bytes, position: int, entropy: bytes) -> Context:
         return Context(

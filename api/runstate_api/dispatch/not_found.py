@@ -124,6 +124,7 @@ def placeholder_query(access: Access) -> Query:
         topics=None,
         settled=None,
         again=None,
+        skip=None,
         doc="",
         handle=_never,
     )

@@ -25,9 +25,9 @@ BUSY_SEARCH_MAX = 16  # see `Context.busy`
 BUSY_STEP_MAX = 4
 
 
-def last_number(view: View) -> int:
-    """Return the highest number that the view's entry or any earlier entry can issue."""
-    return (entry_number(view.store, view.index + 1) << INDEX_SHIFT) - 1
+def last_number(view: View, index: int | None = None) -> int:
+    """Return the highest number that the entries up to `index` can issue. It defaults to the view's entry."""
+    return (entry_number(view.store, (view.index if index is None else index) + 1) << INDEX_SHIFT) - 1
 
 
 def numbers_lost(view: View, number: int) -> bool:

@@ -194,6 +194,7 @@ class Query:
         settled: Returns whether a response ends the long poll.
         again: Builds the next request from the previous request and its unsettled response, for example to advance a
             cursor. None repeats the same request.
+        skip: Advances a request from `again` past the entries up to an index, which touched none of its topics.
     """
 
     name: str
@@ -207,6 +208,7 @@ class Query:
     topics: Callable[[View, Any], Sequence[Topic]] | None
     settled: Callable[[Any], bool] | None
     again: Callable[[Any, Any], Request] | None
+    skip: Callable[[View, Any, int], Any] | None
     doc: str
     handle: Callable[[Any, Any], Response]
 
@@ -303,6 +305,7 @@ def query(
     topics: Callable[[View, Any], Sequence[Topic]] | None = None,
     settled: Callable[[Any], bool] | None = None,
     again: Callable[[Any, Any], Request] | None = None,
+    skip: Callable[[View, Any, int], Any] | None = None,
 ) -> Callable[[Callable[[View, RequestT], ResponseT]], Callable[[View, RequestT], ResponseT]]:
     """Declare the decorated function as a query. `route` has the form "GET /path/{field}"."""
 
@@ -324,6 +327,7 @@ def query(
             topics=topics,
             settled=settled,
             again=again,
+            skip=skip,
             doc=doc,
             handle=handle,
         )

@@ -106,12 +106,13 @@ def test_unsettled_watch_resumes_at_its_cursor(driver: Driver) -> None:
     assert not declared.settled(page)
     (topic,) = declared.topics(view, request)
     (scope_id,) = runs(driver, 1)
-    assert topic in driver.applied.touched
+    assert topic not in driver.applied.touched
     request = declared.again(request, page)
     page = driver.first.query("events.watch", request, driver.space, driver.actor)
     assert not declared.settled(page)
     request = declared.again(request, page)
     driver.do("scopes.cancel", scope_id=scope_id)
+    assert topic in driver.applied.touched
     page = driver.first.query("events.watch", request, driver.space, driver.actor)
     assert declared.settled(page)
     assert [event.type for event in page.events] == ["scope.cancelled"]
