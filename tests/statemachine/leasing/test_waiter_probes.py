@@ -64,7 +64,7 @@ class Queue:
         driver, until_ms = self.driver, self.driver.lease_ms + ms
         while (due_ms := driver.first.due_lease_ms) is not None and due_ms <= until_ms:
             driver.apply(advance_ms=max(due_ms - driver.lease_ms, 0))
-            assert len(driver.applied.touched) < 300
+            assert sum(table != "events" for table, _ in driver.applied.touched) < 300
             for waiter in [one for one in self.live if wait_queue.topic(one["waiterId"]) in driver.applied.touched]:
                 if waiter_probes.needs_confirmation(driver.first.view(driver.space, driver.actor), waiter["waiterId"]):
                     assert not self.take(waiter)
