@@ -122,7 +122,7 @@ def limits() -> str:
             "Events per space \\*": f"{space.event_count:,}, kept for up to {space.event_days} days",
             "Retention of `once` results in an active run \\*": f"{space.result_days} days after their last use",
             "Retention of ended runs and their contents": (
-                f"{runs.RETENTION_MS // day} days, or less in a [full space](#full-spaces)"
+                f"{runs.RETENTION_MS // day} days, or less if the [space](#full-spaces) or [memory](#memory) is short"
             ),
             "Retention of responses for idempotent retries": f"{idempotency.RETENTION_MS // minute} minutes",
             "Retention of finished plain messages (without a key)": f"{lifecycle.RETENTION_MS // minute} minutes",

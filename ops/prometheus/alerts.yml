@@ -209,6 +209,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.space "a space" }} is {{ $value | humanizePercentage }} full and will reach its storage limit within 3 days; `runstate usage` shows what fills it'
+      - alert: RunstateRetentionShortened
+        expr: runstate_space_shortened_retention_seconds
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ or $labels.space "a space" }} keeps ended runs for only {{ $value | humanizeDuration }}, because the nodes are low on memory'
       - alert: RunstatePlanNearlyUsedUp
         expr: runstate_organization_operations_used_ratio > 0.8
         labels: {severity: warning}

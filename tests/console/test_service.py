@@ -152,3 +152,4 @@ def test_the_storage_alert_leads_to_the_largest_consumers(browser: Browser, clus
         expect(console.heading).to_have_text("Storage")
         expect(console.main).to_contain_text("The unfinished jobs of queue 'fetch' in run 'research'20")
         expect(console.main).to_contain_text("Add workers")
+        expect(console.main).to_contain_text("Ended runs are kept for 7 days.")

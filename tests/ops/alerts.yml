@@ -305,6 +305,18 @@ tests:
             exp_annotations: {summary: "3 more failed jobs in new within an hour"}
       - {eval_time: 75m, alertname: RunstateJobsFailed}
 
+  - name: a space that is purged for low memory reports its retention until the purge ends
+    interval: 1m
+    input_series:
+      - {series: 'runstate_space_shortened_retention_seconds{job="runstate", space="busy"}', values: "93600x5 stale"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RunstateRetentionShortened
+        exp_alerts:
+          - exp_labels: {job: runstate, space: busy, severity: warning}
+            exp_annotations: {summary: "busy keeps ended runs for only 1d 2h 0m 0s, because the nodes are low on memory"}
+      - {eval_time: 7m, alertname: RunstateRetentionShortened}
+
   - name: a space that keeps growing raises an alert across a leader change, unlike a burst or one that is held at 90%
     interval: 5m
     input_series:

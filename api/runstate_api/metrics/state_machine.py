@@ -16,7 +16,9 @@ from runstate_api.core.unsafe_text import escape_label
 from runstate_statemachine.core.declarations import EVENT_TYPES
 from runstate_statemachine.core.events import declared_type
 from runstate_statemachine.machine import ApplyResult
+from runstate_statemachine.runs import retention
 from runstate_statemachine.schema.errors import ERRORS
+from runstate_statemachine.schema.log_entry import SYSTEM
 from runstate_statemachine.store.tables import TABLES, Store
 from runstate_statemachine.tenancy.spaces import SPACES
 
@@ -63,6 +65,12 @@ class MachineMetrics:
         for name, table in sorted(TABLES.items()):
             records.add_metric((name,), len(machine.store.rows(table)))
         yield records
+        ceiling = retention.ceiling(machine.view("", SYSTEM))
+        yield GaugeMetricFamily(
+            "runstate_machine_records_ceiling",
+            "Records of all spaces above which ended runs are purged for low memory, or 0 if memory has room.",
+            value=0 if ceiling is None else ceiling.records,
+        )
         items = GaugeMetricFamily(
             "runstate_machine_due_items",
             "Scheduled actions, such as lease expiries and timers, by clock.",

@@ -43,7 +43,7 @@ class Family:
         kind: The kind of object, as in `runstate_statemachine.diagnostics.utilization`.
         amount: The name of the measured value there.
         scale: The divisor that converts the value to the metric's unit.
-        others: How objects without their own series are aggregated: "sum", "highest", or None to omit them.
+        others: How objects without their own series are aggregated: "sum", "highest", "lowest", or None to omit them.
     """
 
     name: str
@@ -75,6 +75,14 @@ FAMILIES = (
         "Fraction of the space's record or byte limit that is used.",
         1000,
         "highest",
+    ),
+    Family(
+        "space_shortened_retention_seconds",
+        "space",
+        "retention_ms",
+        "How long the space keeps its ended runs. Present only while low memory shortens that.",
+        1000,
+        "lowest",
     ),
     Family("queue_ready", "queue", "ready", "Messages and tasks that are ready for delivery."),
     Family("queue_delayed", "queue", "delayed", "Messages and tasks that are delayed until a later time."),
@@ -117,6 +125,7 @@ class TopObjects:
         self._added = 0
         self.sums: dict[str, int] = {}  # of the aggregated objects, by amount
         self.highest: dict[str, int] = {}
+        self.lowest: dict[str, int] = {}
 
     def add(self, level: Utilization) -> None:
         self._added += 1
@@ -128,6 +137,7 @@ class TopObjects:
         for name, amount in other.amounts.items():
             self.sums[name] = self.sums.get(name, 0) + amount
             self.highest[name] = max(self.highest.get(name, 0), amount)
+            self.lowest[name] = min(self.lowest.get(name, amount), amount)
 
     def named(self) -> list[Utilization]:
         return [level for _, _, level in sorted(self._heap, reverse=True)]
@@ -183,13 +193,15 @@ class UtilizationMetrics:
             labels = ORGANIZATION_LABELS
         gauge = GaugeMetricFamily(f"runstate_{family.name}", family.description, labels=labels)
         for level in found.named():
+            if family.amount not in level.amounts:
+                continue
             space = spaces.get(level.space)
             values = (level.space, "" if space is None else space.name, level.name, level.currency)
             if family.kind == utilization.ORGANIZATION:
                 values = (level.space, level.name, "", "")
             scale = 10**level.digits if money else family.scale
             gauge.add_metric([*map(escape_label, values[: len(labels)])], level.amounts[family.amount] / scale)
-        others = found.highest if family.others == "highest" else found.sums
+        others = {"highest": found.highest, "lowest": found.lowest}.get(family.others or "", found.sums)
         if not money and family.amount in others:
             gauge.add_metric([""] * len(labels), others[family.amount] / family.scale)
         return gauge

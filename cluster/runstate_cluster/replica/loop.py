@@ -43,6 +43,7 @@ from runstate_cluster.replica.members.member_changes import MemberChanges
 from runstate_cluster.replica.members.member_progress import MemberProgress
 from runstate_cluster.replica.members.peer_set import PeerSet
 from runstate_cluster.replica.schedulers.deadline_proposer import DeadlineProposer
+from runstate_cluster.replica.schedulers.memory_ceiling import MemoryCeilingProposer
 from runstate_cluster.replica.sync_policy import SyncPolicy
 from runstate_cluster.replica.ticker import Ticker
 from runstate_cluster.runtime import failpoints
@@ -254,6 +255,7 @@ class RaftLoop:
             deps.metrics,
             self._max_timeout_s,
         )
+        self.memory_ceiling = MemoryCeilingProposer(deps.machine, self.proposal_queue, self.exhaustion.readings)
         self.member_progress: MemberProgress = MemberProgress(
             self.state, self.replication, self.disk_monitor, self.exhaustion, self.wall_clock, deps.clocks
         )
@@ -426,6 +428,7 @@ class RaftLoop:
             self.deadline_proposer.step(now)
             if self.is_active_leader():
                 self.member_changes.step(now)
+                self.memory_ceiling.step(now)
             self.snapshots.hash_check.propose_if_due(now)
             self.replication.send(now, broadcast=self.leader_reads.start_round())
             self.transfer.step()
@@ -504,6 +507,7 @@ class RaftLoop:
     def _on_deposed(self) -> None:
         self.leadership.end()
         self.member_changes.reset()
+        self.memory_ceiling.reset()
         self.snapshots.on_step_down()
 
     def _stamp(self) -> tuple[int, int, tuple[int, bytes] | None]:

@@ -17,6 +17,7 @@ Kind: TypeAlias = Literal[
     "MEMORY",
     "NODE",
     "STORAGE",
+    "RETENTION",
     "FAILED",
     "STUCK",
     "LOST",

@@ -8,6 +8,7 @@ oldest first. DISK, MEMORY and NODE do not come from the replicated state: the n
     MEMORY     New work is rejected for lack of memory, or a node's memory is low.
     NODE       A node is unreachable or is not a voter.
     STORAGE    The space is full, or will be within 7 days at the rate of the last day. `until` is that time.
+    RETENTION  Ended runs are purged before their retention period is over, because memory is short.
     FAILED     A queue has failed tasks that can be retried.
     STUCK      An attempt has run for 10 minutes and for 10 times the queue's median duration.
     LOST       A holder lost a lease in the last 5 minutes, holds no other and has been inactive since. It is only a
@@ -69,6 +70,7 @@ def list_alerts(view: View, request: ListAlerts) -> Attention:
     found: dict[str, list[Finding]] = {}
     for finding in chain(
         storage.scan(view),
+        storage.scan_retention(view),
         failures.scan(),
         queues.scan(),
         recent.lost_holders(),

@@ -1,4 +1,4 @@
-"""Forecast when a space will be full, and name what fills it: the query, and the STORAGE alert.
+"""Report when a space will be full, what fills it and how long it keeps ended runs: the query, and its two alerts.
 
 The forecast extends the growth of the last day in a straight line. It does not foresee the expiry of results.
 """
@@ -21,6 +21,7 @@ from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import ENDED_USAGE, UNSETTLED_USAGE
 from runstate_statemachine.primitives.queues.state import QUEUES
+from runstate_statemachine.runs import retention
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import Request, Response, time_text
@@ -55,6 +56,10 @@ _REMEDIES = {
     "RUNS": "finish each child run, or give it a deadline",
     "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
     "SPENDING": f"they are deleted with their runs; {_PURGE}",
+}
+_CAUSES = {
+    "space_full": "because the space was almost full; to keep them longer, ask the operator to raise its limits",
+    "low_memory": "because the nodes were low on memory; to keep them longer, ask the operator for more memory",
 }
 _OTHER_DESCRIPTION = "other records, such as the reservations and stored responses of recent calls"
 _OTHER_REMEDY = "wait 15 minutes, after which most are deleted, or ask the operator to raise the limit"
@@ -93,8 +98,11 @@ class Storage(Response, frozen=True):
 
     `recordsPerDay` and `bytesPerDay` are the growth since `measuredSince`, which is at most 25 hours ago. They are null
     without a minute of history, and below feature level 3. `fullAt` is when the limit `limitedBy` is reached at that
-    rate. It is null if that takes over a year, or while the automatic purge holds the space near 90%. `forecast` says
+    rate. It is null if that takes over a year, or while the automatic purge holds the space's size. `forecast` says
     this for people. `consumers` are the largest by `limitedBy`.
+
+    All runs that ended in the last `retentionSeconds` were kept, apart from purges on request. If the automatic purge
+    has shortened that, `retentionShortenedBy` is `space_full` or `low_memory`. `retention` says this for people.
     """
 
     now: str
@@ -109,6 +117,9 @@ class Storage(Response, frozen=True):
     full_at: str | None
     forecast: str
     consumers: list[Consumer]
+    retention_seconds: int
+    retention_shortened_by: str | None
+    retention: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +158,9 @@ class _Forecast:
         self.limit = min(self.records, self.bytes, key=lambda trend: (trend.full_in_ms, -trend.permille))
         self._purges = settings.purges_automatically and view.rows(RUNS).count(runs.PURGEABLE, view.space) > 0
         self._held = self._purges and self.limit.permille in HELD_PERMILLE
-        self.full_in_ms = None if self._held or self.limit.full_in_ms == FORECAST_MAX_MS else self.limit.full_in_ms
+        self._held_by_memory = self._purges and retention.shortened_by_memory(view) is not None
+        held = self._held or (self._held_by_memory and self.limit.full_in_ms > 0)
+        self.full_in_ms = None if held or self.limit.full_in_ms == FORECAST_MAX_MS else self.limit.full_in_ms
 
     def _per_day(self, growth: int) -> int | None:
         return None if self.measured_ms < MEASURED_MIN_MS else growth * DAY_MS // self.measured_ms
@@ -157,6 +170,8 @@ class _Forecast:
             return f"the space is full, with {self.limit.used:,} {self.limit.unit}"
         if self._held:
             return f"the space stays near {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
+        if self._held_by_memory:
+            return "the space stays within the nodes' memory by purging its oldest ended runs early"
         if self.limit.per_day is None:
             return "there is no recent growth to make a forecast from"
         rate = f"at the rate of the last {format_duration(self.measured_ms).removeprefix('1 ')}"
@@ -213,6 +228,7 @@ def get(view: View, request: GetStorage) -> Storage:
     """Get the space's storage, a forecast of when it will be full, and the queues and functions that use the most."""
     forecast, now_ms = _Forecast(view), view.read_now_ms
     records, size = forecast.records, forecast.bytes
+    kept_ms, cause = retention.achieved(view)
     return Storage(
         now=time_text(now_ms),
         records=records.used,
@@ -226,7 +242,25 @@ def get(view: View, request: GetStorage) -> Storage:
         full_at=None if forecast.full_in_ms is None else time_text(now_ms + forecast.full_in_ms),
         forecast=forecast.text(),
         consumers=forecast.consumers(),
+        retention_seconds=kept_ms // 1000,
+        retention_shortened_by=cause,
+        retention=_retention_text(view, kept_ms, cause),
     )
+
+
+def _retention_text(view: View, kept_ms: int, cause: str | None) -> str:
+    text = f"ended runs are kept for {format_duration(kept_ms)}"
+    return (
+        text if cause is None else f"{text} instead of {format_duration(retention.planned_ms(view))}, {_CAUSES[cause]}"
+    )
+
+
+def scan_retention(view: View) -> Iterator[Finding]:
+    """Yield an alert if low memory shortens the retention of ended runs."""
+    if (kept_ms := retention.shortened_by_memory(view)) is not None:
+        name, text = view.rows(SPACES)[view.space].name, _retention_text(view, kept_ms, "low_memory")
+        alert = Trouble(kind="RETENTION", severity="warn", id=view.space, name=name, message=text)
+        yield Finding("RETENTION", None, view.space, lambda: alert)
 
 
 def scan(view: View) -> Iterator[Finding]:

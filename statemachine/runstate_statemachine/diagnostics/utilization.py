@@ -36,6 +36,7 @@ from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import QUOTAS, Quota
+from runstate_statemachine.runs import retention
 from runstate_statemachine.schema.types import COUNT_MAX
 from runstate_statemachine.store.tables import Ordered, Table, Usage
 from runstate_statemachine.tenancy import metering, organizations, spaces
@@ -128,7 +129,11 @@ def _organization(view: View, organization: Organization) -> Utilization:
 def _space(view: View, space: Space) -> Utilization:
     usage, most = view.store.usage.get(space.id) or Usage(), space.settings
     permille = max(1000 * usage.records // most.max_records, 1000 * usage.bytes // most.max_bytes)
-    return Utilization(space.id, "", (permille, usage.records), {"records": usage.records, "permille": permille})
+    amounts = {"records": usage.records, "permille": permille}
+    view.space = space.id
+    if (kept_ms := retention.shortened_by_memory(view)) is not None:
+        amounts["retention_ms"] = kept_ms
+    return Utilization(space.id, "", (permille, usage.records), amounts)
 
 
 def _queue(view: View, queue: Queue) -> Utilization:

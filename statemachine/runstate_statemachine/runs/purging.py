@@ -1,4 +1,4 @@
-"""Purge ended runs before their retention period is over: on request, or because their space is almost full.
+"""Purge ended runs before their retention period is over: on request, or to make room.
 
 A `Purge` is a job that takes ended runs oldest first, in bounded steps. For each run it does the following:
 
@@ -11,8 +11,9 @@ A `Purge` is a job that takes ended runs oldest first, in bounded steps. For eac
 A purge of results takes only the ended runs of one subtree. It then walks the rest of that subtree, and deletes the old
 results there. Their keys can run again, so the cluster never does this by itself.
 
-A space has one automatic purge while its usage is at least PURGE_PERCENT of a limit. That purge spares a run for the
-space's `purgeGraceSeconds` after its end and after its last result, so that waiting clients can read the results.
+A space has one automatic purge while its usage is at least PURGE_PERCENT of a limit, or while the leader shrinks it
+for low memory. That purge spares a run for the space's `purgeGraceSeconds` after its end and after its last result, so
+that waiting clients can read the results.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
+from runstate_statemachine.runs import retention
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import PURGEABLE, RUNS, TEARDOWNS, Run
 from runstate_statemachine.schema.types import Record
@@ -41,7 +43,7 @@ DONE: Literal["DONE"] = "DONE"
 
 event_types(
     scope_purged="an ended run was purged with its descendants before the end of its retention period; `reason` is "
-    "`space_full` or `requested`"
+    "`space_full`, `low_memory` or `requested`"
 )
 
 
@@ -60,6 +62,8 @@ class Purge(Record, frozen=True):
         under: For a purge of results, the root of its subtree.
         results_path: The position of the walk that deletes results, as in `Teardown`.
         results_after: Its position among the results of the last run on that path.
+        records_max: For low memory, the size to which the automatic purge shrinks its space. It is dropped when the
+            purge sleeps, because the leader then turns to other spaces.
     """
 
     id: str
@@ -78,6 +82,7 @@ class Purge(Record, frozen=True):
     under: str | UnsetType = UNSET
     results_path: tuple[str, ...] | UnsetType = UNSET
     results_after: cleanup_hooks.Position | UnsetType = UNSET
+    records_max: int | UnsetType = UNSET
 
     @property
     def automatic(self) -> bool:
@@ -111,8 +116,28 @@ def start_if_needed(context: Context, space_id: str) -> None:
     """Start the automatic purge of a space that needs room and has ended runs, unless it exists."""
     if context.rows(RUNS).count(PURGEABLE, space_id) and space_id not in context.rows(PURGES):
         space = context.rows(SPACES).get(space_id)
-        if space is not None and spaces.needs_room(context, space):
+        if space is not None and _needs_room(context, space):
             context.rows(PURGES).put(Purge(space_id, space_id, context.lease_now_ms))
+
+
+def shrink(context: Context, space_id: str, records: int) -> None:
+    """Purge the oldest ended runs of a space until it has at most `records`, or no more can be taken now."""
+    if can_shrink(context, space_id):
+        purge = context.rows(PURGES).get(space_id) or Purge(space_id, space_id, context.lease_now_ms)
+        context.rows(PURGES).put(replace(purge, records_max=records))
+
+
+def can_shrink(view: View, space_id: str) -> bool:
+    """Return whether an automatic purge of the space may find a run to take. One that sleeps has found none."""
+    space, purge = view.rows(SPACES).get(space_id), view.rows(PURGES).get(space_id)
+    if space is None or not spaces.allows_automatic_purge(view, space):
+        return False
+    return view.rows(RUNS).count(PURGEABLE, space_id) > 0 and (purge is None or purge.at_ms <= view.lease_now_ms + 1)
+
+
+def _needs_room(view: View, space: Space, records_max: int | UnsetType = UNSET) -> bool:
+    too_large = records_max is not UNSET and spaces.usage_of(view, space.id)[0] > records_max
+    return (too_large or spaces.is_almost_full(view, space)) and spaces.allows_automatic_purge(view, space)
 
 
 def _on_settings_changed(context: Context, space: Space) -> None:
@@ -153,7 +178,7 @@ def _step(context: Context, purge: Purge) -> None:
 
 
 def _next_run(view: View, purge: Purge, space: Space) -> Run | None:
-    if purge.scope_id is not None or (purge.automatic and not spaces.needs_room(view, space)):
+    if purge.scope_id is not None or (purge.automatic and not _needs_room(view, space, purge.records_max)):
         return None
     ended_by_ms = view.wall_now_ms - space.settings.purge_grace_ms if purge.automatic else purge.ended_by_ms
     run = next(view.rows(RUNS).ordered(PURGEABLE, space.id, after=purge.after), None)
@@ -182,7 +207,7 @@ def _walk(context: Context, purge: Purge, grace_ms: int, budget: int) -> tuple[P
             return replace(purge, current=None, path=(), skipped=purge.skipped + 1), spent
         runs.walk_on(context, path, descend=run is not None)
         if not path:
-            _mark(context, top, "space_full" if purge.automatic else "requested")
+            _mark(context, top, purge)
             return replace(purge, path=(), purged=purge.purged + 1), spent
     return replace(purge, path=tuple(path)), budget
 
@@ -194,7 +219,11 @@ def _in_use(view: View, run: Run, grace_ms: int) -> bool:
     return cleanup_hooks.run_in_use(view, run.id)
 
 
-def _mark(context: Context, run: Run, reason: str) -> None:
+def _mark(context: Context, run: Run, purge: Purge) -> None:
+    reason = "requested"
+    if purge.automatic:
+        reason = "space_full" if purge.records_max is UNSET else "low_memory"
+        retention.note_purge(context, run, reason)
     context.rows(RUNS).put(replace(run, purged=True))
     context.emit("scope.purged", ("scope", run.id), run.id, name=run.name, parentId=run.parent_id, reason=reason)
 
@@ -236,7 +265,7 @@ def _finish(context: Context, purge: Purge, space: Space) -> None:
         rows.put(replace(purge, state=DONE, at_ms=now_ms + RETENTION_MS))
         return
     oldest = context.rows(RUNS).first(PURGEABLE, space.id)
-    if oldest is None or not spaces.needs_room(context, space):
+    if oldest is None or not _needs_room(context, space, purge.records_max):
         rows.delete(purge.id)
         return
     grace_left_ms = (oldest.ended_at_ms or 0) + space.settings.purge_grace_ms - context.wall_now_ms

@@ -19,8 +19,9 @@ def register(commands: "Commands") -> None:
     parser = commands.add_parser(
         "usage",
         help="show a space's storage and its organization's plan limits",
-        description="Show how full a space is, when it will be full, and the queues, functions and runs that use the "
-        "most storage, each with a remedy. Also show the usage and plan limits of the space's organization.",
+        description="Show how full a space is, when it will be full, how long it keeps ended runs, and the queues, "
+        "functions and runs that use the most storage, each with a remedy. Also show the usage and plan limits of the "
+        "space's organization.",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
     add_connection_options(parser, of_space=True)
@@ -52,6 +53,8 @@ def _storage_lines(storage: dict[str, Any]) -> Iterator[str]:
         growth = "" if per_day is None else f", {per_day:+,} a day"
         yield f"{unit}: {used:,} of {most:,} ({100 * used // most}%){growth}"
     yield f"forecast: {storage['forecast']}"
+    if "retention" in storage:  # older nodes do not report it
+        yield f"retention: {storage['retention']}"
     if storage["records"]:
         yield from ("", "largest consumers:")
     for consumer in storage["consumers"]:

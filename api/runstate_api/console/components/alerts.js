@@ -24,6 +24,7 @@ const TITLES = {
   MEMORY: (n) => (n.severity === 'bad' ? 'Low memory: new work is rejected' : `Node ${n.name} is low on memory`),
   NODE: (n) => `Node ${n.name} is unreachable or not voting`,
   STORAGE: (n) => (n.severity === 'bad' ? 'The space is full: new work is rejected' : 'The space is filling up'),
+  RETENTION: () => 'Low memory: ended runs are purged early',
   FAILED: (n) => `Queue ${n.name} has ${pluralize(n.count, 'failed job')} to retry`,
   STUCK: (n) => `${taskName(n)} may be stuck`,
   LOST: (n) => `Lease expired for worker ${n.name || n.id}`,
@@ -55,6 +56,7 @@ const DETAILS = {
     return `${amount('spent')} spent and ${amount('reserved')} reserved of ${amount('limit', n.currency)}.`;
   },
   STORAGE: (n) => withCode(`${capitalize(n.message)}.`),
+  RETENTION: (n) => `${capitalize(n.message)}.`,
   FAILED: (n) => `Latest failure: ${shorten(n.reason, ERROR_LENGTH)}`,
   DEAD: (n) => n.reason && `Latest failure: ${n.reason}`,
   COOLDOWN: (n) =>
@@ -64,7 +66,7 @@ const DETAILS = {
 function urlOf(alert) {
   const lost = alert.lost?.[0];
   if (['NODE', 'DISK', 'MEMORY'].includes(alert.kind)) return to('cluster');
-  if (alert.kind === 'STORAGE') return to('storage');
+  if (['STORAGE', 'RETENTION'].includes(alert.kind)) return to('storage');
   switch (alert.id.split('_')[0]) {
     case 'tsk':
       return to('tasks', alert.id);

@@ -1,4 +1,4 @@
-// Storage page: the space's usage, a forecast of when it will be full, and what uses the most.
+// Storage page: the space's usage, when it will be full, how long it keeps ended runs, and what uses the most.
 import { get } from '../lib/api.js';
 import { byteSize, capitalize, num } from '../lib/format.js';
 import { h } from '../lib/html.js';
@@ -37,6 +37,7 @@ ${head('Storage', `${capitalize(data.forecast)}.`)}
 ${alert && banner('A full space rejects new work. Apply the remedies below, or ask an operator to raise the limit.',
     alert.severity)}
 ${section('Limits', table(['Limit', 'Usage', '#Used', '#Growth per day'], limits))}
+${section('Retention', h`<p>${capitalize(data.retention)}.</p>`)}
 ${section('Largest consumers', consumers.length
     ? table(['~Consumer', '#Records', '#Size', '~To reduce it'], consumers.map(consumerRow))
     : emptyState('Nothing is stored.'), mut(`by ${limitedBy}`))}`;

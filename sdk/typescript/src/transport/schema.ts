@@ -1619,6 +1619,9 @@ export interface components {
             fullAt: string | null;
             forecast: string;
             consumers: components["schemas"]["Consumer"][];
+            retentionSeconds: number;
+            retentionShortenedBy: string | null;
+            retention: string;
         };
         TakenBack: {
             messageId: string;
@@ -1826,7 +1829,7 @@ export interface components {
             limit?: number;
         };
         Trouble: {
-            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "STARVED" | "STORAGE" | "STUCK";
+            kind: "BARRIER" | "BUDGET" | "COOLDOWN" | "DEAD" | "DISK" | "FAILED" | "LOST" | "MEMORY" | "NODE" | "NO_WORKER" | "RETENTION" | "STARVED" | "STORAGE" | "STUCK";
             severity: "bad" | "warn";
             id: string;
             name: string;

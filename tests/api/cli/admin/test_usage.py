@@ -22,6 +22,7 @@ async def test_a_full_space_shows_its_largest_consumer_with_a_remedy(api: Api, t
     await api.operate("PATCH", f"/spaces/{api.space}", {"settings": {"maxRecords": records}})
     usage, top = await output("usage"), await output("top")
     assert usage.startswith(f"records: {records} of {records} (100%)")
+    assert "retention: ended runs are kept for 7 days\n" in usage
     for shown in (usage, top):
         assert "the space is full" in shown
         assert "the finished jobs of queue 'steps'" in shown
