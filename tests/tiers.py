@@ -21,6 +21,7 @@ LONG_FILES = {
     TESTS / name
     for name in (
         "incidents/test_incidents.py",
+        "integration/storage/test_busy_service.py",
         "statemachine/test_two_builds.py",
         "typescript/test_package.py",
         "typescript/test_suite.py",
