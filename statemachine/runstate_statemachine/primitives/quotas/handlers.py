@@ -358,7 +358,7 @@ def _peek(view: View, quota: Quota, key: str | None) -> Quota:
 
 
 def _view(view: View, quota: Quota) -> AllowanceView:
-    rate, meter, now_ms = quota.rate, quota.meter, view.wall_now_ms
+    rate, meter, now_ms = quota.rate, quota.meter, view.read_now_ms
     cooling = quota.cooldown_until_ms > now_ms
     return AllowanceView(
         quota.id,

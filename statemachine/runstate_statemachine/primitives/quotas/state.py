@@ -6,9 +6,9 @@ timeouts use lease time.
 
 Each quota has one deadline, `turn_at_ms`. With waiters, it is the time at which the first waiter can be served. The log
 entry that reaches it serves as many waiters as there are units for, without any client request. Without waiters, it is
-the time at which the quota is fully replenished, so that readers of an idle quota see it as full again. Every change
-that can move the deadline calls `reschedule`; nothing is written in between. `leasing.waiter_outcomes` keeps the
-outcomes of finished waiters.
+the time at which the quota is fully replenished, so that readers of an idle quota see it as full again. From feature
+level 4, that time is rounded up to a whole second. Every change that can move the deadline calls `reschedule`; nothing
+is written in between. `leasing.waiter_outcomes` keeps the outcomes of finished waiters.
 
 To take units atomically with other resources, call `shortage` and then `take` in one operation.
 """
@@ -41,6 +41,8 @@ from runstate_statemachine.store.tables import Due, Ordered, Table, Topic, Uniqu
 WAIT_QUEUE_KIND = "allowances"  # stored in waiter records
 GRANTED = "GRANTED"
 QUOTAS_MAX = 10_000  # per space, because the list is not paginated
+# On an idle cluster, each deadline costs a log entry. Quotas that are replenished within one step share theirs.
+REPLENISH_STEP_MS = 1_000
 SERVE_BATCH_MAX = 128  # waiters that one step serves or cancels
 RETRY_AFTER_MS_MAX = 86_400_000  # upper bound of the retry hint
 
@@ -234,6 +236,8 @@ def reschedule(context: Context, quota: Quota) -> Quota:
         turn_at_ms = None
     if turn_at_ms is None and algorithms.used(rate, meter, now_ms) > 0:
         turn_at_ms = algorithms.fits_at(rate, meter, rate.limit, now_ms)
+        if first is None and context.feature_level >= 4:
+            turn_at_ms = -(-turn_at_ms // REPLENISH_STEP_MS) * REPLENISH_STEP_MS
     elif turn_at_ms is None:
         meter = Meter()
     if (turn_at_ms, meter) == (quota.turn_at_ms, quota.meter):

@@ -85,6 +85,21 @@ def test_newcomer_does_not_overtake_waiters_in_a_new_window(driver: Driver) -> N
     assert quota.state(first) == "GRANTED"
 
 
+@pytest.mark.parametrize(("level", "deadlines_ms"), [(3, [120, 151]), (4, [1_000])])
+def test_idle_quotas_share_the_entry_that_replenishes_them(level: int, deadlines_ms: list[int]) -> None:
+    driver = Driver(feature_level=level)
+    run = driver.do("scopes.create")["id"]
+    for name, limit, units in (("rpm", 500, 1), ("tpm", 200_000, 501)):
+        quota = driver.do("allowances.create", name=name, units_limit=limit, window_seconds=60, mode="TOKEN_BUCKET")
+        driver.do("allowances.consume", allowance_id=quota["id"], scope_id=run, holder="h", units=units)
+    entries_ms = []
+    while (due_ms := driver.first.due_wall_ms) is not None and due_ms < WALL_START_MS + 60_000:
+        entries_ms.append(due_ms - WALL_START_MS)
+        driver.advance(due_ms - driver.wall_ms)
+        driver.apply()
+    assert entries_ms == deadlines_ms
+
+
 @pytest.mark.parametrize("mode", MODES)
 def test_idle_quota_replenishes(driver: Driver, mode: str) -> None:
     quota = QuotaClient(driver, mode=mode)
