@@ -62,7 +62,8 @@ class WatchedEvent(TypedDict):
 
 Page = Mapping[str, Any]
 # Fetches the page after a cursor (None means now) on the private loop. Returns None when the stream has ended.
-FetchPage = Callable[["str | None"], Coroutine[Any, Any, "Page | None"]]
+# A reader only compares cursors and passes them back, so a stream can keep its own state in `nextCursor`.
+FetchPage = Callable[[Any], Coroutine[Any, Any, "Page | None"]]
 
 
 async def next_page(
@@ -106,7 +107,7 @@ async def _run_until_set(event: Event | None, call: Coroutine[Any, Any, T]) -> T
 class _Reader(Generic[E]):
     """The cursor and buffer of a stream. With concurrent readers, each event goes to one of them."""
 
-    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: object) -> None:
         self._fetch = fetch
         self._convert = convert
         self._cursor = cursor
@@ -118,7 +119,7 @@ class _Reader(Generic[E]):
         with self._lock:
             return self._buffer.popleft() if self._buffer else None
 
-    def _add_page(self, from_cursor: str | None, page: Page | None) -> None:
+    def _add_page(self, from_cursor: object, page: Page | None) -> None:
         """Buffer a page that was fetched from `from_cursor`."""
         with self._lock:
             if page is None:
@@ -169,7 +170,7 @@ class BlockingEvents(_Reader[E], Iterator[E]):
     Without a cursor, it starts at the time of its creation. It waits for new events until it is closed or stopped.
     """
 
-    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: str | None) -> None:
+    def __init__(self, fetch: FetchPage, convert: Callable[[WatchedEvent], E], cursor: object) -> None:
         super().__init__(fetch, convert, cursor)
         if cursor is None:
             self._add_page(None, run_sync(fetch(None)))

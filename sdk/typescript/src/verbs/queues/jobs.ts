@@ -14,11 +14,10 @@ import {
   StoppedError,
   TimeoutError,
 } from '../../errors.js';
-import type { EventPage } from '../../handles/events.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../../operations/job-context.js';
-import { HOLD_MS, retryTransient, type Wait } from '../../operations/long-poll.js';
+import { retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
 import { isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
@@ -26,7 +25,8 @@ import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
 import { isOwnSignal } from '../context.js';
-import { checkAfter, type EventsOptions, runEvent, type RunEvent } from '../events.js';
+import { checkAfter, type EventsOptions, type RunEvent } from '../events.js';
+import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
 import type { PartitionFields } from './partitions.js';
 import { isOldFailure, reopen } from './reopening.js';
@@ -158,29 +158,24 @@ export class Job<R = unknown> {
    *
    * They are those of all attempts of the latest generation. Afterwards, `result` settles at once.
    *
+   * Events that the space no longer retains are skipped, except for the job's latest one.
+   *
    * @throws CursorExpiredError The events that follow `after` are no longer retained.
    */
   async *events(options: Omit<EventsOptions, 'types'> = {}): AsyncGenerator<RunEvent, void> {
     const [space, { after, signal }] = [this.#space, checkOptions(options, ['after', 'signal'], 'events')];
-    const fetch = async (cursor: string | undefined, signal: AbortSignal | undefined): Promise<EventPage> => {
-      // The state is read first. If the job ends later, the cluster's event for that ends the long poll.
-      const unfinished = isUnfinished(await this.#current(signal));
-      const query = { aggregate: `task:${this.id}`, cursor };
-      const page = await (unfinished && cursor !== undefined
-        ? space.call('GET /watch', { query: { ...query, waitSeconds: HOLD_MS / 1000 }, holdMs: HOLD_MS, signal })
-        : space.call('GET /events', { query, signal }));
-      return { ...page, more: unfinished || page.more === true };
-    };
+    const read = (signal: AbortSignal | undefined): Promise<Task> => this.#current(signal);
     try {
-      for (let [cursor, more] = [checkAfter(after) === 'start' ? undefined : after, true]; more;) {
+      for (let position = positionAfter(checkAfter(after)); ;) {
         const page = await duringAttempt(signal, (signal) =>
-          retryTransient(space, () => fetch(cursor, signal), { signal }),
+          retryTransient(space, () => nextJobPage(space, read, position, signal), { signal }),
         );
-        for (const event of page.events.filter(({ type }) => !type.includes('.'))) {
+        if (page === undefined) return;
+        for (const event of page.events) {
           signal?.throwIfAborted();
-          yield runEvent({ ...event, payload: event.payload as Record<string, unknown> });
+          yield event;
         }
-        [cursor, more] = [page.nextCursor, page.more === true];
+        position = page.next;
       }
     } catch (error) {
       if (!signal?.aborted) throw error;
@@ -216,9 +211,15 @@ export class Job<R = unknown> {
 
   /** Returns the ID of the job's queue. Throws `NotFoundError` if the handle came from another queue. */
   async #mailboxId(signal: AbortSignal | undefined): Promise<string> {
+    return 'id' in this.#queue ? this.#queue.id : (await this.#current(signal)).mailboxId;
+  }
+
+  /** Returns the latest generation without waiting. On first use, it checks the job's queue. */
+  async #current(signal: AbortSignal | undefined): Promise<Task> {
     const [space, queue] = [this.#space, this.#queue];
-    if ('id' in queue) return queue.id;
-    const { mailboxId } = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    const task = await this.#latest({ until: now(), busyUntil: Infinity, signal });
+    if ('id' in queue) return task;
+    const { mailboxId } = task;
     const readName = async (): Promise<string> =>
       (await space.call('GET /mailboxes/{mailboxId}', { params: { mailboxId } })).name;
     const name = await space.cached(['queue name', mailboxId], readName, signal);
@@ -228,12 +229,7 @@ export class Job<R = unknown> {
       );
     }
     this.#queue = { id: mailboxId };
-    return mailboxId;
-  }
-
-  async #current(signal: AbortSignal | undefined): Promise<Task> {
-    await this.#mailboxId(signal);
-    return this.#latest({ until: now(), busyUntil: Infinity, signal });
+    return task;
   }
 
   /** Returns the latest generation when it has ended, or when the wait is over. */
