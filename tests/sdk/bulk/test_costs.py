@@ -42,6 +42,15 @@ def test_gather_batches_its_requests(
     assert b"".join(traffic.responses).count(b'"outcome":499') == 1, "a result is downloaded once"
 
 
+def test_a_rejoined_gather_lists_its_jobs(client: Runstate, name: str, traffic: Traffic) -> None:
+    queue, numbers = client.queue(name, concurrency=8)(immediate), list(range(6))
+    with serving(client):
+        queue.gather(numbers, name="parts", need=6)
+    traffic.requests.clear()
+    assert sorted(queue.gather(numbers, name="parts", need=6)) == numbers
+    assert [each.path for request in traffic.requests for each in request if each.method == "GET"] == ["/tasks"]
+
+
 def test_a_gather_for_all_jobs_sends_no_verdicts(client: Runstate, name: str, traffic: Traffic) -> None:
     queue = client.queue(name, concurrency=8)(immediate)
     with serving(client):

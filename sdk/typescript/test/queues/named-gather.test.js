@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { context } from 'runstate-cluster-sdk';
-import { nextRequest, requested } from '../support/proxy.js';
+import { nextRequest, operations, requested } from '../support/proxy.js';
 import { eventually, range } from '../support/server.js';
 import { start } from './helpers.js';
 
@@ -26,6 +26,18 @@ async function startParts(t) {
 const echo = (delivery) => delivery.complete({ payload: delivery.data });
 
 describe('a named gather', { concurrency: true }, () => {
+  it('lists the jobs of a group that has ended, and sends no verdicts', async (t) => {
+    const { part, take, proxied } = await startParts(t);
+    const [{ proxy, client }, options] = [await proxied(), { name, need: 6 }];
+    await Promise.all([part.gather(range(6), options), take(6).then((taken) => Promise.all(taken.map(echo)))]);
+    assert.deepEqual((await client.queue('part').gather(range(6), options)).sort(), range(6));
+    const sent = operations(proxy);
+    assert.deepEqual(sent.slice(sent.indexOf('POST /task-groups') + 1), [
+      'POST /task-groups/*/tasks/submit-many',
+      'GET /tasks',
+    ]);
+  });
+
   it('outlives an abort during creation, a callback error, a timeout and the ttl', async (t) => {
     const { part, take, server, proxied, states } = await startParts(t);
     const [{ proxy, client }, stop] = [await proxied(), new AbortController()];

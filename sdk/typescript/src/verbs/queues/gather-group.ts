@@ -23,7 +23,7 @@ import { byEnd, joinNamedGroup } from './named-groups.js';
 import { isOldFailure, reopen } from './reopening.js';
 
 const POLL_INTERVAL_MS = 1000; // between reads of all jobs, if the API key cannot read events
-const MAX_SINGLE_READS = 10; // more members than this are read by listing the group's tasks
+const MAX_SINGLE_READS = 10; // more members than this, or all of them, are read by listing the group's tasks
 const PAGE_SIZE = 100; // small, because results may be large
 const MAX_REOPENS = 32; // concurrent ones, which the transport combines into one batch
 const RUN_ENDED = 'scope_cancelled';
@@ -98,14 +98,14 @@ export class GatherGroup {
       name === undefined
         ? (await createOrUndo(space, 'POST /task-groups', { body: { ...body, ttlMs } }, undo, signal)).body
         : await joinNamedGroup(space, { ...body, name }, requests, signal);
-    [this.#id, this.#scopeId] = [created.groupId, created.scopeId];
-    if (incremental) await this.#watch(); // get a cursor before any job can end
+    [this.#id, this.#scopeId, this.#finalized] = [created.groupId, created.scopeId, created.state === 'FINALIZED'];
+    if (incremental && !this.#finalized) await this.#watch(); // get a cursor before any job can end
     const submitted = await this.#submitTasks(
       requests.map((job) => jobFields(job, address, this.#level, this.#retriedAt)),
     );
     submitted.forEach(({ taskId, created }, index) => {
       this.#pending.set(taskId, members[index]!);
-      if (!created && (incremental || this.#retriedAt)) this.#unread.add(taskId);
+      if (!created && (incremental || this.#finalized || this.#retriedAt)) this.#unread.add(taskId);
     });
   }
 
@@ -148,7 +148,7 @@ export class GatherGroup {
   /** Sends the verdicts and cancels the remaining jobs, unless a named call has no outcome. Never throws. */
   async close(verdicts: ReadonlyMap<string, boolean>, outcome: Outcome | undefined): Promise<void> {
     if (this.#id === '' || (this.#plan.name !== undefined && outcome === undefined)) return;
-    const ofMembers = [...verdicts].filter(([taskId]) => !this.#successors.has(taskId));
+    const ofMembers = this.#finalized ? [] : [...verdicts].filter(([taskId]) => !this.#successors.has(taskId));
     const writes = ofMembers.map(([taskId, accepted]) =>
       operation(`POST /task-groups/{groupId}/tasks/{taskId}/${accepted ? 'accept' : 'reject'}`, {
         params: { groupId: this.#id, taskId },
@@ -285,7 +285,8 @@ export class GatherGroup {
   async #readUnread(): Promise<Task[]> {
     const [unread, tasks] = [this.#unread, [] as Task[]];
     const members = [...unread].filter((id) => !this.#successors.has(id));
-    if (members.length > Math.max(MAX_SINGLE_READS, this.#plan.members.length / PAGE_SIZE)) {
+    const wantsAll = members.length > 1 && members.length === this.#plan.members.length;
+    if (wantsAll || members.length > Math.max(MAX_SINGLE_READS, this.#plan.members.length / PAGE_SIZE)) {
       let cursor: string | undefined;
       do {
         const page = await this.#read('GET /tasks', { query: { scopeId: this.#scopeId, limit: PAGE_SIZE, cursor } });
