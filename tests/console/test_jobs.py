@@ -80,6 +80,19 @@ def test_a_postponed_job_is_woken_cancelled_and_retried(console: Screen, swarm: 
     console.expect_toast("Retrying approval as generation 2.")
 
 
+def test_a_job_that_has_lost_events_says_so(console: Screen, server: Server, swarm: Swarm) -> None:
+    task = swarm.submit("approval", "reports", "service")
+    swarm.settle(swarm.admit("worker-1", "reports", "service"), "postpone", delayMs=0)
+    server.advance("8d")
+    swarm.admit("worker-2", "reports", "service")
+    for view, id_, noun in (("tasks", task, "task"), ("runs", swarm.runs["service"], "run")):
+        console.open(view, id_)
+        expect(console.main.locator(".note", has_text="This timeline is incomplete")).to_contain_text(f"of this {noun}")
+    console.open("tasks", swarm.submit("recent", "reports", "service"))
+    expect(console.heading).to_contain_text("recent")
+    expect(console.main).not_to_contain_text("incomplete")
+
+
 def test_application_events_are_marked_and_inert(console: Screen, swarm: Swarm) -> None:
     task, work = swarm.submit("report", "reports", "service"), swarm.admit("worker-1", "reports", "service")
     body = {"scopeId": swarm.runs["service"], "messageId": work["messageId"], "token": work["token"]}

@@ -35,11 +35,13 @@ class EventPage(TypedDict, total=False):
         events: The events, oldest first. Unlike watched events, they have no `cursor` field.
         nextCursor: The cursor for the next page.
         more: Whether further events are already available.
+        incomplete: On the first page, whether older events are no longer retained.
     """
 
     events: list[dict[str, Any]]
     nextCursor: str
     more: bool
+    incomplete: bool
 
 
 async def _list(space: Space, cursor: str | None, limit: int | None) -> EventPage:

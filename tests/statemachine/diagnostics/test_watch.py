@@ -83,6 +83,24 @@ def test_spaces_do_not_see_each_others_events(driver: Driver) -> None:
     assert driver.ask("events.list", space=space, actor=actor)["events"] == []
 
 
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+def test_list_is_incomplete_only_for_what_has_lost_events(driver: Driver, order: str) -> None:
+    def submit() -> list[dict[str, str]]:
+        (run,) = runs(driver, 1)
+        task = driver.do("tasks.submit", scope_id=run, mailbox_id=queue, task_key="report")["taskId"]
+        return [{"scope_id": run}, {"aggregate": f"task:{task}"}]
+
+    def incomplete(filters: list[dict[str, str]]) -> list[bool]:
+        return ["incomplete" in driver.ask("events.list", order=order, **each).body for each in filters]
+
+    queue = driver.do("mailboxes.create", name="research")["id"]
+    old = [{}, *submit()]
+    assert incomplete(old) == [False, False, False]
+    driver.advance(8 * events.DAY_MS)
+    driver.settle_due()
+    assert incomplete([*old, *submit()]) == [True, True, True, False, False]
+
+
 # ---------------------------------------------------------------------- watch
 
 
@@ -200,7 +218,7 @@ def test_cursor_before_the_retained_events_has_expired() -> None:
         assert (refused.status, refused.code) == (410, "CURSOR_EXPIRED")
     oldest = driver.ask("events.list", **where)
     assert len(oldest["events"]) == 1
-    assert driver.ask("events.list", cursor=kept[-1]["eventId"], **where).body == oldest.body
+    assert driver.ask("events.list", cursor=kept[-1]["eventId"], **where)["events"] == oldest["events"]
     assert driver.ask("events.list", cursor=kept[-2]["eventId"], **where).code == "CURSOR_EXPIRED"
 
 

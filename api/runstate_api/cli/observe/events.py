@@ -132,6 +132,7 @@ def _run(arguments: argparse.Namespace) -> int:
             "/ops/history", "history", arguments.limit, kind=arguments.kind, scopeId=filters["scopeId"]
         )
         rows = list(history)[::-1]
+    incomplete = len(rows) < arguments.limit and is_incomplete(space, filters["aggregate"], filters["scopeId"])
     cells = ((age(event["createdAt"], space.now), format_type(event), subject(event), details(event)) for event in rows)
     empty = "no matching events found in the retention period"
     return show(
@@ -142,7 +143,14 @@ def _run(arguments: argparse.Namespace) -> int:
         cut=("OBJECT", "DETAILS"),
         empty=empty,
         which="latest",
+        more="this history is incomplete: older events are no longer retained" if incomplete else None,
     )
+
+
+def is_incomplete(space: SpaceReader, aggregate: str | None, run_id: str | None = None) -> bool:
+    """Return whether a task, or without `aggregate` a run, has lost events. False for any other object."""
+    known = run_id is not None if aggregate is None else aggregate.startswith("task:")
+    return known and bool(space.get("/events", limit=1, aggregate=aggregate, scopeId=run_id).get("incomplete"))
 
 
 def latest(space: SpaceReader, count: int, filters: Row) -> list[Row]:

@@ -17,6 +17,7 @@ from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import age, relative, with_relative_times
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
+from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
 from runstate_api.cli.observe.listing import Row, first_line
 from runstate_api.cli.observe.queue_details import fetch_queue, queue_tables
@@ -52,6 +53,8 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
             count = f"{task['attempt']} attempt{'s' * (task['attempt'] != 1)}"
             lines = [f"{_subject(response)} failed {age(task['endedAt'], now)} ago, after {count}"]
         lines += detail_lines(task, response["attempts"], now, space.feature_level)
+        if is_incomplete(space, f"task:{task['id']}"):
+            lines.append("Its history is incomplete: older events are no longer retained")
         if (latest := _latest_retry(space, task)) is not None:
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)

@@ -7,27 +7,29 @@ const REQUESTS_MAX = 30; // per search
 const KEPT_MS = 60000; // for which the result of a search that took several requests is reused
 
 let kept = new Map(); // request → result
-let logs = new Map(); // query → {events, more, cursor}
+let logs = new Map(); // query → {events, more, incomplete, cursor}
 
 /** Stop the searches in progress, whose results are then not reused. `keep`: still reuse those of finished searches. */
 export function expireScans(keep = false) {
   [kept, logs] = [kept, logs].map((results) => new Map(keep ? results : []));
 }
 
-/** Read a list from `query.cursor` until `wanted` rows are found. Returns {rows, cursor, sent}.
+/** Read a list from `query.cursor` until `wanted` rows are found. Returns {rows, cursor, sent, incomplete}.
  *  cursor: where to continue, or null at the end. sent: the number of requests, which the option `requests` bounds.
+ *  incomplete: for events, whether older ones are no longer retained.
  *  The options `text` and `textOf(row)` filter the rows here, for a list that the node cannot filter.
  *  The option `stopped()` ends a search whose result is no longer needed. */
 async function follow(path, name, query, wanted, { requests = REQUESTS_MAX, text, textOf, stopped } = {}) {
   const [began, rows] = [kept, []];
-  let [cursor, sent] = [query.cursor, 0];
+  let [cursor, sent, incomplete] = [query.cursor, 0, false];
   do {
     const page = await get(path, { ...query, cursor, limit: text ? 1000 : Math.min(1000, wanted - rows.length) });
     rows.push(...page[name].filter((row) => !text || contains(textOf(row), text)));
     cursor = name === 'events' && !page.more ? null : page.nextCursor;
+    incomplete ||= page.incomplete === true;
     sent += 1;
   } while (cursor && rows.length < wanted && sent < requests && began === kept && !stopped?.());
-  return { rows, cursor, sent };
+  return { rows, cursor, sent, incomplete };
 }
 
 /** Like `follow`, but a result that took several requests is reused for a while. `at` is then when it was read. */
@@ -42,8 +44,8 @@ export async function scan(path, name, query, wanted, options) {
 
 export const contains = (whole, part) => whole.toLowerCase().includes(part.trim().toLowerCase());
 
-/** The newest `most` events that match, oldest first, as {events, more}. `more` is set if there may be older ones.
- *  A repeated call reads only the events since the last one. */
+/** The newest `most` events that match, oldest first, as {events, more, incomplete}. `more` is set if there may be
+ *  older ones, and `incomplete` if older ones are no longer retained. A repeated call reads only the newer events. */
 export async function eventLog(query, most) {
   const [key, known] = [JSON.stringify(query), logs];
   const log = (known.has(key) && (await extended(known.get(key), query, most))) || (await newest(query, most));
@@ -57,7 +59,7 @@ async function newest(query, most) {
   const found = await follow('events', 'events', { ...query, order: 'newest' }, most);
   const events = found.rows.toReversed();
   const last = events.at(-1)?.eventId;
-  return { events, more: Boolean(found.cursor), cursor: last > cursor ? last : cursor };
+  return { events, more: Boolean(found.cursor), incomplete: found.incomplete, cursor: last > cursor ? last : cursor };
 }
 
 /** Return the log with the events since its cursor, or null if it is too far behind. */
@@ -67,5 +69,5 @@ async function extended(log, query, most) {
   });
   if (!page || page.more) return null;
   const events = [...log.events, ...page.events];
-  return { events: events.slice(-most), more: log.more || events.length > most, cursor: page.nextCursor };
+  return { ...log, events: events.slice(-most), more: log.more || events.length > most, cursor: page.nextCursor };
 }

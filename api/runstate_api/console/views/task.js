@@ -36,6 +36,8 @@ const load =
       work,
       why,
       events: past.events,
+      // For a message, the node knows only that its run has lost events.
+      incomplete: past.incomplete && past.events[0]?.type !== 'message.sent',
       message,
       alert,
       queue,
@@ -189,8 +191,10 @@ ${generations(data)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
 ${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}
-${section('Attempts', entries.length ? historyList('Attempt', entries,
-  entryTimes) : emptyState('No attempts in the retention period.'), order && mut(order))}</div>
+${section('Attempts', h`${entries.length ? historyList('Attempt', entries,
+  entryTimes) : emptyState('No attempts in the retention period.')}${data.incomplete && h`<p
+  class="note">This timeline is incomplete: older events of this ${kind} are no longer retained.</p>`}`,
+  order && mut(order))}</div>
 <div class="side">${section('Requirements', requirementList(work.requirements ?? {}, work.workLimit,
   data.budgets))}${section(
     'Details',

@@ -535,6 +535,7 @@ export interface components {
             events: components["schemas"]["EventView"][];
             nextCursor: string;
             more?: boolean;
+            incomplete?: boolean;
         };
         EventView: {
             eventId: string;

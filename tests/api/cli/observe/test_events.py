@@ -56,6 +56,17 @@ def test_reports_when_no_event_matches(space: Space) -> None:
     assert space.run("events", "--types", "task.failed").err == "no matching events found in the retention period\n"
 
 
+def test_says_when_a_task_or_run_has_lost_events(space: Space) -> None:
+    queue = space.queue()
+    old = space.submit(space.scope("old"), queue)
+    space.server.advance("8d")
+    new = space.submit(space.scope("new"), queue)
+    for run, task in (("old", old), ("new", new)):
+        shown = [space.run("events", "--run", run).err, space.run("events", "--about", f"task:{task}").err]
+        shown.append(space.run("explain", task).out)
+        assert ["history is incomplete" in text for text in shown] == [run == "old"] * 3
+
+
 def test_application_events_are_marked_and_their_data_is_inert(space: Space) -> None:
     run, queue = space.scope(), space.queue()
     task, work = space.submit(run, queue), space.admit(run, queue)
