@@ -53,6 +53,27 @@ runstate.finish()
 worker.join()
 print(len(used), {connection.connection for connection in used})
 """
+OPEN_TRANSACTION = """
+import threading, django, runstate
+from django.db import connection, transaction
+
+django.setup()
+used = set()
+
+@runstate.queue("query", attempts=1)
+def query(number):
+    used.add(threading.current_thread())
+    inherited = connection.in_atomic_block
+    transaction.atomic().__enter__()
+    connection.cursor().execute("select 1")
+    return inherited
+
+(worker := threading.Thread(target=lambda: runstate.serve(reuse_threads=True))).start()
+try:
+    print({query(number) for number in range(10)}, len(used) < 10)
+finally:
+    runstate.finish()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -91,6 +112,11 @@ def test_django_worker_runs_a_job_sent_on_commit_and_exits_on_sigterm():
 def test_each_attempt_gets_its_own_django_connection_and_closes_it():
     with python("-c", CONNECTIONS) as program:
         assert output(program) == "[[0, 1, 2, 3], [0, 1, 2, 3]]\n8 {None}\n"
+
+
+def test_a_reused_thread_inherits_no_open_transaction():
+    with python("-c", OPEN_TRANSACTION) as program:
+        assert output(program) == "{False} True\n"
 
 
 def test_fastapi_server_finishes_its_running_job_on_sigterm():

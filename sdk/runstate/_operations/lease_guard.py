@@ -18,7 +18,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Generic, TypeVar
 
-from runstate._runtime.threads import run_in_thread
+from runstate._runtime.threads import ReusedThreads, run_in_thread
 from runstate._session.lease import Lease
 from runstate.signals import call_in
 
@@ -119,9 +119,9 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
 
 
-async def invoke(function: Callable[..., Any], *arguments: Any) -> Any:
+async def invoke(function: Callable[..., Any], *arguments: Any, threads: ReusedThreads | None = None) -> Any:
     """Call a sync or async function from async code. A sync function runs in a thread, so it cannot block the loop."""
     if is_async(function):
         return await function(*arguments)
-    result = await run_in_thread(functools.partial(function, *arguments))
+    result = await run_in_thread(functools.partial(function, *arguments), threads)
     return await result if inspect.isawaitable(result) else result

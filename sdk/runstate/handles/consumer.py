@@ -39,8 +39,10 @@ class MailboxConsumer(Consumer):
         locate: Callable[[], Awaitable[Source]],
         handler: Callable[..., Any],
         on_error: OnError | None,
+        *,
+        reuse_threads: bool = False,
     ) -> None:
-        super().__init__(name, concurrency)
+        super().__init__(name, concurrency, reuse_threads=reuse_threads)
         self._locate, self._handler, self._on_error = locate, handler, on_error
 
     async def locate(self) -> Source:
@@ -53,7 +55,7 @@ class MailboxConsumer(Consumer):
             async with delivery:
                 try:
                     with _track_handler(self._handler, job):
-                        await await_handler(invoke(handler, delivery.data, delivery))
+                        await await_handler(invoke(handler, delivery.data, delivery, threads=self._threads))
                 except Exception as error:
                     if self._on_error is not None and classify(error).job != "postpone":
                         with _guard_on_error(error):
@@ -71,7 +73,7 @@ class BlockingMailboxConsumer(MailboxConsumer):
             return
         loop = asyncio.get_running_loop()
         try:
-            await run_in_thread(partial(call_and_close, self._process_blocking, received, job, loop))
+            await run_in_thread(partial(call_and_close, self._process_blocking, received, job, loop), self._threads)
         except asyncio.CancelledError as error:
             await run_async(received.give_up(error), shield=True)
             raise

@@ -226,6 +226,7 @@ class MailboxRef(_Mailbox):
         on_error: OnError | None = None,
         admit: bool = False,
         include_descendants: bool = False,
+        reuse_threads: bool = False,
     ) -> None:
         """Call `handler(data, delivery)` for each message or task, until the run ends or `stop_event` is set.
 
@@ -245,6 +246,7 @@ class MailboxRef(_Mailbox):
                 prevent the retry.
             admit: Whether to use `admit` instead of `receive`.
             include_descendants: Whether to consume from this run's descendants too.
+            reuse_threads: Whether a synchronous handler may run in the thread of an earlier delivery, as in `serve`.
 
         Raises:
             ConfigError: `concurrency` is not a positive integer.
@@ -252,7 +254,9 @@ class MailboxRef(_Mailbox):
                 decorator on the handler is misconfigured.
         """
         locate = partial(self._locate, admit, lease_seconds, wait_ms, include_descendants)
-        consumer = MailboxConsumer(self._name or str(self._id), concurrency, locate, handler, on_error)
+        consumer = MailboxConsumer(
+            self._name or str(self._id), concurrency, locate, handler, on_error, reuse_threads=reuse_threads
+        )
         await consumer.run(stop_event, shutdown_timeout)
 
 
@@ -332,6 +336,7 @@ class BlockingMailboxRef(_Mailbox):
         on_error: OnError | None = None,
         admit: bool = False,
         include_descendants: bool = False,
+        reuse_threads: bool = False,
     ) -> None:
         """Blocking version of `MailboxRef.consume`.
 
@@ -340,5 +345,7 @@ class BlockingMailboxRef(_Mailbox):
         If a synchronous handler returns an awaitable, as a lambda around an async function does, that loop awaits it.
         """
         locate = partial(self._locate, admit, lease_seconds, wait_ms, include_descendants)
-        consumer = BlockingMailboxConsumer(self._name or str(self._id), concurrency, locate, handler, on_error)
+        consumer = BlockingMailboxConsumer(
+            self._name or str(self._id), concurrency, locate, handler, on_error, reuse_threads=reuse_threads
+        )
         run_coroutine(consumer.run(stop_event, shutdown_timeout))

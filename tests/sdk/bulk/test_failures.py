@@ -106,6 +106,35 @@ def test_thread_local_state_does_not_reach_the_next_job(client: Runstate, name: 
         assert work.gather(range(20)) == [False] * 20
 
 
+@pytest.mark.parametrize("entry", ["serve", "consume", "async consume"])
+def test_a_worker_can_reuse_threads_which_end_with_it(
+    shared_space: Space, client: Runstate, name: str, monkeypatch: pytest.MonkeyPatch, entry: str
+) -> None:
+    monkeypatch.setattr("runstate._runtime.threads.IDLE_SECONDS", 3600)
+    used, stop = list[threading.Thread](), threading.Event()
+
+    def work(*_: object) -> None:
+        used.append(threading.current_thread())
+        if len(used) == 20:
+            stop.set()
+
+    async def consume() -> None:
+        async with AsyncRunstate(**options(shared_space)) as other:
+            await other.scope(run_id).mailbox(name).consume(work, stop_event=stop, reuse_threads=True)
+
+    queue, run_id = client.queue(name, work), client.run_id()
+    for number in range(20):
+        queue.send(number)
+    if entry == "serve":
+        client.serve(signal=stop, reuse_threads=True)
+    elif entry == "consume":
+        client.scope(run_id).mailbox(name).consume(work, stop_event=stop, reuse_threads=True)
+    else:
+        asyncio.run(consume())
+    assert len(set(used)) < len(used)
+    eventually(lambda: not any(thread.is_alive() for thread in used), within_seconds=30, what="the threads end")
+
+
 @pytest.mark.parametrize("during", ["/admit-many", "/renew", "/recv"])
 def test_a_consumer_that_is_cancelled_before_a_response_leaves_no_lease(
     shared_space: Space, name: str, traffic: Traffic, monkeypatch: pytest.MonkeyPatch, during: str

@@ -24,6 +24,7 @@ from runstate._operations.job_context import JOB, JobContext
 from runstate._runtime.loop import private_loop, run_async, running_loop
 from runstate._runtime.reporting import report
 from runstate._runtime.shutdown import Event, forward_event
+from runstate._runtime.threads import ReusedThreads
 from runstate.errors import RunstateError, StoppedError
 from runstate.signals import Flag, call_in
 from runstate.units import Duration, check_count, parse_duration
@@ -41,11 +42,14 @@ logger = logging.getLogger("runstate")
 class Consumer:
     """Consumes one queue, once. A subclass says what to poll, and how to process a delivery."""
 
-    def __init__(self, name: str, concurrency: int, served: Set[str] = frozenset()) -> None:
+    def __init__(
+        self, name: str, concurrency: int, served: Set[str] = frozenset(), *, reuse_threads: bool = False
+    ) -> None:
         """`name` is the queue's, and `served` has the IDs of the other queues that stop with it."""
         self._name = name
         self._concurrency = check_count(concurrency, "concurrency")
         self._served = served
+        self._threads = ReusedThreads() if reuse_threads else None  # for synchronous handlers
         self._intake = Intake(self.locate, concurrency, self._allowed)
         self._backoff = Backoff()
         self._stop = Flag()  # its reason follows "because" in the log
@@ -87,6 +91,8 @@ class Consumer:
             why = f"shutdown_timeout={shutdown_timeout} has passed"
         finally:
             taking.cancel()
+            if self._threads is not None:
+                self._threads.close()
             await self._return_unfinished(taking, why)
         if self._fatal is not None:
             raise self._fatal

@@ -1,14 +1,14 @@
 """Treat an attempt as Django treats an ASGI request, if the program has loaded Django. The SDK never imports it.
 
-Django's database connections belong to a thread. Each attempt gets threads of its own, whose connections are closed
-when it ends, so no attempt can inherit a broken connection or an open transaction.
+Django's database connections belong to a thread. No two running attempts share a thread, and their connections are
+closed when they end, so no attempt can inherit a broken connection or an open transaction.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 from runstate._runtime.reporting import report
@@ -29,11 +29,12 @@ async def request_context() -> AsyncIterator[None]:
 
 
 def call_and_close(call: Callable[..., Any], *arguments: Any) -> Any:
-    """Make the only call of a new thread."""
+    """Make an attempt's call in its thread, and leave that thread without connections, because it may be reused."""
     try:
         return call(*arguments)
     finally:
         _close_connections()
+        _forget_connections()
 
 
 def _connections() -> Any:
@@ -47,3 +48,11 @@ def _close_connections() -> None:
             connections.close_all()
     except Exception as error:  # it must not replace the outcome of the work
         report("failed to close Django's database connections", error)
+
+
+def _forget_connections() -> None:
+    """Django does not reopen a connection that was closed inside an `atomic` block, so drop the thread's objects."""
+    connections = _connections()
+    for alias in connections or ():
+        with suppress(AttributeError):  # this thread has not used it
+            del connections[alias]

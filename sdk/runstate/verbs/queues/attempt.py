@@ -28,7 +28,7 @@ from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
-from runstate._runtime.threads import start_in_thread
+from runstate._runtime.threads import ReusedThreads, start_in_thread
 from runstate._session.lease import Lease
 from runstate._values import payloads
 from runstate.errors import StoppedError, TaskFailedError, TimeoutError, ValidationError
@@ -84,13 +84,13 @@ class Attempt(CallHooks):
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
         self.begun = not (has_budget or self._policy.timeout_seconds is not None or received.lease.is_lost)
 
-    async def run(self, ending: Signal) -> None:
+    async def run(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Run the attempt from the worker's loop. A failure is reported, and a refusal is raised to the consumer."""
         try:
             if is_async(self._handler):
                 await call_with_hooks_async(self._run, self, self._call_async)
             else:
-                await self._run_in_thread(ending)
+                await self._run_in_thread(ending, threads)
         except BaseException as error:
             await run_async(self._give_up(error), shield=True)
             if not isinstance(error, Exception):
@@ -106,11 +106,11 @@ class Attempt(CallHooks):
     def _classify(self, error: BaseException) -> Verdict:
         return classify(error, non_retryable=self._policy.non_retryable, unstorable=self._unstorable)
 
-    async def _run_in_thread(self, ending: Signal) -> None:
+    async def _run_in_thread(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Wait for the handler's thread, unless the worker is `ending` and the lease is lost. It may never return."""
         loop = asyncio.get_running_loop()
         call = partial(call_with_hooks, self._run, self, partial(self._call, loop))
-        outcome = start_in_thread(partial(call_and_close, call))
+        outcome = start_in_thread(partial(call_and_close, call), threads)
 
         def stop_waiting() -> None:
             if not outcome.done():

@@ -146,6 +146,7 @@ class QueueVerbs(Verbs):
         signal: Event | None = None,
         shutdown_timeout: Duration | None = None,
         handle_signals: bool = True,
+        reuse_threads: bool = False,
     ) -> None:
         """Run a worker until the run ends, `signal` is set, or the process receives SIGTERM or Ctrl-C.
 
@@ -166,6 +167,8 @@ class QueueVerbs(Verbs):
             shutdown_timeout: How long to wait for running jobs when stopping. They then return to the queue without
                 using an attempt. By default, there is no limit.
             handle_signals: Whether SIGTERM and Ctrl-C stop the worker. Only the main thread can handle signals.
+            reuse_threads: Whether a synchronous handler may run in the thread of an earlier job of its queue. That is
+                faster for very short jobs, but thread-local state then reaches the next job.
 
         Raises:
             ConfigError: There is no queue to serve, or one of `queues` has no handler.
@@ -173,7 +176,7 @@ class QueueVerbs(Verbs):
         """
         stop = Flag()
         with handle_shutdown_signals(stop, replace=True) if handle_signals else nullcontext():
-            run_coroutine(self._serve(concurrency, queues, stop, signal, shutdown_timeout))
+            run_coroutine(self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads))
 
     async def aserve(
         self,
@@ -183,6 +186,7 @@ class QueueVerbs(Verbs):
         signal: Event | None = None,
         shutdown_timeout: Duration | None = None,
         handle_signals: bool = True,
+        reuse_threads: bool = False,
     ) -> None:
         """Async version of `serve`. It handles SIGTERM only if the program, or a server such as uvicorn, does not.
 
@@ -191,7 +195,7 @@ class QueueVerbs(Verbs):
         """
         stop = Flag()
         with handle_shutdown_signals(stop, replace=False) if handle_signals else nullcontext():
-            await self._serve(concurrency, queues, stop, signal, shutdown_timeout)
+            await self._serve(concurrency, queues, stop, signal, shutdown_timeout, reuse_threads)
 
     async def _serve(
         self,
@@ -200,6 +204,7 @@ class QueueVerbs(Verbs):
         stop: Flag,
         signal: Event | None,
         shutdown_timeout: Duration | None,
+        reuse_threads: bool,
     ) -> None:
         chosen = list(self._run.space.session.served.values() if queues is None else queues)
         if not chosen:
@@ -213,4 +218,4 @@ class QueueVerbs(Verbs):
             await payloads.acheck_store(queue.run.space.session.config.payload_store)
             queue.run.current().raise_if_stopped()
         async with forward_event(signal, stop):
-            await serve(chosen, concurrency, stop, shutdown_timeout)
+            await serve(chosen, concurrency, stop, shutdown_timeout, reuse_threads)

@@ -29,7 +29,11 @@ Entered = WeakValueDictionary[tuple[Space, str], Run]
 
 
 async def serve(
-    queues: Sequence[Queue[Any, Any]], concurrency: int | None, stop: Flag, shutdown_timeout: Duration | None
+    queues: Sequence[Queue[Any, Any]],
+    concurrency: int | None,
+    stop: Flag,
+    shutdown_timeout: Duration | None,
+    reuse_threads: bool,
 ) -> None:
     """Serve queues until all their runs have ended or `stop` is set.
 
@@ -37,7 +41,7 @@ async def serve(
     keeps one queue from being served stops all of them and is raised.
     """
     loop, served, entered = running_loop(), set[str](), Entered()
-    consumers = [_QueueConsumer(queue, concurrency, stop, served, entered) for queue in queues]
+    consumers = [_QueueConsumer(queue, concurrency, stop, served, entered, reuse_threads) for queue in queues]
     serving = [loop.create_task(consumer.run(stop, shutdown_timeout)) for consumer in consumers]
     try:
         await asyncio.wait(serving, return_when=asyncio.FIRST_EXCEPTION)
@@ -60,10 +64,21 @@ class _QueueConsumer(Consumer):
     _address: Address  # as of the last poll
 
     def __init__(
-        self, queue: Queue[Any, Any], concurrency: int | None, stop: Signal, served: set[str], entered: Entered
+        self,
+        queue: Queue[Any, Any],
+        concurrency: int | None,
+        stop: Signal,
+        served: set[str],
+        entered: Entered,
+        reuse_threads: bool,
     ) -> None:
         """The consumer adds its queue's ID to `served`."""
-        super().__init__(queue.name, queue.settings.concurrency if concurrency is None else concurrency, served)
+        super().__init__(
+            queue.name,
+            queue.settings.concurrency if concurrency is None else concurrency,
+            served,
+            reuse_threads=reuse_threads,
+        )
         self._queue, self._run, self._ending, self._add_served = queue, queue.run.current(), stop, served.add
         self._use = USE.get() if queue.run.follows_use else None  # for jobs without a run of their own
         self._entered = entered
@@ -86,7 +101,7 @@ class _QueueConsumer(Consumer):
         USE.set(use)  # each job has its own task, and so its own context
         job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
         attempt = Attempt(self._queue, received, job, address, run, self._run.signal)
-        await attempt.run(AnyOf([self._ending, self._run.signal]))
+        await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
 
     def _warn_if_unpartitioned(self, received: LeasedMessage) -> None:
         partitioning = self._queue.settings.partitioning
