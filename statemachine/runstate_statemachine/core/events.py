@@ -21,7 +21,7 @@ import msgspec
 from runstate_statemachine.core.context import INDEX_SHIFT
 from runstate_statemachine.core.notable_events import classify
 from runstate_statemachine.schema.types import Record
-from runstate_statemachine.store.tables import Due, Ordered, PackedEvent, Store, Sum, Table
+from runstate_statemachine.store.tables import Due, Ordered, PackedEvent, Store, Sum, Table, group_and_order
 
 CHUNK_EVENTS = 256  # further events of the same entry and space go into another chunk
 TRIM = 256  # events that a space can hold beyond its limit; also the most chunks dropped at once
@@ -76,16 +76,14 @@ class Retention(Record, frozen=True):
     sweep_at_ms: int
 
 
-def _key(space: str, position: int) -> tuple[str, int]:
-    return space, position
-
-
-_IN_SPACE: Ordered[Chunk] = Ordered(group=lambda c: c.space, order=lambda c: c.position, fixed=True, key=_key)
+_IN_SPACE: Ordered[Chunk] = Ordered(
+    group=lambda c: c.space, order=lambda c: c.position, fixed=True, key=group_and_order
+)
 _NOTABLE: Ordered[Chunk] = Ordered(
     group=lambda c: None if c.milestones == _NONE else c.space,
     order=lambda c: c.position,
     fixed=True,
-    key=_key,
+    key=group_and_order,
 )
 _COUNT: Sum[Chunk] = Sum(group=lambda c: c.space, amount=lambda c: c.count, fixed=True)
 

@@ -28,6 +28,8 @@ from runstate_statemachine.store.indexes import (
     Sum,
     Unique,
     build,
+    group_and_order,
+    order_is_key,
 )
 from runstate_statemachine.store.packed_records import PackedRecords, packing
 from runstate_statemachine.store.usage_index import Breakdown, BreakdownIndex, Usage, UsageIndex, Usages
@@ -445,4 +447,6 @@ __all__ = [
     "Unique",
     "Usage",
     "encode_record",
+    "group_and_order",
+    "order_is_key",
 ]

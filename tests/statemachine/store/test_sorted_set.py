@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runstate_statemachine.store import sorted_set
-from runstate_statemachine.store.sorted_set import CHUNK_MAX, CHUNK_MIN, SortedSet
+from runstate_statemachine.store.sorted_set import CHUNK_MAX, CHUNK_MIN, TUPLE_MAX, SortedSet, SortedTuple
 
 VALUES = st.integers(0, 30)
 
@@ -37,14 +37,22 @@ def test_equals_a_sorted_list(
             assert all(0 < len(chunk) <= chunk_max for chunk in values._chunks)
 
 
-def _compare(values: SortedSet, expected: list[int], value: int) -> None:
+@pytest.mark.parametrize("value", [-1, 0, 3, 4, 2 * TUPLE_MAX])
+def test_sorted_tuple_is_read_like_a_sorted_list(value: int) -> None:
+    expected = list(range(0, 2 * TUPLE_MAX, 2))
+    _compare(SortedTuple(expected), expected, value)
+
+
+def _compare(values: SortedSet | SortedTuple, expected: list[int], value: int) -> None:
     later = [one for one in expected if one > value]
     assert (list(values), len(values)) == (expected, len(expected))
     assert (list(values.ascending(value)), values.count_after(value)) == (later, len(later))
     assert list(values.descending()) == expected[::-1]
     assert list(values.descending(value)) == [one for one in reversed(expected) if one < value]
     if expected:
-        assert (values.first(), values.last()) == (expected[0], expected[-1])
+        assert values.first() == expected[0]
+    if expected and isinstance(values, SortedSet):
+        assert values.last() == expected[-1]
 
 
 @pytest.mark.parametrize("added", [range(0), range(5, 15), range(9, 12), range(10, 3 * CHUNK_MAX)])

@@ -37,7 +37,7 @@ from runstate_statemachine.primitives.once.receipts import RECEIPTS, Receipt, Re
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.types import PAYLOAD_BYTES_MAX, Record
-from runstate_statemachine.store.tables import AgentLeases, Breakdown, Due, Ordered, Table
+from runstate_statemachine.store.tables import AgentLeases, Breakdown, Due, Ordered, Table, group_and_order
 from runstate_statemachine.tenancy import agent_limit
 from runstate_statemachine.tenancy.spaces import SPACES, USES_NOTED_MS, effective_retention_ms, key_retention_ms
 
@@ -383,13 +383,9 @@ def _weight(once: Once) -> int:
     return size + (0 if once.result is None else len(once.result))
 
 
-def _key(scope_id: str, key: str) -> tuple[str, str]:
-    return scope_id, key
-
-
-IN_RUN: Ordered[Once] = Ordered(group=lambda o: o.scope_id, order=lambda o: o.key, fixed=True, key=_key)
+IN_RUN: Ordered[Once] = Ordered(group=lambda o: o.scope_id, order=lambda o: o.key, fixed=True, key=group_and_order)
 HELD_IN_RUN: Ordered[Once] = Ordered(
-    group=lambda o: o.scope_id, order=lambda o: o.key, states=(HELD,), fixed=True, key=_key
+    group=lambda o: o.scope_id, order=lambda o: o.key, states=(HELD,), fixed=True, key=group_and_order
 )
 HELD_IN_SPACE: Ordered[Once] = Ordered(
     group=lambda o: o.space, order=lambda o: (o.lease.acquired_at_ms, o.scope_id, o.key), states=(HELD,)
