@@ -100,6 +100,8 @@ def _record_in(declared: Any) -> type[Record] | None:
 class PackedRecords(dict[Any, Any]):
     """A dict of records in stored form: as they are, packed, or as a locator. `get` and indexing return the record.
 
+    The record that was decoded last is kept, because an operation reads the same record several times.
+
     Attributes:
         read: Returns the record with this key and locator. See `locators.attach`.
         displaced: The locators that changes have replaced, by key.
@@ -110,18 +112,26 @@ class PackedRecords(dict[Any, Any]):
         self._packing, self._unpack = packing, packing.unpack
         self.read: Callable[[Any, int], Any] = _unattached
         self.displaced: dict[Any, int] = {}
+        self._latest: tuple[Any, Any] = None, None  # a stored form and its record
 
     def get(self, key: Any, default: Any = None) -> Any:
         found = _get(self, key)
         if found is None:
             return default
         form = type(found)
-        return self._unpack(found) if form is bytes else self.read(key, found) if form is int else found
+        return self._decode(key, found) if form is bytes or form is int else found
 
     def __getitem__(self, key: Any) -> Any:
         found = _getitem(self, key)
         form = type(found)
-        return self._unpack(found) if form is bytes else self.read(key, found) if form is int else found
+        return self._decode(key, found) if form is bytes or form is int else found
+
+    def _decode(self, key: Any, stored: Any) -> Any:
+        latest, record = self._latest
+        if stored is not latest:
+            record = self._unpack(stored) if type(stored) is bytes else self.read(key, stored)
+            self._latest = stored, record
+        return record
 
     def __setitem__(self, key: Any, stored: Any) -> None:
         if type(old := _get(self, key)) is int:

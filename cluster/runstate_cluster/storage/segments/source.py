@@ -25,7 +25,6 @@ class SegmentSource:
     def __init__(self, file: SnapshotFile) -> None:
         self._file = file
         self._reader: SnapshotReader | None = None
-        self._latest: tuple[int, Record] | None = None  # an update or a purge reads its record several times
         self.on_failure: Callable[[SnapshotError], None] = lambda _: None
 
     def refresh(self) -> None:
@@ -35,22 +34,18 @@ class SegmentSource:
 
     def read(self, table: Table[Any], key: Any, locator: int) -> Record:
         """Return the record at a locator. Raises SnapshotError, which the state machine never catches."""
-        if self._latest is not None and self._latest[0] == locator:
-            return self._latest[1]
         if self._reader is None:
             raise SnapshotError("the snapshot that holds this record has been closed")
         try:
-            record = _read(self._reader, table, key, locator)
+            return _read(self._reader, table, key, locator)
         except SnapshotError as error:
             self.on_failure(error)
             raise
-        self._latest = locator, record
-        return record
 
     def close(self) -> None:
         if self._reader is not None:
             self._reader.close()
-        self._reader = self._latest = None
+        self._reader = None
 
 
 def _read(reader: SnapshotReader, table: Table[Any], key: Any, locator: int) -> Record:
