@@ -13,6 +13,7 @@ States: TypeAlias = Collection[str]
 Step: TypeAlias = Callable[[Any, Any, Any], None]  # key, old record, new record
 Change: TypeAlias = tuple[str | None, str | None]  # old and new state; None if the record does not exist
 Column: TypeAlias = Sequence[Any]  # one value per record; never empty
+Share: TypeAlias = Callable[[Column], Column]  # returns equal values that take less memory; see `shared_strings`
 
 
 def is_uniform(column: Column) -> bool:
@@ -34,10 +35,10 @@ class TableObserver:
         """Start tracking `new`. `old` may be a previous version that this observer did not track."""
         raise NotImplementedError
 
-    def load(self, keys: Column, records: Column) -> None:
+    def load(self, keys: Column, records: Column, share: Share) -> None:
         """Add records in bulk. The observer is not read until `finish_load` has completed."""
         if self.columns:
-            self.load_columns(keys, *[list(map(column, records)) for column in self.columns])
+            self.load_columns(keys, *[share(list(map(column, records))) for column in self.columns])
         else:
             for key, record in zip(keys, records, strict=True):
                 self.on_insert(key, None, record)

@@ -21,6 +21,7 @@ from msgspec.msgpack import Decoder
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.columns import load_columns
 from runstate_statemachine.store.indexes import ManyUniqueIndex, OrderedIndex, SumIndex, UniqueIndex
+from runstate_statemachine.store.shared_strings import SharedStrings
 from runstate_statemachine.store.tables import TABLES, Dirty, Store, Table, encode_record
 
 FORMATS = {1: 1, 2: 2, 3: 2, 4: 2}  # feature level to the snapshot format written; all of them are readable
@@ -166,7 +167,7 @@ class Loader:
         self._table = b""  # the table of the previous record
         self._decode: Callable[[bytes], Record] = Decoder(Record).decode
         self._read: list[Record] = []  # buffered records of that table; batches load faster
-        self._prefixes: dict[Any, tuple[Any]] = {}
+        self._share = SharedStrings().share
 
     def add(self, name: bytes, data: bytes) -> bytes:
         """Add a record and return its hash.
@@ -194,7 +195,7 @@ class Loader:
         Raises SnapshotStateError like `add`.
         """
         try:
-            load_columns(self.store.rows(TABLES[table]), columns, locators, self._prefixes)
+            load_columns(self.store.rows(TABLES[table]), columns, locators, self._share)
         except RECORD_ERRORS as error:
             raise SnapshotStateError(f"failed to load a segment of table {table!r}: {error}") from error
 
@@ -202,7 +203,7 @@ class Loader:
         """Like `add_columns`, but decode the records to index them."""
         try:
             rows = self.store.rows(TABLES[table])
-            rows.load(map(_decoder(rows.table), contents), locators)
+            rows.load(map(_decoder(rows.table), contents), locators, self._share)
         except RECORD_ERRORS as error:
             raise SnapshotStateError(f"failed to load a segment of table {table!r}: {error}") from error
 
@@ -219,7 +220,7 @@ class Loader:
 
     def _load(self) -> None:
         if self._read:
-            self.store.rows(TABLES[self._table.decode()]).load(self._read)
+            self.store.rows(TABLES[self._table.decode()]).load(self._read, share=self._share)
             self._read = []
 
 

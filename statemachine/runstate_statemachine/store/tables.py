@@ -20,7 +20,7 @@ from runstate_statemachine.store.agent_index import ActiveAgents, AgentLeases, S
 from runstate_statemachine.store.auth_cache import AuthCache
 from runstate_statemachine.store.deadline_index import DeadlineIndex, DeadlineObserver
 from runstate_statemachine.store.dispatch_index import Dispatch, DispatchIndex
-from runstate_statemachine.store.index_updates import Column, States, TableObserver, UpdateSteps
+from runstate_statemachine.store.index_updates import Column, Share, States, TableObserver, UpdateSteps
 from runstate_statemachine.store.indexes import (
     Counts,
     IndexDeclaration,
@@ -100,13 +100,15 @@ class Rows(Generic[R]):
         self._replace(key, old, None)
         self._log_change((self, key, old, None))
 
-    def load(self, records: Iterable[R], locators: Column | None = None) -> None:
+    def load(self, records: Iterable[R], locators: Column | None = None, share: Share = list) -> None:
         """Add records to a new store in bulk. Do not read the table until `finish_load` has completed.
 
-        With `locators`, only those are kept in place of the records.
+        With `locators`, only those are kept in place of the records. `share` is applied to all else that is kept.
         """
         records = list(records)
-        keys = list(map(self._key, records))
+        if locators is None:
+            records = list(share(records))
+        keys = share(list(map(self._key, records)))
         stored = locators or (records if self._packing is None else list(map(self._packing.stored_form, records)))
         self.load_stored(keys, stored)
         by_state: dict[str, list[tuple[Any, R]]] = defaultdict(list)
@@ -115,7 +117,7 @@ class Rows(Generic[R]):
         for state, found in by_state.items():
             some_keys, some_records = zip(*found, strict=True)
             for observer in self.observers_of(state):
-                observer.load(some_keys, some_records)
+                observer.load(some_keys, some_records, share)
 
     def load_stored(self, keys: Column, stored: Column) -> None:
         """Add records in their stored form to a new store. The caller must also load them into the observers."""

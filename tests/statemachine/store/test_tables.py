@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from runstate_statemachine.store.sorted_set import TUPLE_MAX
 from runstate_statemachine.store.tables import Due, Store, Sum, Table
 from tests.statemachine.support.specimens import Specimen, declared
 from tests.statemachine.support.state import counted, derived, differences, rebuilt, snapshot
@@ -57,6 +59,17 @@ def test_backwards_iterates_in_descending_order(store: Store, specimens: SimpleN
     assert [row.id for row in rows.backwards(specimens.ranked, "g", before=(2, "a"))] == ["b"]
     assert [row.id for row in rows.backwards(specimens.ranked, "g", before=(1, "b"))] == []
     assert [row.id for row in rows.backwards(specimens.ranked, "none")] == []
+
+
+def test_group_stays_sorted_while_it_outgrows_a_tuple_and_empties(store: Store, specimens: SimpleNamespace) -> None:
+    rows, ranks = store.rows(specimens.table), Random(1).sample(range(99), 2 * TUPLE_MAX)
+    for count, rank in enumerate(ranks, start=1):
+        rows.put(Specimen(id=str(rank), group="g", rank=rank))
+        assert [row.rank for row in rows.ordered(specimens.ranked, "g")] == sorted(ranks[:count])
+    for count, rank in enumerate(ranks, start=1):
+        rows.delete(str(rank))
+        assert [row.rank for row in rows.ordered(specimens.ranked, "g")] == sorted(ranks[count:])
+    assert rows.first(specimens.ranked, "g") is None
 
 
 def test_ordered_resumes_after_a_deleted_row(store: Store, specimens: SimpleNamespace) -> None:
