@@ -66,6 +66,8 @@ class Snapshot:
             if self.meta is not None and self.meta.owner != owner:
                 raise SnapshotError(f"the snapshot belongs to {self.meta.owner}, but this node is {owner}")
             self._layout = Layout(file, read_heads(reader) if self._is_segmented else (), self._points)
+        if self.meta is not None:
+            self._layout.use_level(self.meta.values.feature_level)
 
     @property
     def index(self) -> int:
@@ -79,7 +81,7 @@ class Snapshot:
     @property
     def has_backlog(self) -> bool:
         """Whether `reorganize` has work to do."""
-        return self._is_segmented and self._layout.has_backlog
+        return self._layout.has_backlog
 
     @property
     def records_in_segments(self) -> int:
@@ -108,10 +110,11 @@ class Snapshot:
         """
         layout = self._layout
         assert outdated is not None or not layout.records, "changes to records in segments would be missed"
-        gather = outdated is not None and has_room and frozen.values.format == SEGMENTED_FORMAT
+        gather = outdated is not None and has_room
         if index < self.index:
             raise SnapshotError(f"the snapshot would move back from entry {self.index} to {index}")
         content = ContentDigest() if self.meta is None else ContentDigest(self.meta.content, self.meta.records)
+        layout.use_level(frozen.values.feature_level)
         with layout.transaction() as transaction:
             for place, locator in (outdated or {}).items():
                 content.remove(layout.remove_from_segment(record_name(*place), locator))
@@ -150,10 +153,10 @@ class Snapshot:
 
     def fill(self, records: Sequence[tuple[bytes, bytes]], values: SnapshotValues) -> None:
         """Add records, in their stored form, to a snapshot with these values that is being received or restored."""
-        with self._layout.transaction() as transaction:
-            store = self._layout.receive if values.format == SEGMENTED_FORMAT else transaction.replace
+        self._layout.use_level(values.feature_level)
+        with self._layout.transaction():
             for name, stored in records:
-                store(name, stored)
+                self._layout.receive(name, stored)
             self._layout.flush()
 
     def finish(self, meta: SnapshotMeta) -> None:

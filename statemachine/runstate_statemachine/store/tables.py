@@ -269,7 +269,9 @@ class Table(Generic[R]):
         watchable: Whether changes produce topics.
         indexes: The table's indexes.
         due: The table's scheduled actions.
-        settled: Returns whether a record is finished, and should be stored packed or left on disk.
+        settled: Returns whether a record is finished, and should be stored packed or left on disk. It can still change.
+        segments_since: The feature level from which a node may store the settled records in segments. Every build that
+            supports this level must declare `settled`, because no other can load them.
         invalidates_auth: Whether a change clears the authentication cache.
     """
 
@@ -285,6 +287,7 @@ class Table(Generic[R]):
     indexes: tuple[IndexDeclaration[R], ...] = ()
     due: tuple[Due[R], ...] = ()
     settled: Callable[[R], bool] | None = None
+    segments_since: int = 2
     invalidates_auth: bool = False
 
     def __post_init__(self) -> None:

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+import time
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from chaos.harness.builds import tree_environ
 from chaos.harness.cluster import Cluster, Node, Space
 from chaos.harness.waiting import eventually
 from runstate_cluster.storage.segments.layout import SEGMENT
 from runstate_cluster.storage.snapshot import REORGANIZED, REORGANIZING
+from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
+from tests.cluster.support.service_requests import ServiceRequests
 from tests.integration.failover.test_kill import SHORT_LOG
 from tests.integration.operations.test_upgrade import THIS, baseline, check_refuses_to_start, give
 from tests.integration.storage.test_backup import back_up, restored
@@ -55,6 +63,32 @@ def wait_for_segments(node: Node) -> None:
     eventually(lambda: in_segments(node) >= 0.75 * TASKS, within_seconds=60, what=f"segments on {node.id}")
 
 
+def wait_for_compaction(space: Space, leader: Node) -> None:
+    written = leader.metric("runstate_raft_images_total")
+
+    def is_compacted() -> bool:
+        space.do(leader, "POST", "/scopes", {"name": "later"})
+        return leader.metric("runstate_raft_images_total") >= written + 3
+
+    eventually(is_compacted, within_seconds=60, what="three more snapshots")
+
+
+def send_singly(space: Space, node: Node, name: str, requests: list[dict[str, Any]]) -> list[Any]:
+    route, responses = OPERATIONS[name], []
+    for request in requests:
+        body = {field: value for field, value in request.items() if f"{{{field}}}" not in route.path}
+        call = partial(space.call, node, route.method, route.path.format_map(request), body)
+        reply = space.retry_while_unavailable(call)
+        assert reply.status < 300, reply
+        responses.append(reply.body)
+    return responses
+
+
+def check_runs(space: Space, node: Node, run_ids: list[str]) -> None:
+    rows = space.retry_while_unavailable(lambda: space.call(node, "GET", "/spending")).body["spending"]
+    assert sorted((row["scopeId"], row["amount"]) for row in rows) == sorted(2 * [(one, "0.004045") for one in run_ids])
+
+
 def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster") as cluster:
         for node in cluster.nodes:
@@ -81,6 +115,40 @@ def test_a_baseline_cluster_migrates_through_crashes_once_the_level_is_raised(tm
         check_refuses_to_start(cluster.nodes[0], baseline(1))
 
 
+def test_at_level_3_its_baseline_reads_a_directory_a_transfer_and_a_backup_of_this_build(
+    tmp_path: Path,
+) -> None:
+    with Cluster(tmp_path / "cluster", options=SHORT_LOG) as cluster:
+        for node in cluster.nodes:
+            node.tree, node.command = baseline(3)
+        cluster.start()
+        space, (*upgraded, late) = cluster.space(), cluster.nodes
+        for node in upgraded:
+            give(cluster, node, THIS)
+        late.program.kill()
+        leader = cluster.leader(upgraded)
+        run_ids = ServiceRequests(partial(send_singly, space, leader), 1000 * int(time.time())).serve(TASKS)
+        wait_for_segments(leader)
+        wait_for_compaction(space, leader)
+        back_up(cluster, leader, tmp_path / "backup")
+
+        cluster.restart([late])
+        give(cluster, leader, baseline(3))
+        assert late.metric("runstate_raft_installs_total") == 1
+        assert len(set(cluster.digests().values())) == 1
+        for node in (late, leader):
+            check_runs(space, node, run_ids)
+
+    with Cluster(tmp_path / "restored", count=1) as other:
+        (node,) = other.nodes
+        node.tree, node.command = baseline(3)
+        restore = [sys.executable, *node.command, "restore", tmp_path / "backup", "--config", node.config_path]
+        subprocess.run(restore, env=tree_environ(node.tree), check=True, timeout=120)
+        node.start()
+        other.wait_ready()
+        check_runs(Space(other, space.id, space.key), node, run_ids)
+
+
 @pytest.mark.parametrize("cluster", [SHORT_LOG], indirect=True)
 def test_a_transfer_a_backup_and_a_restore_carry_the_records_of_segments(
     cluster: Cluster, space: Space, tmp_path: Path
@@ -89,13 +157,7 @@ def test_a_transfer_a_backup_and_a_restore_carry_the_records_of_segments(
     late.program.kill()
     task_ids = finish_tasks(space, leader)
     wait_for_segments(leader)
-    written = leader.metric("runstate_raft_images_total")
-
-    def is_compacted() -> bool:
-        space.do(leader, "POST", "/scopes", {"name": "later"})
-        return leader.metric("runstate_raft_images_total") >= written + 3
-
-    eventually(is_compacted, within_seconds=60, what="three more snapshots")
+    wait_for_compaction(space, leader)
     cluster.restart([late])
     assert in_segments(late) >= 0.75 * TASKS
     check_results(space, late, task_ids)

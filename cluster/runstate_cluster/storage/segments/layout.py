@@ -76,15 +76,20 @@ class Layout:
         self._heads = {head.number: head for head in heads}
         self.records = sum(head.slots - len(head.removed) for head in self._heads.values())
         self._last_number = max(self._heads, default=0)
-        self._batches = {name: _Batch(table, table.settled) for name, table in TABLES.items() if table.settled}
+        self._batches: dict[str, _Batch] = {}
         self._to_rewrite = {number for number, head in self._heads.items() if _needs_rewrite(head)}
         self._to_scan: dict[str, bytes] = {}  # table to the last name scanned for loose finished records
         self._removed: dict[int, list[tuple[int, bytes, int]]] = defaultdict(list)  # slot, hash and size, by segment
         self.moves: Moves = {}
         self._transaction: SnapshotTransaction
         self._before: SnapshotReader  # the file as it was when the transaction began
-        for table in self._batches:
-            self._scan_again(table)
+
+    def use_level(self, feature_level: int) -> None:
+        """Admit the tables whose segments every build of this feature level can load, and look for their records."""
+        for name, table in TABLES.items():
+            if table.settled and table.segments_since <= feature_level and name not in self._batches:
+                self._batches[name] = _Batch(table, table.settled)
+                self._scan_again(name)
 
     @property
     def has_backlog(self) -> bool:
