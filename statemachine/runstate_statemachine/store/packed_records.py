@@ -100,37 +100,37 @@ def _record_in(declared: Any) -> type[Record] | None:
 class PackedRecords(dict[Any, Any]):
     """A dict of records in stored form: as they are, packed, or as a locator. `get` and indexing return the record.
 
-    The record that was decoded last is kept, because an operation reads the same record several times.
+    Up to `cached` decoded records are kept, because an operation reads the same record several times.
 
     Attributes:
         read: Returns the record with this key and locator. See `locators.attach`.
         displaced: The locators that changes have replaced, by key.
     """
 
-    def __init__(self, packing: Packing) -> None:
+    def __init__(self, packing: Packing, cached: int = 1) -> None:
         super().__init__()
         self._packing, self._unpack = packing, packing.unpack
         self.read: Callable[[Any, int], Any] = _unattached
         self.displaced: dict[Any, int] = {}
-        self._latest: tuple[Any, Any] = None, None  # a stored form and its record
+        self._cached = cached
+        self._decoded: dict[Any, Any] = {}  # by stored form, which never stands for another record
 
     def get(self, key: Any, default: Any = None) -> Any:
         found = _get(self, key)
         if found is None:
             return default
         form = type(found)
-        return self._decode(key, found) if form is bytes or form is int else found
+        return (self._decoded.get(found) or self._decode(key, found)) if form is int or form is bytes else found
 
     def __getitem__(self, key: Any) -> Any:
         found = _getitem(self, key)
         form = type(found)
-        return self._decode(key, found) if form is bytes or form is int else found
+        return (self._decoded.get(found) or self._decode(key, found)) if form is int or form is bytes else found
 
     def _decode(self, key: Any, stored: Any) -> Any:
-        latest, record = self._latest
-        if stored is not latest:
-            record = self._unpack(stored) if type(stored) is bytes else self.read(key, stored)
-            self._latest = stored, record
+        if len(self._decoded) == self._cached:
+            self._decoded.clear()
+        record = self._decoded[stored] = self._unpack(stored) if type(stored) is bytes else self.read(key, stored)
         return record
 
     def __setitem__(self, key: Any, stored: Any) -> None:

@@ -48,7 +48,7 @@ class Rows(Generic[R]):
         self._key = table.key
         self._log_change = store.changes.append
         self._packing = None if table.settled is None else packing(table.record, table.settled)
-        self._records: dict[Any, Any] = {} if self._packing is None else PackedRecords(self._packing)
+        self._records: dict[Any, Any] = {} if self._packing is None else PackedRecords(self._packing, table.cached)
         self.get = self._records.get
         self._indexes: dict[Any, Any] = {one: build(one, store.agents) for one in table.indexes}
         self._index_list: tuple[TableObserver, ...] = tuple(self._indexes.values())
@@ -272,6 +272,7 @@ class Table(Generic[R]):
         settled: Returns whether a record is finished, and should be stored packed or left on disk. It can still change.
         segments_since: The feature level from which a node may store the settled records in segments. Every build that
             supports this level must declare `settled`, because no other can load them.
+        cached: How many settled records stay decoded after a read.
         invalidates_auth: Whether a change clears the authentication cache.
     """
 
@@ -288,6 +289,7 @@ class Table(Generic[R]):
     due: tuple[Due[R], ...] = ()
     settled: Callable[[R], bool] | None = None
     segments_since: int = 2
+    cached: int = 1
     invalidates_auth: bool = False
 
     def __post_init__(self) -> None:

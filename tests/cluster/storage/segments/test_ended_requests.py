@@ -14,6 +14,8 @@ from runstate_cluster.storage import snapshot_loader
 from runstate_cluster.storage.segments import source
 from runstate_cluster.storage.snapshot import Snapshot
 from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
+from runstate_statemachine.runs.handlers import ListScopes
+from runstate_statemachine.runs.state import DEPTH_MAX
 from runstate_statemachine.store.tables import Store
 from tests.cluster.support.segments import SegmentedNode, assert_equal, in_segments
 from tests.cluster.support.service_requests import ServiceNode
@@ -71,13 +73,8 @@ def test_received_snapshot_has_the_segments_of_its_level(served: ServiceNode, ta
         assert segment_tables(node) == tables
 
 
-@pytest.mark.parametrize("served", [4], indirect=True)
-def test_metered_call_reads_each_total_of_its_run_from_disk_once(
-    served: ServiceNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    runs = served.service.start(60)
-    served.service.call_model(runs)
-    served.node.settle()
+def count_reads(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
+    """Count the records that are read from segments from now on, by table."""
     reads, read = Counter[str](), source._read
 
     def counting(reader: Any, table: Any, *place: Any) -> Any:
@@ -85,8 +82,35 @@ def test_metered_call_reads_each_total_of_its_run_from_disk_once(
         return read(reader, table, *place)
 
     monkeypatch.setattr(source, "_read", counting)
+    return reads
+
+
+@pytest.mark.parametrize("served", [4], indirect=True)
+def test_metered_call_reads_each_total_of_its_run_from_disk_once(
+    served: ServiceNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs = served.service.start(60)
+    served.service.call_model(runs)
+    served.node.settle()
+    reads = count_reads(monkeypatch)
     served.service.call_model(runs[:1])
     assert reads == {"budget_keys": 1, "run_spending": 2}
+
+
+def test_list_of_deeply_nested_runs_reads_each_from_disk_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    served = ServiceNode(tmp_path)
+    with closing(served.node) as node:
+        path = [served.service.root]
+        while len(path) < DEPTH_MAX:
+            path.append(served.do("scopes.create", parent_id=path[-1])["id"])
+        for run in reversed(path):
+            served.do("scopes.complete", scope_id=run)
+        served.wait(HOUR_MS)
+        node.settle()
+        node.restart()
+        reads = count_reads(monkeypatch)
+        assert not node.machine.query("scopes.list", ListScopes(tag="a=b"), served.space, served.actor).scopes
+        assert reads == {"scopes": DEPTH_MAX}
 
 
 def traced_bytes() -> int:
