@@ -123,7 +123,8 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 
     def counted(packing: Packing, data: bytes) -> Any:
         record = unpack(packing, data)
-        keys.add(record.key)
+        if isinstance(record, MESSAGES.record):
+            keys.add(record.key)
         return record
 
     monkeypatch.setattr(Packing, "unpack", counted)
