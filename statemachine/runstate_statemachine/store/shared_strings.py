@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import cache
 from itertools import chain, islice
 from types import NoneType
 from typing import Any
@@ -18,6 +19,13 @@ from runstate_statemachine.schema.types import Record
 
 # Related records are stored close together, so the recent strings are enough. All of them would raise the peak.
 REMEMBERED_MAX = 1 << 16
+
+_TEXT = frozenset({str, NoneType})
+
+
+@cache
+def _can_hold_strings(kind: type) -> bool:
+    return kind in (str, tuple) or issubclass(kind, Record)
 
 
 class SharedStrings:
@@ -32,11 +40,11 @@ class SharedStrings:
         Tuples and records are transposed, so that the loops over the values run in C.
         """
         kinds = set(map(type, values))
-        if kinds <= {str, NoneType}:
+        if kinds <= _TEXT:
             if len(self._known) >= REMEMBERED_MAX:
                 self._known.clear()
             return list(map(self._known.setdefault, values, values))
-        if not any(kind in (str, tuple) or issubclass(kind, Record) for kind in kinds):
+        if not any(map(_can_hold_strings, kinds)):
             return values
         if len(kinds) > 1:
             return self._share_by_type(values)

@@ -106,8 +106,8 @@ class Rows(Generic[R]):
         With `locators`, only those are kept in place of the records. `share` is applied to all else that is kept.
         """
         records = list(records)
-        if locators is None:
-            records = list(share(records))
+        if locators is None:  # keys and index values then refer to the shared fields
+            records, share = list(share(records)), list
         keys = share(list(map(self._key, records)))
         stored = locators or (records if self._packing is None else list(map(self._packing.stored_form, records)))
         self.load_stored(keys, stored)
