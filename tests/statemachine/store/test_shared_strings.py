@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from inspect import Parameter, signature
 from typing import Any
 
 import pytest
 from msgspec import UNSET
 
+from runstate_statemachine import registry
 from runstate_statemachine.primitives.budgets.spending import Spending, Totals
+from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store import shared_strings
 from runstate_statemachine.store.shared_strings import SharedStrings
 
@@ -37,6 +40,13 @@ def test_equal_strings_become_one_object_also_in_tuples_and_records() -> None:
     (first,) = share([run_id()])
     _, nested, record = share([None, (7, (run_id(),)), Spending("b", run_id(), "m", "p", "")])
     assert nested[1][0] is record.scope_id is first
+
+
+def test_every_record_type_can_be_rebuilt_from_its_fields_in_order() -> None:
+    assert registry.PRIMITIVES
+    for record in Record.__subclasses__():
+        kinds = {parameter.kind for parameter in signature(record).parameters.values()}
+        assert kinds == {Parameter.POSITIONAL_OR_KEYWORD}, record
 
 
 def test_old_strings_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
