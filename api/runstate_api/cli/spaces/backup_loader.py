@@ -4,6 +4,9 @@ Messages, tasks and `once` results go to a temporary file. As on a node, memory 
 """
 
 from collections import deque
+from collections.abc import Iterator
+from itertools import groupby, islice
+from operator import itemgetter
 from typing import Any, BinaryIO
 
 from runstate_cluster.backup.format import BackupError, Reader
@@ -33,6 +36,7 @@ IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, HISTORIES),
 )
+BATCH_RECORDS = 8  # batches load faster, but a record can have over 100 KB
 SIZE_BITS = 32  # a locator is a record's offset in the file, followed by its size
 
 
@@ -43,18 +47,16 @@ def load_space(reader: Reader, space_id: str, scratch: BinaryIO) -> Machine:
         BackupError: The backup is corrupt.
         OSError: Writing to `scratch` failed.
     """
-    loader, tables = Loader(), {table.name.encode(): table for table in (*ON_DISK, *IN_MEMORY)}
+    loader = Loader()
     try:
-        for name, data in reader:
-            table = tables.get(name.partition(b"\x00")[0])
-            if table is None or (table.space is not None and table.space(decode_record(table, data)) != space_id):
-                continue
-            if table in ON_DISK:
-                offset = scratch.tell()
-                scratch.write(data)
-                loader.add_located(table.name, [offset << SIZE_BITS | len(data)], [data])
-            else:
-                loader.add(name, data)
+        for table, records in groupby(_records_of(reader, space_id), itemgetter(0)):
+            while batch := list(islice(records, BATCH_RECORDS)):
+                if table in ON_DISK:
+                    contents = [data for _, _, data in batch]
+                    loader.add_located(table.name, [_append(scratch, data) for data in contents], contents)
+                else:
+                    for _, name, data in batch:
+                        loader.add(name, data)
         deque(loader.finish(), 0)
     except (SnapshotStateError, *RECORD_ERRORS) as error:
         raise BackupError(f"this release cannot load its records: {error}") from error
@@ -69,3 +71,19 @@ def load_space(reader: Reader, space_id: str, scratch: BinaryIO) -> Machine:
     machine = Machine()
     machine.restore(reader.head.values, loader.store)
     return machine
+
+
+def _records_of(reader: Reader, space_id: str) -> Iterator[tuple[Table[Any], bytes, bytes]]:
+    """Yield the table, name and content of each record that the export needs."""
+    tables = {table.name.encode(): table for table in (*ON_DISK, *IN_MEMORY)}
+    for name, data in reader:
+        table = tables.get(name.partition(b"\x00")[0])
+        if table is not None and (table.space is None or table.space(decode_record(table, data)) == space_id):
+            yield table, name, data
+
+
+def _append(scratch: BinaryIO, data: bytes) -> int:
+    """Write a record, and return its locator."""
+    offset = scratch.tell()
+    scratch.write(data)
+    return offset << SIZE_BITS | len(data)
