@@ -14,6 +14,7 @@ from chaos.harness.cluster import Cluster
 from chaos.harness.scratch import scratch_directory
 from ops.bench.framework.figures import Figure
 from ops.bench.framework.load import UnexpectedResponse
+from ops.bench.framework.offline_node import snapshot_bytes
 from ops.bench.framework.rounds import OURS, Bench
 from ops.bench.parts.finished_data import API_KEY, Written, write_finished_tasks
 from ops.bench.workloads import PAYLOAD
@@ -66,7 +67,7 @@ class _StoppedNode:
             node.program.kill()
         if [task.get("outcome") for task in tasks] != [PAYLOAD] * 3:
             raise UnexpectedResponse(f"the node did not return the stored results: {tasks}")
-        disk = sum(512 * file.stat().st_blocks for file in node.data.glob("image/*/*"))
+        disk = snapshot_bytes(node.data)
         return {"seconds": seconds, "heap": memory.rss - memory.shared, "resident": memory.rss, "disk": disk}
 
 

@@ -6,7 +6,6 @@ which is many times faster.
 
 import gc
 import secrets
-import time
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -17,27 +16,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from ops.bench.framework.offline_node import OfflineNode, wall_ms
 from ops.bench.workloads import LEASE_SECONDS, PAYLOAD
-from runstate_cluster.storage.data_directory import open_data_directory
-from runstate_cluster.storage.snapshot import Snapshot
-from runstate_cluster.storage.snapshot_directory import SnapshotDirectory
-from runstate_cluster.wal.log import Wal
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message, id_of
-from runstate_statemachine.schema.log_entry import (
-    FEATURE_LEVEL,
-    OPERATOR,
-    decode_entry,
-    encode_entry,
-    encode_operation,
-    genesis_entry,
-)
+from runstate_statemachine.schema.log_entry import OPERATOR, decode_entry, encode_entry, encode_operation
 
 API_KEY = "rs_benchmark-of-finished-tasks"
 _TASKS_PER_RUN = 1_000
-_TERM = 2
-_SNAPSHOT = "image-1"
 
 
 @dataclass(frozen=True)
@@ -51,43 +38,22 @@ class Written:
 def write_finished_tasks(path: Path, node_id: str, tasks: int) -> Written:
     """Create the directory. This disables garbage collection, so call it in a process of its own."""
     gc.disable()
-    directory = open_data_directory(path, node_id)
-    genesis = genesis_entry("cls_bench", {node_id: directory.incarnation}, _wall_ms(), bytes(16), FEATURE_LEVEL)
-    directory.write_genesis(genesis)
-    wal, snapshots = directory.open_wal(), SnapshotDirectory(path / "image")
-    snapshot = Snapshot(_SNAPSHOT, snapshots.open(_SNAPSHOT), wal.identity)
-    space = _Space(genesis)
+    node = OfflineNode(path, node_id, wall_ms())
+    space = _Space(node.machine)
     task_ids: list[str] = []
     for first in range(0, tasks, _TASKS_PER_RUN):
         run_id, finished = space.finish_run(range(first, min(first + _TASKS_PER_RUN, tasks)))
         task_ids = [task_ids[0] if task_ids else finished[0], finished[-1]]
-    snapshot.write(space.machine.freeze(), space.machine.index, _TERM, outdated={})
-    snapshot.close()
-    snapshots.switch(_SNAPSHOT)
-    _write_compacted_log(wal, space.machine.index)
-    wal.close()
-    directory.close()
+    node.close()
     prefix = f"/v1/spaces/{space.id}/tasks"
     return Written([f"{prefix}/{task_id}" for task_id in task_ids], f"{prefix}?scopeId={run_id}")
-
-
-def _write_compacted_log(wal: Wal, last_index: int) -> None:
-    """Write a log of no-ops that ends with the snapshot's last entry, as recovery requires."""
-    wal.setCurrentTerm(_TERM, None)
-    for index in range(2, last_index + 1):
-        wal.add(b"\x01", index, _TERM)
-    wal.setRaftCommitIndex(last_index)
-    wal.deleteEntriesTo(last_index - 1)
-    wal.sync()
 
 
 class _Space:
     """A state machine with one space and one queue."""
 
-    def __init__(self, genesis: bytes) -> None:
-        self.machine = Machine()
-        self.machine.freeze()  # starts tracking changes
-        self.machine.apply(1, decode_entry(genesis))
+    def __init__(self, machine: Machine) -> None:
+        self.machine = machine
         self.id, self._actor = "", OPERATOR
         key_hash = sha256(API_KEY.encode()).digest()
         space = self._apply("spaces.create", {"name": "bench"})
@@ -127,7 +93,7 @@ class _Space:
         """Apply an operation and return its response. Raises RuntimeError if it fails."""
         index = self.machine.index + 1
         operation = encode_operation(name, self.id, self._actor, 0, None, msgspec.json.encode(request))
-        entry = encode_entry(index, _wall_ms(), bytes(16), [operation], [("n1", 1, index)])
+        entry = encode_entry(index, wall_ms(), bytes(16), [operation], [("n1", 1, index)])
         (outcome,) = self.machine.apply(index, decode_entry(entry)).outcomes
         if outcome.code:
             raise RuntimeError(f"{name} failed: {outcome.body.decode()}")
@@ -145,7 +111,3 @@ def _copy(task: Message, offset: int, key: str) -> Message:
 
 def _task_key(number: int) -> str:
     return f"task-{number:09d}"
-
-
-def _wall_ms() -> int:
-    return time.time_ns() // 1_000_000

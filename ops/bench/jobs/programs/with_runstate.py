@@ -1,11 +1,9 @@
 """Jobs through runstate's Python SDK. Every setting but the concurrency has its default."""
 
 import threading
-from typing import Any
-
-import aiohttp
 
 import runstate
+from ops.bench.framework.sdk_requests import on_request
 from ops.bench.jobs.programs.protocol import CONCURRENCY, aecho, echo, run, serve_commands
 
 jobs = runstate.queue("jobs", concurrency=CONCURRENCY)(echo)
@@ -14,17 +12,14 @@ serial_jobs = runstate.queue("serial-jobs")(echo)
 
 
 class RequestCounter:
-    """Counts the HTTP requests of this process. The nodes' metrics count each part of a batch as a request."""
+    """Counts the HTTP requests of this process."""
 
     def __init__(self) -> None:
         self._requests = 0
-        send = aiohttp.ClientRequest.send
+        on_request(self._count)
 
-        def count_and_send(*arguments: Any) -> Any:
-            self._requests += 1
-            return send(*arguments)
-
-        aiohttp.ClientRequest.send = count_and_send  # type: ignore[method-assign,assignment]
+    def _count(self) -> None:
+        self._requests += 1
 
     def read(self) -> int:
         if not self._requests:
