@@ -70,7 +70,7 @@ help:
 	@echo "make generate  regenerate the reference pages, benchmark tables, dashboards and TypeScript wire types"
 	@echo "make docs      build the documentation site in build/docs; warnings are errors"
 	@echo "make docs-links  check the site's external links"
-	@echo "make bench     compare with other systems on this machine, in about 20 minutes (one part: BENCH=claims)"
+	@echo "make bench     compare with other systems on this machine, in about 25 minutes (one part: BENCH=claims)"
 	@echo "make bench-publish  the same, and update the figures in the documentation"
 	@echo "make bench-llm  benchmark LLM metering with 200 agents and a leader kill, and update its figures"
 	@echo "make pins      update the pinned dependency versions and hashes (only where needed: UPGRADE=)"
@@ -156,11 +156,11 @@ docs-links: $(VENV)/.installed-dev $(VENV)/.installed-docs
 	@$(BIN)/python -m ops.docgen.pages
 	@$(BIN)/python -m sphinx -c ops/docgen -q -d build/doctrees -b linkcheck build/docs-source build/links
 
-bench: $(addprefix $(VENV)/.installed-,dev bench bench-jobs)
+bench: $(addprefix $(VENV)/.installed-,dev bench bench-jobs service)
 	@$(BIN)/python -m ops.bench $(BENCH)
 
 # The pages are regenerated even if a part fails, because the other parts are still published.
-bench-publish: $(addprefix $(VENV)/.installed-,dev bench bench-jobs)
+bench-publish: $(addprefix $(VENV)/.installed-,dev bench bench-jobs service)
 	@$(BIN)/python -m ops.bench --publish $(BENCH); status=$$?; $(BIN)/python -m ops.generate && exit $$status
 
 bench-llm: $(VENV)/.installed-dev $(VENV)/.installed-bench

@@ -4,11 +4,12 @@
 """
 
 import argparse
+import os
 import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -42,6 +43,8 @@ class ResearchProvider(Provider):
 class Service:
     """The processes of the example, which log to `directory`."""
 
+    wrapper: Sequence[str] = ()  # a module of this tree that runs each process's module, and its first arguments
+
     def __init__(
         self,
         environment: Mapping[str, str],
@@ -61,7 +64,7 @@ class Service:
         self._environ = {
             **tree_environ(),
             **{name: value for name, value in environment.items() if name != "RUNSTATE_OPERATOR_KEY"},
-            "PYTHONPATH": str(tree / "sdk"),
+            "PYTHONPATH": os.pathsep.join([str(tree / "sdk"), str(tree)]),
             "RUNSTATE_RUN": "research-service",
             "OPENAI_BASE_URL": f"{provider.url}/v1",
             "OPENAI_API_KEY": "mock",
@@ -83,7 +86,7 @@ class Service:
         return web
 
     def _start(self, name: str, *arguments: str, examples: Path | None = None) -> Program:
-        command, log = [sys.executable, "-m", *arguments], self.directory / f"{name}.log"
+        command, log = [sys.executable, "-m", *self.wrapper, *arguments], self.directory / f"{name}.log"
         program = Program(name, command, log, environ=self._environ, directory=examples or self._examples, group=True)
         self._cleanup.callback(program.close)
         return program

@@ -1,7 +1,10 @@
 """Each benchmark runs against real servers, with small sizes."""
 
+from decimal import Decimal
+
 import pytest
 
+from chaos.testbed.llm_provider import Provider
 from ops.bench import sizes
 from ops.bench.__main__ import run_part
 from ops.bench.framework.figures import RejectedRun
@@ -9,6 +12,7 @@ from ops.bench.framework.load import Load, UnexpectedResponse
 from ops.bench.peers import etcd
 from ops.bench.peers.grpc_client import encode
 from ops.bench.peers.programs import MissingProgram, program
+from ops.bench.service.deployment import CALLS_PER_REQUEST, deployment
 
 
 def require(*names: str) -> None:
@@ -41,6 +45,19 @@ def test_calls_counts_the_log_operations_of_single_and_stacked_decorators():
 def test_finished_restarts_a_node_with_stored_results():
     figures = {figure.label: figure for figure in run_part("finished", quick=True).figures}
     assert figures["Disk per finished job"].value > 100  # the size of a result
+
+
+@pytest.mark.timeout(600)
+def test_service_measures_real_requests_and_replays_one():
+    figures = {figure.label: figure for figure in run_part("service", quick=True).figures}
+    requests = figures["HTTP requests per request, one at a time"]
+    assert min(requests.value, *requests.peers[0].values) > 2 * CALLS_PER_REQUEST
+    assert figures["Records per ended request"].value > 7  # its jobs
+
+
+def test_service_fails_if_a_charge_differs_from_the_bill(monkeypatch):
+    with pytest.raises(UnexpectedResponse, match="the provider billed"), deployment(1):
+        monkeypatch.setattr(Provider, "bill", Decimal("0.065"))
 
 
 def test_sizes_reports_each_kind_of_record(capsys):
