@@ -24,7 +24,7 @@ class Plan:
         opening_seconds: The time over which the idle streams open.
         idle_seconds: The length of a turn without requests.
         lone_requests: Per turn, one at a time.
-        busy_requests: Per turn, `at_once` at a time.
+        at_once: The requests of a busy turn, which all start together.
         ended_requests: The larger size of `retention`.
     """
 
@@ -32,13 +32,12 @@ class Plan:
     opening_seconds: float
     idle_seconds: float
     lone_requests: int
-    busy_requests: int
     at_once: int
     ended_requests: int
 
 
-FULL = Plan(500, WAIT_SECONDS, 5, lone_requests=6, busy_requests=100, at_once=50, ended_requests=retention.REQUESTS)
-QUICK = Plan(10, 0, 0.2, lone_requests=1, busy_requests=3, at_once=3, ended_requests=4 * CUSTOMERS)
+FULL = Plan(500, WAIT_SECONDS, 5, lone_requests=5, at_once=50, ended_requests=retention.REQUESTS)
+QUICK = Plan(10, 0, 0.2, lone_requests=1, at_once=3, ended_requests=4 * CUSTOMERS)
 
 
 def measure(bench: Bench) -> list[Figure]:
@@ -53,7 +52,7 @@ def _measure_load(bench: Bench, plan: Plan) -> list[Figure]:
         idle = bench.alternate({OURS: partial(_idle_turn, watched, plain, plan)}, rounds=3)
         lone = bench.alternate({name: partial(_turn, one, plan.lone_requests, 1) for name, one in sides.items()})
         busy = bench.alternate(
-            {name: partial(_turn, one, plan.busy_requests, plan.at_once) for name, one in sides.items()}, rounds=3
+            {name: partial(_turn, one, plan.at_once, plan.at_once) for name, one in sides.items()}, rounds=3
         )
     costs = [
         ("Leader CPU per request", "leader_ms", "ms"),
