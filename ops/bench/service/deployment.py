@@ -28,7 +28,7 @@ _RAISED_LIMITS = (
     ("per-customer", "--limit=1000000", "--warn-at=0"),
 )
 _COUNTER = "sdk-requests"
-_WAIT_SECONDS = 120
+_WAIT_SECONDS = 300
 
 
 def customer_of(number: int, customers: int = CUSTOMERS) -> str:

@@ -56,9 +56,8 @@ def write_ended_requests(path: Path, node_id: str, recording: Recording, request
             node.write_snapshot()
     node.write_snapshot()
     memory = psutil.Process().memory_info()
-    _apply(machine, [], _DRAIN_MS)
-    while machine.is_due(machine.lease_now_ms, machine.wall_now_ms):
-        _apply(machine, [], 0)
+    for _ in range(_DRAIN_MS // 1000):  # one entry deletes only so many records
+        _apply(machine, [], 1000)
     records = {name: len(machine.store.rows(table)) for name, table in TABLES.items()}
     node.close()
     return Replayed(memory.rss - memory.shared, records)
