@@ -13,7 +13,7 @@ import aiohttp
 from chaos.harness import cli
 from chaos.harness.builds import tree_environ
 from chaos.harness.http import call
-from chaos.harness.local_cluster import LocalCluster, deployed_election_timeout_ms, local_cluster
+from chaos.harness.local_cluster import LocalCluster, local_cluster
 from chaos.harness.ports import PortBlock
 from chaos.harness.processes import Program
 from chaos.harness.waiting import eventually
@@ -27,6 +27,7 @@ _RAISED_LIMITS = (
     ("openai:tpm", "--max=1000000000"),
     ("per-customer", "--limit=1000000", "--warn-at=0"),
 )
+_ELECTION_TIMEOUT_MS = "2500,5000"  # a saturated leader must not be replaced during a turn
 _COUNTER = "sdk-requests"
 _WAIT_SECONDS = 300
 
@@ -127,7 +128,7 @@ async def _request_report(session: aiohttp.ClientSession, customer: str, request
 @contextmanager
 def deployment(nodes: int, options: Mapping[str, str] | None = None) -> Iterator[Deployment]:
     """Start and warm up a deployment with these node options. On exit, check its spending and stop it."""
-    options = {"election_timeout_ms": "{},{}".format(*deployed_election_timeout_ms()), **(options or {})}
+    options = {"election_timeout_ms": _ELECTION_TIMEOUT_MS, **(options or {})}
     with (
         ResearchProvider() as provider,
         local_cluster(nodes, options) as cluster,
