@@ -1,7 +1,8 @@
 """The stream behind `Job.events`: the events that a job's handler emits, until the job has ended.
 
 The stream reads the job, and then watches its events. If the job ends later, the cluster's event for that arrives too,
-so the job is read again only after that event, after a long poll without any, or after the cursor has expired.
+so the job is read again only after that event, or after the cursor has expired. A job can also be deleted without an
+event, which a read after every EMPTY_POLLS_MAX empty long polls detects.
 
 A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
 event's position without finding it.
@@ -21,6 +22,7 @@ from runstate.errors import CursorExpiredError
 
 TERMINAL_STATES = frozenset({"SUCCEEDED", "FAILED", "CANCELLED", "EXPIRED"})
 _END_EVENTS = frozenset(f"task.{state.lower()}" for state in TERMINAL_STATES)
+EMPTY_POLLS_MAX = 10
 
 
 @dataclass(frozen=True)
@@ -32,12 +34,14 @@ class Position:
         yielded: The ID up to which the caller has the events. IDs sort in the order of their events.
         job_id: The generation that the cursor belongs to. Empty while the cursor is the caller's own.
         unfinished: Whether that generation is known not to have ended before the cursor.
+        empty_polls: The long polls that have timed out since the job was read.
     """
 
     cursor: str | None
     yielded: str
     job_id: str = ""
     unfinished: bool = False
+    empty_polls: int = 0
 
     @classmethod
     def after(cls, cursor: str | None) -> Position:
@@ -65,13 +69,13 @@ async def next_job_page(space: Space, read: Callable[[], Awaitable[Mapping[str, 
             raise
         return {"events": [], "nextCursor": replace(at, cursor=None, unfinished=False)}
     types = {event["type"] for event in page["events"]}
-    timed_out = at.cursor is not None and not types and not page.get("more")
+    empty_polls = at.empty_polls + (at.cursor is not None and not types and not page.get("more"))
     emitted = {event["eventId"]: event for event in page["events"] if "." not in event["type"]}
     if latest is not None and latest["eventId"] <= page["nextCursor"]:
         emitted.setdefault(latest["eventId"], latest)
     ids = sorted(id for id in emitted if id > at.yielded)
-    unfinished = at.unfinished and not timed_out and types.isdisjoint(_END_EVENTS)
-    position = Position(page["nextCursor"], ids[-1] if ids else at.yielded, at.job_id, unfinished)
+    unfinished = at.unfinished and empty_polls < EMPTY_POLLS_MAX and types.isdisjoint(_END_EVENTS)
+    position = Position(page["nextCursor"], ids[-1] if ids else at.yielded, at.job_id, unfinished, empty_polls)
     return {"events": [emitted[id] for id in ids], "nextCursor": position}
 
 

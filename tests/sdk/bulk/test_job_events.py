@@ -88,16 +88,19 @@ def test_a_stream_fails_when_its_job_is_purged(worker: Worker, client: Runstate)
         next(events)
 
 
-def test_a_stream_reads_its_job_again_after_an_empty_long_poll(
+def test_a_stream_reads_its_job_again_after_several_empty_long_polls(
     worker: Worker, traffic: Traffic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def time_out(space: object, query: object, cursor: str, *_: object) -> dict[str, Any]:
-        await asyncio.to_thread(worker.end)
+        if not polls:
+            await asyncio.to_thread(worker.end)
+        polls.append(cursor)
         return {"events": [], "nextCursor": cursor}
 
+    polls: list[str] = []
     monkeypatch.setattr(job_events, "next_page", time_out)
     assert steps(worker.job.events()) == []
-    assert len(traffic.to(worker.job.id)) == 2
+    assert (len(traffic.to(worker.job.id)), len(polls)) == (2, job_events.EMPTY_POLLS_MAX)
 
 
 def test_a_late_stream_starts_with_the_latest_dropped_event(worker: Worker) -> None:

@@ -87,14 +87,15 @@ describe('job.events', { concurrency: true }, () => {
     await assert.rejects(next(events), { name: 'NotFoundError' });
   });
 
-  it('reads its job again after an empty long poll', async (t) => {
+  it('reads its job again after several empty long polls', async (t) => {
     const { proxy, job, worker } = await startJob(t);
+    let polls = 0;
     proxy.fault = async ({ path }) => {
       if (!path.includes('/watch')) return undefined;
-      await worker.end();
+      if (polls++ === 0) await worker.end();
       return json(200, { events: [], nextCursor: /evt_\w+/.exec(path)[0] });
     };
-    assert.deepEqual([await steps(job.events()), count(proxy, 'GET /tasks/*')], [[], 2]);
+    assert.deepEqual([await steps(job.events()), count(proxy, 'GET /tasks/*'), polls], [[], 2, 10]);
   });
 
   it('starts with the latest dropped event', async (t) => {

@@ -2,7 +2,8 @@
  * The stream behind `Job.events`: the events that a job's handler emits, until the job has ended.
  *
  * The stream reads the job, and then watches its events. If the job ends later, the cluster's event for that arrives too,
- * so the job is read again only after that event, after a long poll without any, or after the cursor has expired.
+ * so the job is read again only after that event, or after the cursor has expired. A job can also be deleted without an
+ * event, which a read after every `EMPTY_POLLS_MAX` empty long polls detects.
  *
  * A space drops its oldest events, but a job keeps its latest one. The stream yields that copy once it has passed the
  * event's position without finding it.
@@ -17,6 +18,7 @@ import { runEvent, type RunEvent } from '../events.js';
 import { jobStatus } from './job-status.js';
 
 const END_EVENTS = new Set(['task.succeeded', 'task.failed', 'task.cancelled', 'task.expired']);
+const EMPTY_POLLS_MAX = 10;
 
 /** How far a stream has read. */
 export interface Position {
@@ -28,12 +30,14 @@ export interface Position {
   jobId: string;
   /** Whether that generation is known not to have ended before the cursor. */
   unfinished: boolean;
+  /** The long polls that have timed out since the job was read. */
+  emptyPolls: number;
 }
 
 /** Returns the start of a stream, from the `after` option of `events`. */
 export function positionAfter(after: string | undefined): Position {
   const cursor = after === 'start' ? undefined : after;
-  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false };
+  return { cursor, yielded: cursor ?? '', jobId: '', unfinished: false, emptyPolls: 0 };
 }
 
 /** Returns the handler's next events, unless the job has ended and has no more. `read` returns its latest generation. */
@@ -52,7 +56,8 @@ export async function nextJobPage(
     latest = jobStatus(task).event;
     if (!unfinished && !resuming && (latest === null || latest.id <= yielded)) return undefined;
     // The cursor of an earlier generation can be past the first events of this one.
-    at = { cursor: resuming || at.jobId === task.id ? at.cursor : undefined, yielded, jobId: task.id, unfinished };
+    const cursor = resuming || at.jobId === task.id ? at.cursor : undefined;
+    at = { cursor, yielded, jobId: task.id, unfinished, emptyPolls: 0 };
   }
   let page: EventPage;
   try {
@@ -67,9 +72,13 @@ export async function nextJobPage(
   if (latest && latest.id > yielded && latest.id <= page.nextCursor && !events.some(({ id }) => id === latest.id)) {
     events.unshift(latest); // it was dropped, so it precedes every retained event
   }
-  const timedOut = at.cursor !== undefined && page.events.length === 0 && !page.more;
-  const unfinished = at.unfinished && !timedOut && !page.events.some(({ type }) => END_EVENTS.has(type));
-  return { events, next: { ...at, cursor: page.nextCursor, yielded: events.at(-1)?.id ?? yielded, unfinished } };
+  const emptyPolls = at.emptyPolls + Number(at.cursor !== undefined && page.events.length === 0 && !page.more);
+  const unfinished =
+    at.unfinished && emptyPolls < EMPTY_POLLS_MAX && !page.events.some(({ type }) => END_EVENTS.has(type));
+  return {
+    events,
+    next: { ...at, cursor: page.nextCursor, yielded: events.at(-1)?.id ?? yielded, unfinished, emptyPolls },
+  };
 }
 
 function fetchPage(space: Space, at: Position, signal: AbortSignal | undefined): Promise<EventPage> {
