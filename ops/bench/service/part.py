@@ -36,7 +36,7 @@ class Plan:
     ended_requests: int
 
 
-FULL = Plan(500, WAIT_SECONDS, 5, lone_requests=5, at_once=50, ended_requests=retention.REQUESTS)
+FULL = Plan(500, WAIT_SECONDS, 5, lone_requests=10, at_once=50, ended_requests=retention.REQUESTS)
 QUICK = Plan(10, 0, 0.2, lone_requests=1, at_once=3, ended_requests=4 * CUSTOMERS)
 
 
