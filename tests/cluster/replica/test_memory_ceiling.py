@@ -6,7 +6,13 @@ import pytest
 
 from runstate_cluster.memory.gauge import high_mark
 from runstate_cluster.replica.schedulers import memory_ceiling
-from runstate_cluster.replica.schedulers.memory_ceiling import INTERVAL_S, REVIEW_S, MemoryCeilingProposer, water_level
+from runstate_cluster.replica.schedulers.memory_ceiling import (
+    INTERVAL_S,
+    RETURN_S,
+    REVIEW_S,
+    MemoryCeilingProposer,
+    water_level,
+)
 from runstate_cluster.runtime.interfaces import MemoryReading, Pressure
 from runstate_statemachine.runs import retention
 from runstate_statemachine.runs.state import RUNS
@@ -124,6 +130,16 @@ def test_repeated_spikes_cost_one_step(leader):
     assert leader.records() == 90
 
 
+def test_follower_that_held_two_states_for_a_snapshot_causes_no_purge(leader):
+    leader.add_runs(99)
+    del leader.shares["n3"]
+    leader.wait()
+    leader.wait(n3=0.9)
+    assert leader.records() == 100
+    leader.wait(RETURN_S)
+    assert leader.records() == 90
+
+
 def test_ceiling_is_lowered_from_a_reading_that_has_fallen(leader):
     leader.add_runs(99)
     leader.wait(n1=0.98)
@@ -151,7 +167,8 @@ def test_ceiling_is_lifted_once_all_voters_have_had_room_for_a_while(leader):
     del leader.shares["n3"]
     for _ in range(3):
         leader.wait(REVIEW_S)
-    leader.wait(REVIEW_S / 2, n3=0.4)
+    leader.wait(RETURN_S, n3=0.4)
+    leader.wait(REVIEW_S / 2)
     assert leader.ceiling is not None
     leader.wait(REVIEW_S / 2)
     leader.add_runs(99)

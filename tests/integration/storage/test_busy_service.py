@@ -14,7 +14,7 @@ from chaos.harness.waiting import eventually
 AT_ONCE, JOBS, CUSTOMERS, COST = 40, 15, 4, Decimal("0.0004")
 WITHIN_S = 120
 # Events and log entries take a bounded amount of memory, which would leave such small nodes none for requests.
-OPTIONS = {"memory_limit_mib": 128, "log_kept_entries": 20, "election_timeout_ms": [2000, 4000]}
+OPTIONS = {"memory_limit_mib": 128, "log_kept_entries": 100, "election_timeout_ms": [2000, 4000]}
 SETTINGS = {"eventCount": 1000, "purgeGraceSeconds": 2}
 
 pytestmark = [
@@ -22,6 +22,14 @@ pytestmark = [
     pytest.mark.timeout(1200),
     pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"),
 ]
+
+
+def supervise(cluster):
+    """Restart the nodes that exited because two states do not fit in their memory. Return whether all are ready."""
+    for node in cluster.nodes:
+        if not node.alive and "restart the node to finish installing it" in node.program.output():
+            node.start()
+    return all(node.ready for node in cluster.nodes)
 
 
 class Service:
@@ -37,6 +45,8 @@ class Service:
     def call(self, method, path, body=None):
         def attempt():
             nodes = self.space.cluster.nodes
+            if not all(node.alive for node in nodes):
+                supervise(self.space.cluster)
             reply = self.space.call(nodes[next(self._turns) % len(nodes)], method, path, body)
             results = reply.body["results"] if path == "/batch" and reply.status == 200 else []
             failed = [one for one in results if one["status"] >= 300]
@@ -93,7 +103,7 @@ def test_small_nodes_purge_instead_of_rejecting_work(tmp_path):
         service.serve_until(3 * fit)
         leader.start()
         service.serve_until(4 * fit)
-        cluster.wait_ready(within_seconds=WITHIN_S)
+        eventually(lambda: supervise(cluster), within_seconds=WITHIN_S, what=leader.program.log_tail)
         for node in cluster.nodes:
             node.program.kill()
         for node in cluster.nodes:
@@ -108,4 +118,5 @@ def test_small_nodes_purge_instead_of_rejecting_work(tmp_path):
         assert storage["records"] >= fit * JOBS // 3, storage
         metric = "\nrunstate_space_shortened_retention_seconds{"
         eventually(lambda: metric in cluster.leader().text("/metrics"), within_seconds=WITHIN_S, what="the metric")
+        eventually(lambda: supervise(cluster), within_seconds=WITHIN_S, what="ready nodes")
         assert len(set(cluster.digests(WITHIN_S).values())) == 1

@@ -21,6 +21,7 @@ from runstate_statemachine.schema.log_entry import SYSTEM
 
 INTERVAL_S = 0.5
 REVIEW_S = 600.0  # the ceiling follows a fall in memory use only if it lasts this long
+RETURN_S = 60.0  # a voter that returns may have installed a snapshot, and still be freeing its old state
 KEPT_PERCENT = 90  # of the records, each time that the ceiling is lowered
 
 # In thousandths of the high mark.
@@ -62,6 +63,7 @@ class MemoryCeilingProposer:
     def reset(self) -> None:
         """Clear the state when this node loses leadership."""
         self._next_at = float("-inf")
+        self._missed_at: dict[str, float] = {}  # when each voter last had no reading
         self._review_at: float | None = None
         self._peak = 0  # the highest use since the last review
 
@@ -70,7 +72,7 @@ class MemoryCeilingProposer:
         if now < self._next_at or self._queue.paused or self._machine.feature_level < 4:
             return
         self._next_at = now + INTERVAL_S
-        readings = self._readings(now)
+        readings = self._steady_readings(now)
         known = [one for one in readings.values() if one is not None]
         if not known:
             return
@@ -84,6 +86,12 @@ class MemoryCeilingProposer:
         elif old is not None:
             log.warning("memory has room again: ended runs are kept for their whole retention period")
             self._queue.append_internal([ceiling_operation(None)])
+
+    def _steady_readings(self, now: float) -> dict[str, MemoryReading | None]:
+        readings = self._readings(now)
+        self._missed_at = {node: at for node, at in self._missed_at.items() if now < at + RETURN_S}
+        self._missed_at |= dict.fromkeys(self._machine.members().keys() - readings.keys(), now)
+        return {node: reading for node, reading in readings.items() if node not in self._missed_at}
 
     def _review(self, now: float, used: int, *, complete: bool) -> int | None:
         """Return the highest use of the last REVIEW_S, each time that all voters have reported for that long."""
