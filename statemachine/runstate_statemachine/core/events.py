@@ -155,6 +155,11 @@ def remove(store: Store, space: str, budget: int) -> int:
     return len(found)
 
 
+def drop_older(store: Store, space: str, before_ms: int, keep: int) -> None:
+    """Drop a bounded number of the events from before a wall time, leaving at least `keep`."""
+    _drop(store, store.rows(RETENTION)[space], keep_from_ms=before_ms, keep=keep)
+
+
 def _drop(store: Store, retention: Retention, keep_from_ms: int, keep: int = 0) -> int:
     """Drop up to TRIM chunks older than `keep_from_ms`, leaving at least `keep` events. Return their number."""
     rows, space = store.rows(EVENTS), retention.space

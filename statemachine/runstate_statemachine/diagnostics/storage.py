@@ -57,9 +57,9 @@ _REMEDIES = {
     "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
     "SPENDING": f"they are deleted with their runs; {_PURGE}",
 }
-_CAUSES = {
-    "space_full": "because the space was almost full; to keep them longer, ask the operator to raise its limits",
-    "low_memory": "because the nodes were low on memory; to keep them longer, ask the operator for more memory",
+_SHORTAGES = {
+    "space_full": ("room in the space", "to raise its limits"),
+    "low_memory": ("memory", "to give the nodes more"),
 }
 _OTHER_DESCRIPTION = "other records, such as the reservations and stored responses of recent calls"
 _OTHER_REMEDY = "wait 15 minutes, after which most are deleted, or ask the operator to raise the limit"
@@ -171,7 +171,7 @@ class _Forecast:
         if self._held:
             return f"the space stays near {spaces.PURGE_PERCENT}% by purging its oldest ended runs early"
         if self._held_by_memory:
-            return "the space stays within the nodes' memory by purging its oldest ended runs early"
+            return "the nodes' memory limits the space, so it purges its oldest ended runs early"
         if self.limit.per_day is None:
             return "there is no recent growth to make a forecast from"
         rate = f"at the rate of the last {format_duration(self.measured_ms).removeprefix('1 ')}"
@@ -249,10 +249,13 @@ def get(view: View, request: GetStorage) -> Storage:
 
 
 def _retention_text(view: View, kept_ms: int, cause: str | None) -> str:
-    text = f"ended runs are kept for {format_duration(kept_ms)}"
-    return (
-        text if cause is None else f"{text} instead of {format_duration(retention.planned_ms(view))}, {_CAUSES[cause]}"
-    )
+    kept, planned = format_duration(kept_ms), format_duration(retention.planned_ms(view))
+    if cause is None:
+        return f"ended runs are kept for {planned}"
+    shortage, remedy = _SHORTAGES[cause]
+    if retention.persists(view, cause):
+        return f"ended runs are kept for {kept} instead of {planned}, for lack of {shortage}; ask the operator {remedy}"
+    return f"ended runs are kept for {planned}, but those older than {kept} were purged for lack of {shortage}"
 
 
 def scan_retention(view: View) -> Iterator[Finding]:

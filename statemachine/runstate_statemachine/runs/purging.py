@@ -159,6 +159,8 @@ def _step(context: Context, purge: Purge) -> None:
         context.rows(PURGES).delete(purge.id)
         return
     grace_ms = space.settings.purge_grace_ms if purge.automatic else 0
+    if purge.records_max is not UNSET:
+        retention.drop_events(context)
     left = STEP_RECORDS
     while left > 0:
         if purge.path:

@@ -7,12 +7,16 @@ the nodes can measure memory, so the leader sets that ceiling and chooses the sp
 
 from __future__ import annotations
 
-from runstate_statemachine.core import cleanup_hooks
+from runstate_statemachine.core import cleanup_hooks, events
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.runs.state import RETENTION_MS, Run
 from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 from runstate_statemachine.tenancy import spaces
+
+EVENTS_SPARED = (
+    10_000  # by a purge for low memory, so that a reader of the space's events can still fall behind a little
+)
 
 
 class MemoryCeiling(Record, frozen=True):
@@ -52,6 +56,12 @@ def note_purge(context: Context, run: Run, cause: str) -> None:
         context.rows(EARLY_PURGES).put(EarlyPurge(run.space, ended_at_ms, cause))
 
 
+def drop_events(context: Context) -> None:
+    """Drop the space's events from before its last early purge's run ended. On a small node, they outweigh the runs."""
+    if (last := context.rows(EARLY_PURGES).get(context.space)) is not None:
+        events.drop_older(context.store, context.space, last.ended_at_ms, EVENTS_SPARED)
+
+
 def planned_ms(view: View) -> int:
     """Return the retention period of ended runs in the request's space."""
     return spaces.effective_retention_ms(view, RETENTION_MS)
@@ -65,10 +75,17 @@ def achieved(view: View) -> tuple[int, str | None]:
     return view.read_now_ms - last.ended_at_ms, last.cause
 
 
+def persists(view: View, cause: str) -> bool:
+    """Return whether the request's space can expect further early purges for this cause."""
+    space = view.rows(spaces.SPACES)[view.space]
+    short = ceiling(view) is not None if cause == "low_memory" else space.nearly_full
+    return short and space.settings.purges_automatically
+
+
 def shortened_by_memory(view: View) -> int | None:
     """Return the achieved retention of the request's space if the memory ceiling shortens it, otherwise None."""
     kept_ms, cause = achieved(view)
-    return kept_ms if cause == "low_memory" and ceiling(view) is not None else None
+    return kept_ms if cause == "low_memory" and persists(view, cause) else None
 
 
 cleanup_hooks.register_space("early-purges", cleanup_hooks.delete_step(EARLY_PURGES, IN_SPACE))

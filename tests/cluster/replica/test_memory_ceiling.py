@@ -111,6 +111,17 @@ def test_one_low_node_stops_the_growth_by_purging_the_oldest_ended_runs(leader):
     assert [event["payload"]["reason"] for event in events] == ["low_memory"] * 60
 
 
+@pytest.mark.parametrize(("spared", "remaining"), [(1, 0), (10_000, 5)])
+def test_events_older_than_the_purged_runs_are_dropped_down_to_a_minimum(leader, monkeypatch, spared, remaining):
+    monkeypatch.setattr(retention, "EVENTS_SPARED", spared)
+    old, new = leader.add_runs(5), leader.add_runs(94)
+    leader.wait(n1=0.8)
+    leader.add_runs(1)
+    leader.wait()
+    events = leader.driver.ask("events.list", types="scope.completed", limit=1000)["events"]
+    assert [event["scopeId"] for event in events][:-1] == old[:remaining] + new
+
+
 def test_only_further_growth_lowers_the_ceiling_even_after_an_election(leader):
     leader.add_runs(99)
     leader.wait(n1=0.81)
@@ -203,6 +214,7 @@ def test_next_space_makes_room_if_the_largest_cannot(leader, settings, end):
 
 def test_backlog_cannot_take_another_spaces_share_of_the_minimum(leader):
     leader.add_space("backlog")
+    leader.driver.do("organizations.create", name="acme", idempotency=("key", bytes(16)))  # stored outside the spaces
     leader.add_runs(30)
     leader.wait(n1=0.8)
     leader.add_runs(120, "backlog", end=False)
@@ -253,11 +265,15 @@ def test_space_reports_the_retention_that_it_achieves(leader):
     storage, alerts = report()
     assert (storage["retentionSeconds"] // 3600, storage["retentionShortenedBy"]) == (10, "low_memory")
     assert (storage["fullAt"], alerts) == (None, [storage["retention"]])
-    assert storage["retention"].startswith("ended runs are kept for 10 hours instead of 7 days, because the nodes were")
-    assert storage["forecast"].startswith("the space stays within the nodes' memory by purging")
+    assert storage["retention"].startswith("ended runs are kept for 10 hours instead of 7 days, for lack of memory")
+    assert storage["forecast"].startswith("the nodes' memory limits the space")
+    for auto_purge, expected in ((False, []), (True, alerts)):
+        leader.driver.do("spaces.change", space_id=leader.driver.space, settings={"autoPurge": auto_purge})
+        assert report()[1] == expected
     for _ in range(2):
         leader.wait(REVIEW_S, n1=0.4)
     storage, alerts = report()
     assert (storage["retentionShortenedBy"], alerts) == ("low_memory", [])
+    assert storage["retention"].startswith("ended runs are kept for 7 days, but those older than 10 hours were purged")
     leader.wait(7 * 86_400)
     assert report()[0]["retentionShortenedBy"] is None

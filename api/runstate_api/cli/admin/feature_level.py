@@ -22,7 +22,8 @@ def register(actions: "Commands") -> None:
         help="show or raise the feature level",
         description="Show or raise the cluster's feature level. During a rolling upgrade, the cluster behaves like "
         "the older release. Raise the level once every node runs the new release. This is irreversible: older "
-        "releases then refuse to start on the data.",
+        "releases then refuse to start on the data. A higher level can also purge ended runs early, if a space or the "
+        "nodes' memory is nearly full; see the upgrade guide.",
     )
     level.add_argument(
         "level",

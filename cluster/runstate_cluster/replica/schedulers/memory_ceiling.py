@@ -119,8 +119,9 @@ class MemoryCeilingProposer:
         """Propose the ceiling, and take the records above it from the largest spaces that have runs to purge."""
         view, usages = self._machine.view("", SYSTEM), self._machine.store.usage
         able = {space: usage.records for space, usage in usages.items() if purging.can_shrink(view, space)}
+        spaces = len(usages) - ("" in usages)  # the operator's stored responses belong to none
         excess = _records(self._machine) - new.records
-        level = max(water_level(list(able.values()), sum(able.values()) - excess), spared // max(1, len(usages)))
+        level = max(water_level(list(able.values()), sum(able.values()) - excess), spared // max(1, spaces))
         above = nlargest(STARTED_MAX, (space for space in able if able[space] > level), key=able.__getitem__)
         if not above and (old is None or new == old):
             return
