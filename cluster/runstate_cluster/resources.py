@@ -24,7 +24,7 @@ from runstate_cluster.tls.reloader import certificates_of
 from runstate_cluster.transport.handshake import PROTOCOL, PeerInfo
 from runstate_cluster.transport.peers import PeerTransport
 from runstate_cluster.transport.rollback_detection import BootHistory
-from runstate_cluster.wal.log import FORMAT, Wal
+from runstate_cluster.wal.log import FORMAT, TAIL_CACHE_BYTES, Wal
 from runstate_cluster.wal.syncer import WalSyncer
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 
@@ -59,6 +59,12 @@ class NodeResources:
         self.directory.close()
 
 
+def _log_cache_bytes(memory: MemoryGauge) -> int:
+    """Return the size of the WAL's cache. No purge frees it, so it must be a small part of a small node."""
+    reading = memory.read()
+    return TAIL_CACHE_BYTES if reading is None else min(TAIL_CACHE_BYTES, reading.limit_bytes // 32)
+
+
 async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResources:
     """Open all resources, first waiting for bootstrap if there is no WAL yet. Does not start the transport.
 
@@ -80,7 +86,8 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
             await await_genesis(config, directory, certificates=certificates)
         points = Failpoints(config.failpoints)
         boot_id, boot_ids = directory.record_boot()
-        wal = directory.open_wal(points)
+        memory = MemoryGauge(config.memory_limit_mib * MIB)
+        wal = directory.open_wal(points, _log_cache_bytes(memory))
         folder = SnapshotDirectory(directory.path / SNAPSHOT_FOLDER)
     except BaseException:
         directory.close()
@@ -112,7 +119,6 @@ async def open_resources(config: NodeConfig, end: Fatal = fatal) -> NodeResource
     )
     settings = SnapshotSettings(kept_entries=config.log_kept_entries)
     has_room = partial(_has_room, disk, thresholds)
-    memory = MemoryGauge(config.memory_limit_mib * MIB)
     snapshots = SnapshotResources(
         folder, DiskThread(end), wal.identity, settings, points, directory.condemn, has_room, memory.read
     )

@@ -159,3 +159,17 @@ def test_watchdog_detects_a_hung_sync_during_shutdown(tmp_path: Path) -> None:
 
     run(AsyncioLoop, work())
     assert reasons == ["a WAL sync has hung for 0 s: the disk is not responding"]
+
+
+def test_small_node_caches_little_of_its_log(tmp_path: Path) -> None:
+    async def work() -> None:
+        (config,) = configs(tmp_path, 1)
+        replica = Replica(config)
+        await begin([replica])
+        await replica.stop(1.0)
+        resources = await open_resources(msgspec.structs.replace(config, memory_limit_mib=128))
+        cache_bytes = resources.wal._cache._limit_bytes
+        await resources.close()
+        assert cache_bytes == 4 << 20
+
+    run(AsyncioLoop, work())

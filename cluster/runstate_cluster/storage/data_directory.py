@@ -30,7 +30,7 @@ from runstate_cluster.runtime.filesystem import (
     sync_directory,
     write_durably,
 )
-from runstate_cluster.wal.log import FORMAT, Wal, WalError, WalIdentity
+from runstate_cluster.wal.log import FORMAT, TAIL_CACHE_BYTES, Wal, WalError, WalIdentity
 from runstate_cluster.wal.records import REPLACE_NODE_ADVICE
 from runstate_cluster.wal.segments import has_legacy_wal, segment_sizes
 from runstate_cluster.wal.store import WalStore
@@ -348,9 +348,9 @@ class DataDirectory:
         sync_directory(self.path)
         self._save(msgspec.structs.replace(self._identity, cluster_id=cluster_id))
 
-    def open_wal(self, failpoints: Failpoints | None = None) -> Wal:
+    def open_wal(self, failpoints: Failpoints | None = None, cache_bytes: int = TAIL_CACHE_BYTES) -> Wal:
         """Open and verify the WAL. Raises WalError."""
-        return Wal(self.wal_path, failpoints=failpoints)
+        return Wal(self.wal_path, failpoints=failpoints, window_bytes=cache_bytes)
 
     def close(self) -> None:
         """Unlock the directory. Close the WAL first. Idempotent."""
