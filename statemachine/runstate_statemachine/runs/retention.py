@@ -14,9 +14,7 @@ from runstate_statemachine.schema.types import Record
 from runstate_statemachine.store.tables import Ordered, Table
 from runstate_statemachine.tenancy import spaces
 
-EVENTS_SPARED = (
-    10_000  # by a purge for low memory, so that a reader of the space's events can still fall behind a little
-)
+EVENTS_SPARED = 10_000  # by a purge for low memory, so that their readers can still fall behind a little
 
 
 class MemoryCeiling(Record, frozen=True):
