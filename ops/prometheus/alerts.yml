@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: '{{ or $labels.space "a space" }} is {{ $value | humanizePercentage }} full and will reach its storage limit within 3 days; `runstate usage` shows what fills it'
       - alert: RunstateRetentionShortened
-        expr: runstate_space_shortened_retention_seconds
+        expr: runstate_space_shortened_retention_seconds > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ or $labels.space "a space" }} keeps ended runs for only {{ $value | humanizeDuration }}, because the nodes are low on memory'

@@ -308,7 +308,7 @@ tests:
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m
     input_series:
-      - {series: 'runstate_space_shortened_retention_seconds{job="runstate", space="busy"}', values: "93600x5 stale"}
+      - {series: 'runstate_space_shortened_retention_seconds{job="runstate", space="busy"}', values: "93600x5 0x3"}
     alert_rule_test:
       - eval_time: 3m
         alertname: RunstateRetentionShortened

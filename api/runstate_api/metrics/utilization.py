@@ -43,7 +43,8 @@ class Family:
         kind: The kind of object, as in `runstate_statemachine.diagnostics.utilization`.
         amount: The name of the measured value there.
         scale: The divisor that converts the value to the metric's unit.
-        others: How objects without their own series are aggregated: "sum", "highest", "lowest", or None to omit them.
+        others: How objects without their own series are aggregated: "sum", "highest", "lowest" (other than 0),
+            or None to omit them.
     """
 
     name: str
@@ -80,7 +81,7 @@ FAMILIES = (
         "space_shortened_retention_seconds",
         "space",
         "retention_ms",
-        "How long the space keeps its ended runs. Present only while low memory shortens that.",
+        "How long the space keeps its ended runs while low memory shortens that, and otherwise 0.",
         1000,
         "lowest",
     ),
@@ -137,7 +138,7 @@ class TopObjects:
         for name, amount in other.amounts.items():
             self.sums[name] = self.sums.get(name, 0) + amount
             self.highest[name] = max(self.highest.get(name, 0), amount)
-            self.lowest[name] = min(self.lowest.get(name, amount), amount)
+            self.lowest[name] = min(filter(None, (self.lowest.get(name), amount)), default=0)
 
     def named(self) -> list[Utilization]:
         return [level for _, _, level in sorted(self._heap, reverse=True)]
@@ -193,8 +194,6 @@ class UtilizationMetrics:
             labels = ORGANIZATION_LABELS
         gauge = GaugeMetricFamily(f"runstate_{family.name}", family.description, labels=labels)
         for level in found.named():
-            if family.amount not in level.amounts:
-                continue
             space = spaces.get(level.space)
             values = (level.space, "" if space is None else space.name, level.name, level.currency)
             if family.kind == utilization.ORGANIZATION:

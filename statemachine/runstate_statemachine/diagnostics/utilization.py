@@ -129,10 +129,8 @@ def _organization(view: View, organization: Organization) -> Utilization:
 def _space(view: View, space: Space) -> Utilization:
     usage, most = view.store.usage.get(space.id) or Usage(), space.settings
     permille = max(1000 * usage.records // most.max_records, 1000 * usage.bytes // most.max_bytes)
-    amounts = {"records": usage.records, "permille": permille}
     view.space = space.id
-    if (kept_ms := retention.shortened_by_memory(view)) is not None:
-        amounts["retention_ms"] = kept_ms
+    amounts = {"records": usage.records, "permille": permille, "retention_ms": retention.shortened_by_memory(view) or 0}
     return Utilization(space.id, "", (permille, usage.records), amounts)
 
 

@@ -1,5 +1,6 @@
 """Three nodes with little memory serve five times the requests that they can retain, through failures."""
 
+import re
 import sys
 from dataclasses import replace
 from decimal import Decimal
@@ -89,6 +90,7 @@ class Service:
 def test_small_nodes_purge_instead_of_rejecting_work(tmp_path):
     with Cluster(tmp_path / "cluster", options=OPTIONS) as cluster:
         space = cluster.start().space()
+        cluster.space("quiet")  # its retention must not hide the other's in the metric
         assert cluster.leader().operator_call("PATCH", f"/spaces/{space.id}", {"settings": SETTINGS}).status == 200
         service = Service(space)
         unfinished = service.call("POST", "/scopes", {"parentId": service.root, "key": "awaits approval"})["id"]
@@ -116,7 +118,7 @@ def test_small_nodes_purge_instead_of_rejecting_work(tmp_path):
         storage = service.call("GET", "/ops/storage")
         assert storage["retentionShortenedBy"] == "low_memory"
         assert storage["records"] >= fit * JOBS // 3, storage
-        metric = "\nrunstate_space_shortened_retention_seconds{"
-        eventually(lambda: metric in cluster.leader().text("/metrics"), within_seconds=WITHIN_S, what="the metric")
+        metric = re.compile(r"^runstate_space_shortened_retention_seconds\{.*\} [1-9]", re.MULTILINE)
+        eventually(lambda: metric.search(cluster.leader().text("/metrics")), within_seconds=WITHIN_S, what="the metric")
         eventually(lambda: supervise(cluster), within_seconds=WITHIN_S, what="ready nodes")
         assert len(set(cluster.digests(WITHIN_S).values())) == 1
