@@ -9,6 +9,7 @@ carries the claim's generation, which increases with every new owner in the run.
 lower than the highest it has seen.
 
 To see this, pause the leader with `kill -STOP`, wait until another process writes, and resume it with `kill -CONT`.
+If no other process writes, the leader was paused in a transaction and holds the SQLite lock: resume it and try again.
 """
 
 import os

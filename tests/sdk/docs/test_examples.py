@@ -5,6 +5,7 @@ import sqlite3
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -96,15 +97,29 @@ def test_fan_out_accepts_three_drafts(start: Start) -> None:
     assert said(*writers).count("written") >= 3
 
 
+def pause_between_writes(leader, path):
+    """Pause the leader if its term has lines left, and return whether it was paused.
+
+    The ledger is locked meanwhile, because a process that is paused in a transaction blocks every other writer.
+    """
+    with closing(sqlite3.connect(path, timeout=30)) as ledger:
+        ledger.execute("BEGIN EXCLUSIVE")
+        (lines,) = ledger.execute("SELECT count(*) FROM lines").fetchone()
+        if lines % 3 == 0:
+            return False
+        leader.pause()
+        return True
+
+
 def test_paused_leader_is_fenced_out(start: Start, tmp_path: Path) -> None:
     sleeper = start("leader")
     eventually(lambda: "is the leader, term" in sleeper.output(), within_seconds=30, what=sleeper.log_tail)
-    sleeper.pause()
+    (path,) = tmp_path.glob("ledger-*.db")
+    eventually(lambda: pause_between_writes(sleeper, path), within_seconds=30, what=sleeper.log_tail)
     other = start("leader")
     eventually(lambda: "is the leader, term" in other.output(), within_seconds=30, what=other.log_tail)
     sleeper.resume()
     assert re.search(r"lost leadership: term \d+ is over", said(sleeper, other))
-    (path,) = tmp_path.glob("ledger-*.db")
     with sqlite3.connect(path) as ledger:
         terms = [fence for (fence,) in ledger.execute("SELECT fence FROM lines ORDER BY number")]
     assert len(terms) >= 24
