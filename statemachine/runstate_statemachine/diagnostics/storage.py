@@ -47,7 +47,7 @@ _DESCRIPTIONS = {
     "ENDED_RUNS": "the ended child runs of run {run!r}",
     "SPENDING": "the spending totals of run {run!r} and its child runs",
 }
-_PURGE = "run `runstate purge {id} --results-older-than 2d`"
+_PURGE = "run `runstate purge {id} --results-older-than {age}`"
 _EXPIRE = f"set or shorten its `ttl=`, or {_PURGE}"
 _REMEDIES = {
     "QUEUE": _EXPIRE,
@@ -199,10 +199,16 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
         return None
     queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
     label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
-    words = {"name": label, "run": run.name or run.id, "id": run.id}
+    words = {"name": label, "run": run.name or run.id, "id": run.id, "age": _purge_age(view)}
     description = _DESCRIPTIONS[kind].format(**words)
     remedy = (_REMEDIES[kind] if active else "run `runstate purge {id}`").format(**words)
     return Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, description, remedy)
+
+
+def _purge_age(view: View) -> str:
+    """Return the age to suggest for a purge. It is below the retention, since no older run is left to delete."""
+    count, unit = format_duration(min(2 * DAY_MS, retention.achieved(view)[0] // 2)).split()
+    return count + unit[0]
 
 
 _SOURCES: tuple[tuple[ConsumerKind, Table[Any], Breakdown[Any]], ...] = (

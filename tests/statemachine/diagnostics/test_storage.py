@@ -69,6 +69,15 @@ def test_spending_totals_of_requests_count_for_their_service(driver):
     assert [(one["run"], one["records"]) for one in consumers if one["kind"] == "SPENDING"] == [("service", 2)]
 
 
+def test_the_suggested_purge_age_is_below_a_short_retention(driver):
+    (organization,) = driver.ask("organizations.list")["organizations"]
+    driver.do("organizations.change", organization_id=organization["id"], plan={"retentionDays": 1})
+    service = driver.do("runs.join", name="service")["id"]
+    driver.do("scopes.complete", scope_id=driver.do("scopes.create", parent_id=service, key="request")["id"])
+    (ended,) = [one for one in driver.ask("ops.storage")["consumers"] if one["kind"] == "ENDED_RUNS"]
+    assert ended["remedy"].endswith(f"`runstate purge {service} --results-older-than 12h`")
+
+
 def test_large_results_are_ranked_by_bytes(driver):
     driver.do("spaces.change", space_id=driver.space, settings={"maxBytes": 1_000_000})
     run = driver.do("runs.join", name="service")["id"]
