@@ -77,6 +77,20 @@ def test_a_slow_reader_misses_no_event_of_the_next_generation(worker: Worker) ->
     assert steps(events) == [2, 3]
 
 
+def test_an_async_reader_follows_a_cancelled_job_through_its_retry(worker):
+    async def follow():
+        events = worker.job.aevents()
+        seen = [await anext(events)]
+        await worker.job.acancel()
+        await worker.job.aretry()
+        for action in (worker.start, lambda: worker.emit(2, 3), worker.end):
+            await asyncio.to_thread(action)
+        return seen + [event async for event in events]
+
+    worker.emit(1)
+    assert steps(asyncio.run(follow())) == [1, 2, 3]
+
+
 def test_a_stream_fails_when_its_job_is_purged(worker: Worker, client: Runstate) -> None:
     worker.emit(1)
     events = worker.job.events()

@@ -78,6 +78,17 @@ describe('job.events', { concurrency: true }, () => {
     assert.deepEqual(await steps(events), [2, 3]);
   });
 
+  it('follows a cancelled job through its retry', async (t) => {
+    const { job, worker } = await startJob(t);
+    const events = await following({ job, worker });
+    await job.cancel();
+    await job.retry();
+    await worker.start();
+    await worker.emit(2, 3);
+    await worker.end();
+    assert.deepEqual(await steps(events), [2, 3]);
+  });
+
   it('fails when its job is purged', async (t) => {
     const { client, job, worker } = await startJob(t);
     const events = await following({ job, worker });
