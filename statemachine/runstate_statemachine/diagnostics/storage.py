@@ -47,7 +47,8 @@ _DESCRIPTIONS = {
     "ENDED_RUNS": "the ended child runs of run {run!r}",
     "SPENDING": "the spending totals of run {run!r} and its child runs",
 }
-_PURGE = "run `runstate purge {id} --results-older-than {age}`"
+_PURGE_DAYS = 2  # a much shorter age would also delete `once` results that are still in use
+_PURGE = f"run `runstate purge {{id}} --results-older-than {_PURGE_DAYS}d`"
 _EXPIRE = f"set or shorten its `ttl=`, or {_PURGE}"
 _REMEDIES = {
     "QUEUE": _EXPIRE,
@@ -199,16 +200,13 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
         return None
     queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
     label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
-    words = {"name": label, "run": run.name or run.id, "id": run.id, "age": _purge_age(view)}
+    words = {"name": label, "run": run.name or run.id, "id": run.id}
     description = _DESCRIPTIONS[kind].format(**words)
     remedy = (_REMEDIES[kind] if active else "run `runstate purge {id}`").format(**words)
+    kept_ms, _ = retention.achieved(view)
+    if active and kind in ("ENDED_RUNS", "SPENDING") and kept_ms <= _PURGE_DAYS * DAY_MS:
+        remedy = f"no purge is needed, since ended runs are kept for only {format_duration(kept_ms)}"
     return Consumer(kind, run.id, words["run"], active, label, usage.records, usage.bytes, description, remedy)
-
-
-def _purge_age(view: View) -> str:
-    """Return the age to suggest for a purge. It is below the retention, since no older run is left to delete."""
-    count, unit = format_duration(min(2 * DAY_MS, retention.achieved(view)[0] // 2)).split()
-    return count + unit[0]
 
 
 _SOURCES: tuple[tuple[ConsumerKind, Table[Any], Breakdown[Any]], ...] = (

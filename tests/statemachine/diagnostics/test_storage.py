@@ -69,13 +69,13 @@ def test_spending_totals_of_requests_count_for_their_service(driver):
     assert [(one["run"], one["records"]) for one in consumers if one["kind"] == "SPENDING"] == [("service", 2)]
 
 
-def test_the_suggested_purge_age_is_below_a_short_retention(driver):
+def test_no_purge_is_suggested_for_runs_with_a_short_retention(driver):
     (organization,) = driver.ask("organizations.list")["organizations"]
     driver.do("organizations.change", organization_id=organization["id"], plan={"retentionDays": 1})
     service = driver.do("runs.join", name="service")["id"]
     driver.do("scopes.complete", scope_id=driver.do("scopes.create", parent_id=service, key="request")["id"])
     (ended,) = [one for one in driver.ask("ops.storage")["consumers"] if one["kind"] == "ENDED_RUNS"]
-    assert ended["remedy"].endswith(f"`runstate purge {service} --results-older-than 12h`")
+    assert ended["remedy"] == "no purge is needed, since ended runs are kept for only 1 day"
 
 
 def test_large_results_are_ranked_by_bytes(driver):
