@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
 import runstate as sdk
 from runstate.client import Runstate
@@ -14,6 +14,7 @@ from runstate.llm.adapters import boto
 from runstate.llm.adapters.clients import make_client, make_transport
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.calls import MeteredCall
+from runstate.llm.endpoint import Endpoint
 from runstate.llm.limits import Limits
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand
@@ -147,6 +148,35 @@ class Meter:
     def async_transport(self, transport: Any = None) -> Any:
         """Async version of `transport`."""
         return make_transport(self._metering, transport, sync=False)
+
+    @overload
+    def endpoint(self, provider_url: str, *, transport: Any = None) -> Endpoint[str]: ...
+
+    @overload
+    def endpoint(self, provider_url: Mapping[str, str], *, transport: Any = None) -> Endpoint[dict[str, str]]: ...
+
+    def endpoint(self, provider_url: str | Mapping[str, str], *, transport: Any = None) -> Endpoint[Any]:
+        """Meter an agent that builds its own client, as a `with` or `async with` block that yields its base URL.
+
+        The URL is on the loopback interface, and forwards to the provider until the block ends. Its calls belong to the
+        run and the job that entered the block. Once a budget refuses a call, the endpoint refuses all requests.
+
+        Args:
+            provider_url: The base URL that the agent would otherwise use. For several providers, pass a dict of such
+                URLs. The block then yields a dict with the same keys.
+            transport: The async httpx2 or httpx transport that sends the requests, which the block closes. By default,
+                that of `async_client`.
+
+        Raises:
+            ConfigError: A URL is invalid.
+            BudgetExceededError: At the end of the block, if a budget refused a call. It replaces the block's own
+                exception. So does the error of an ended run or attempt, and any other that refused the last call.
+
+        Example:
+            with meter.endpoint("https://api.anthropic.com") as url:
+                subprocess.run(["claude", "-p", task], env={**os.environ, "ANTHROPIC_BASE_URL": url}, check=True)
+        """
+        return Endpoint(self._metering, provider_url, transport)
 
     def attach(self, client: T) -> T:
         """Meter a boto3 client of Bedrock, and return it.

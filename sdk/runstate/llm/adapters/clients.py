@@ -28,7 +28,7 @@ def make_client(metering: Metering, options: Mapping[str, Any], *, sync: bool) -
     """Return a client that meters all its routes. `options` are the arguments of the library's client class."""
     rest = dict(options)
     inner = rest.pop("transport", None)
-    http = _library(inner, sync=sync)
+    http = library_of(inner, sync=sync)
     connection = {name: rest.pop(name) for name in _CONNECTION_OPTIONS if name in rest}
     if inner is None:
         inner = _connect(http, {**connection, "trust_env": rest.get("trust_env", True)}, sync=sync)
@@ -44,7 +44,7 @@ def make_client(metering: Metering, options: Mapping[str, Any], *, sync: bool) -
 
 def make_transport(metering: Metering, inner: Any, *, sync: bool) -> Any:
     """Return a transport that meters the requests to `inner`, or to a default transport if that is None."""
-    http = _library(inner, sync=sync)
+    http = library_of(inner, sync=sync)
     metered = derive(MeteredTransport if sync else AsyncMeteredTransport, _base(http, sync=sync))
     return metered(http, metering, _connect(http, {}, sync=sync) if inner is None else inner)
 
@@ -53,7 +53,7 @@ def _base(http: Any, *, sync: bool) -> Any:
     return http.BaseTransport if sync else http.AsyncBaseTransport
 
 
-def _library(transport: Any, *, sync: bool) -> Any:
+def library_of(transport: Any, *, sync: bool) -> Any:
     """Return the library of a transport, or the first one that is installed if `transport` is None."""
     for name in _LIBRARIES:
         if transport is None:

@@ -8,6 +8,7 @@ import type { Amount } from '../money.js';
 import { currentJob } from '../operations/job-context.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
+import { type ProviderUrls, withEndpoint } from './endpoint.js';
 import type { TokenEstimate } from './estimates.js';
 import { defaultTimeoutMs, meteredFetch } from './fetch.js';
 import { LIMIT_OPTIONS, Limits, type MeterBudget, type MeterLimits } from './limits.js';
@@ -117,6 +118,32 @@ export class Meter {
       refuseUnmetered: unmetered === 'error',
       timeoutMs: this.#timeoutMs,
     });
+  }
+
+  /**
+   * Meters an agent that builds its own client: calls `fn` with the base URL to give to that agent.
+   *
+   * The URL is on the loopback interface, and forwards to the provider until `fn` ends. Its calls belong to the current
+   * run and job. Once a budget refuses a call, the endpoint refuses all requests.
+   *
+   * @param providerUrl The base URL that the agent would otherwise use. For several providers, pass an object of such
+   * URLs. `fn` then gets an object with the same keys.
+   * @throws BudgetExceededError When `fn` has ended, if a budget refused a call. It replaces the result or error of `fn`.
+   * So does the error of an ended run or attempt, and any other that refused the last call.
+   *
+   * @example
+   * await meter.endpoint('https://api.anthropic.com', (url) =>
+   *   promisify(execFile)('claude', ['-p', task], { env: { ...process.env, ANTHROPIC_BASE_URL: url } }),
+   * );
+   */
+  endpoint<T>(providerUrl: string, fn: (url: string) => T): Promise<Awaited<T>>;
+  endpoint<K extends string, T>(
+    providerUrl: Readonly<Record<K, string>>,
+    fn: (urls: Record<K, string>) => T,
+  ): Promise<Awaited<T>>;
+  async endpoint<T>(providerUrl: ProviderUrls, fn: (local: never) => T): Promise<Awaited<T>> {
+    checkWork(fn, 'meter.endpoint');
+    return withEndpoint(this.#accountant, this.fetch, providerUrl, fn as (local: ProviderUrls) => T);
   }
 
   /**

@@ -1,0 +1,124 @@
+"""The block of `Meter.endpoint`, during which a local URL forwards to a provider through the meter."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import Any, Generic, TypeVar, cast
+from urllib.parse import urlsplit
+
+from runstate._native import start_thread
+from runstate._runtime.threads import wait_until_done
+from runstate.errors import ConfigError
+from runstate.llm.adapters.clients import library_of, make_transport
+from runstate.llm.adapters.metering import Metering
+from runstate.signals import Flag, call_in
+
+T = TypeVar("T")
+
+
+class Endpoint(Generic[T]):
+    """The result of `Meter.endpoint`, for one `with` or `async with` block.
+
+    The server has a thread of its own, so the block may wait in any way, and large requests delay no lease renewal.
+    """
+
+    def __init__(self, metering: Metering, providers: str | Mapping[str, str], transport: Any) -> None:
+        from runstate.llm.adapters.forwarder import Forwarder  # other programs need not load aiohttp's server
+
+        self._providers: str | dict[str, str]
+        if isinstance(providers, Mapping) and providers:
+            self._providers = {name: _check_url(url, f"endpoint: {name}") for name, url in providers.items()}
+            urls = set(self._providers.values())
+        else:
+            self._providers = _check_url(providers, "endpoint")
+            urls = {self._providers}
+        self._metering, self._transport = metering, transport
+        self._http = library_of(transport, sync=False)
+        self._forwarder = Forwarder(metering.account, urls)
+        self._entered = False
+        self._closing = Flag()
+        self._listening: Future[dict[str, str]] = Future()
+        self._closed: Future[None] = Future()
+
+    def __enter__(self) -> T:
+        self._start()
+        try:
+            wait_until_done(self._listening)
+            return self._local_urls()
+        except BaseException:
+            self._closing.set()
+            raise
+
+    async def __aenter__(self) -> T:
+        self._start()
+        try:
+            await asyncio.shield(asyncio.wrap_future(self._listening))
+            return self._local_urls()
+        except BaseException:
+            self._closing.set()
+            raise
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._closing.set()
+        wait_until_done(self._closed)
+        self._conclude(error)
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._closing.set()
+        await asyncio.shield(asyncio.wrap_future(self._closed))
+        self._conclude(error)
+
+    def _start(self) -> None:
+        if self._entered:
+            raise ConfigError("endpoint: its result covers one block; call meter.endpoint(...) again for each block")
+        self._entered, context = True, copy_context()  # with the current run and job, for every request
+        start_thread(lambda: context.run(self._run), "runstate-endpoint")
+
+    def _local_urls(self) -> T:
+        local, providers = self._listening.result(), self._providers
+        return cast(T, local[providers] if isinstance(providers, str) else {n: local[u] for n, u in providers.items()})
+
+    def _conclude(self, error: BaseException | None) -> None:
+        """Raise the refusal in place of whatever the agent made of it, but never in place of a cancellation."""
+        self._closed.result()
+        if self._forwarder.refusal is not None and (error is None or isinstance(error, Exception)):
+            raise self._forwarder.refusal
+        if error is None and not self._forwarder.calls:
+            self._metering.account.warn_once(
+                "bypassed",
+                "no LLM call came through the endpoint. If the agent made any, it bypassed the meter, and was neither "
+                "limited nor charged. Check that it uses the endpoint's URL.",
+            )
+
+    def _run(self) -> None:
+        try:
+            asyncio.run(self._serve())
+        except BaseException as error:
+            (self._closed if self._listening.done() else self._listening).set_exception(error)
+        else:
+            self._closed.set_result(None)
+
+    async def _serve(self) -> None:
+        loop, closing = asyncio.get_running_loop(), asyncio.Event()
+        self._closing.add_callback(lambda: call_in(loop, closing.set))
+        transport = make_transport(self._metering, self._transport, sync=False)
+        async with transport, self._forwarder.serving(self._http, transport) as local:
+            self._listening.set_result(local)
+            await closing.wait()
+
+
+def _check_url(url: object, what: str) -> str:
+    """Return a provider's base URL without its trailing slash. The error omits the URL, which may contain a key."""
+    try:
+        parts = urlsplit(url if isinstance(url, str) else "")
+        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+    except ValueError:
+        valid = False
+    if not valid or "@" in parts.netloc or any(each in "?#" or each.isspace() for each in str(url)):
+        raise ConfigError(
+            f"{what}: must be a provider's base URL without credentials or a query, such as 'https://api.openai.com/v1'"
+        )
+    return str(url).rstrip("/")
