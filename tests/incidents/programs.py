@@ -1,7 +1,8 @@
 """The programs of the incident suite, with sync and async handlers. incident-worker.js has the TypeScript versions.
 
 Each function defines its inner queues, and returns the handler of a request. `app.ask(step, *inputs)` is a paid step,
-`app.once` the same under `once`, and `app.once_limited` one that sets its own `attempts`.
+`app.once` the same under `once`, and `app.once_limited` one that sets its own `attempts`. `app.once_agent` calls
+through an endpoint, and returns a partial answer if that refuses.
 """
 
 import asyncio
@@ -52,6 +53,10 @@ class Sync:
     def call(app):
         look_up = app.queue("steps", lambda plan: app.once_limited("lookup", plan))
         return lambda question: app.once("write", look_up(app.once("plan", question)))
+
+    @staticmethod
+    def agent(app):
+        return lambda question: app.once("write", app.once_agent("research", question))
 
     @staticmethod
     def approval(app):
@@ -117,6 +122,13 @@ class Async:
 
         async def request(question):
             return await app.once("write", await look_up.acall(await app.once("plan", question)))
+
+        return request
+
+    @staticmethod
+    def agent(app):
+        async def request(question):
+            return await app.once("write", await app.once_agent("research", question))
 
         return request
 

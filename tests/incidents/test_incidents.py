@@ -54,6 +54,7 @@ PROGRAMS = {
         [Step("y", "steps", beside="x2"), Step("y1", "pages", beside="x2"), Step("write")],
     ),
     "call": ("write(lookup(plan(@)))", [Step("plan"), Step("lookup", "steps"), Step("write")]),
+    "agent": ("write(research(@))", [Step("research")]),
     "approval": ("publish(draft(@))", [Step("draft"), Step("publish")]),
 }
 KINDS = ["sync", "async", "typescript"]
@@ -223,6 +224,7 @@ SAMPLE = (
     "nested-y1-long_outage-sync",
     "nested-y-bad_deploy-typescript",
     "call-lookup-long_outage-async",
+    "agent-research-cap-sync",
     "approval-draft-short_outage-sync",
     "approval-publish-lost_lease-async",
 )

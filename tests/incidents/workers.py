@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 
+import httpx2
+
 import runstate
 import runstate.llm
 from chaos.harness import http
@@ -29,9 +31,10 @@ class App:
         prices = {"gpt-4o": {"input": "2.50", "output": "10"}}
         self.meter = runstate.llm.Meter("openai", budgets={"per-customer": {}}, prices=prices, runstate=self.rs)
         # The provider has no TLS, and loading the trust store would take a sixth of a row's time.
-        self.connection = {"base_url": settings["provider"], "trust_env": False, "verify": False}
+        self.connection = {"base_url": settings["provider"], "trust_env": False, "verify": False, "timeout": 600}
         self.once = self.rs.once(self.ask, name="step")
         self.once_limited = self.rs.once(self.ask, name="limited", attempts=4)
+        self.once_agent = self.rs.once(self.run_agent, name="agent")
 
     def define(self, kind):
         request = getattr(kind, self.settings["program"])(self)
@@ -47,8 +50,13 @@ class App:
         messages = [{"role": "user", "content": f"{step}({' '.join(inputs)})"}]
         return {"model": "gpt-4o", "messages": messages, "max_tokens": 500, "user": ATTEMPT.get()}
 
+    def endpoint(self):
+        return self.meter.endpoint(self.settings["provider"], transport=httpx2.AsyncHTTPTransport(verify=False))
+
     def parse(self, step, response):
         """Return a reply's text, or None if the model wants another turn."""
+        if response.is_client_error:
+            return "PARTIAL"
         text = response.raise_for_status().json()["choices"][0]["message"]["content"]
         if step == self.settings["bug"] and ATTEMPT.get().startswith("acme"):
             raise KeyError("a bug in this release")
@@ -80,9 +88,16 @@ class App:
 
 class SyncApp(App):
     def ask(self, step, *inputs):
+        return self.converse(self.http, step, inputs)
+
+    def run_agent(self, step, *inputs):
+        with self.endpoint() as url, httpx2.Client(**self.connection | {"base_url": url}) as own:
+            return self.converse(own, step, inputs)
+
+    def converse(self, client, step, inputs):
         """An agent's loop. Like a framework's, it does not read the signal."""
         while True:
-            if text := self.parse(step, self.http.post("/chat/completions", json=self.body(step, inputs))):
+            if text := self.parse(step, client.post("/chat/completions", json=self.body(step, inputs))):
                 return text
 
     def logged(self, queue, handler):
@@ -102,8 +117,15 @@ class SyncApp(App):
 
 class AsyncApp(App):
     async def ask(self, step, *inputs):
+        return await self.converse(self.http, step, inputs)
+
+    async def run_agent(self, step, *inputs):
+        async with self.endpoint() as url, httpx2.AsyncClient(**self.connection | {"base_url": url}) as own:
+            return await self.converse(own, step, inputs)
+
+    async def converse(self, client, step, inputs):
         while True:
-            if text := self.parse(step, await self.http.post("/chat/completions", json=self.body(step, inputs))):
+            if text := self.parse(step, await client.post("/chat/completions", json=self.body(step, inputs))):
                 return text
 
     def logged(self, queue, handler):

@@ -47,6 +47,10 @@ const PROGRAMS = {
     return async (question) => app.once('write', await lookUp(await app.once('plan', question)));
   },
 
+  agent(app) {
+    return async (question) => app.once('write', await app.onceAgent('research', question));
+  },
+
   approval(app) {
     return async (question) => {
       const draft = await app.once('draft', question);
@@ -66,11 +70,20 @@ function start({ server, provider, folder, program, options, bug }) {
   const meter = new Meter('openai', { budgets: { 'per-customer': {} }, prices, runstate: rs });
   const llm = new OpenAI({ baseURL: provider, apiKey: 'test', maxRetries: 0, fetch: meter.fetch });
 
-  async function ask(step, ...inputs) {
+  const ask = (step, ...inputs) => converse(llm, step, inputs);
+  const runAgent = (step, ...inputs) =>
+    meter.endpoint(provider, (baseURL) =>
+      converse(new OpenAI({ baseURL, apiKey: 'test', maxRetries: 0 }), step, inputs).catch((error) => {
+        if (error.status < 500) return 'PARTIAL';
+        throw error;
+      }),
+    );
+
+  async function converse(client, step, inputs) {
     const messages = [{ role: 'user', content: `${step}(${inputs.join(' ')})` }];
     const body = { model: 'gpt-4o', messages, max_tokens: 500, user: attempt.getStore() };
     for (;;) {
-      const text = (await llm.chat.completions.create(body)).choices[0].message.content;
+      const text = (await client.chat.completions.create(body)).choices[0].message.content;
       if (step === bug && body.user.startsWith('acme')) throw new TypeError('a bug in this release');
       if (text !== 'CONTINUE') return text;
     }
@@ -103,6 +116,7 @@ function start({ server, provider, folder, program, options, bug }) {
     ask,
     once: rs.once(ask, { name: 'step' }),
     onceLimited: rs.once(ask, { name: 'limited', attempts: 4 }),
+    onceAgent: rs.once(runAgent, { name: 'agent' }),
     queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
   };
