@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 if sys.platform == "win32":  # before the commands import modules that Windows lacks
     sys.exit("runstate: the server and its commands do not run on Windows. Run them in WSL (`wsl --install`).")
 
-from runstate_api.cli import completion, demo, mcp
+from runstate_api.cli import completion, demo, mcp, meter
 from runstate_api.cli.admin import backup, cluster, key, member, org, status, transfer, usage
 from runstate_api.cli.control import cancel_and_wake, limits, pause, purge, retry, stop, unschedule
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
@@ -55,7 +55,9 @@ def parser() -> argparse.ArgumentParser:
     )
     command.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
     commands = command.add_subparsers(prog="runstate", metavar="COMMAND", required=True, help=argparse.SUPPRESS)
-    for module in (up, demo, mcp, status, runs, tasks, queues, holders, waits, spending, events, explain, tail, top):
+    for module in (up, demo, mcp, meter):
+        module.register(commands)
+    for module in (status, runs, tasks, queues, holders, waits, spending, events, explain, tail, top):
         module.register(commands)
     for module in (failed, retry, cancel_and_wake, stop, purge, pause, unschedule, limits):
         module.register(commands)

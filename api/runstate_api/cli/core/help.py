@@ -6,7 +6,7 @@ import textwrap
 
 # `transfer` is left out. It is a short form of `cluster transfer`.
 GROUPS = {
-    "Get started": ("up", "demo", "mcp", "completion"),
+    "Get started": ("up", "demo", "mcp", "meter", "completion"),
     "Monitor work": ("top", "runs", "tasks", "queues", "holders", "waits", "spending", "events", "tail", "explain"),
     "Control work": ("failed", "retry", "cancel", "wake", "stop", "purge", "pause", "resume", "unschedule", "limits"),
     "Manage tenants": ("org", "space", "key", "usage"),

@@ -1,0 +1,165 @@
+"""`runstate meter`, as a process around agents that use the providers' official clients."""
+
+import os
+import pty
+import re
+import signal
+import subprocess
+import sys
+from decimal import Decimal
+
+import pytest
+
+import runstate.testing
+from chaos.testbed.llm_provider import Provider
+from runstate_api.cli import main
+from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
+
+METER = [sys.executable, "-m", "runstate_api.cli", "meter"]
+OFFICIAL_CLIENTS = """
+import anthropic, openai
+messages = [{"role": "user", "content": "Name a river."}]
+print(openai.OpenAI().responses.create(model="gpt-4o", input="Name a river.").output_text)
+with anthropic.Anthropic().messages.stream(model="claude-haiku-4-5", messages=messages, max_tokens=64_000) as stream:
+    print(stream.get_final_text())
+"""
+# It makes as many calls as its argument says, and succeeds even if one is refused.
+CARELESS_AGENT = """
+import contextlib, json, os, sys, urllib.request
+body = json.dumps({"model": "gpt-4o", "input": "Name a river."}).encode()
+with contextlib.suppress(OSError):
+    for _ in range(int(sys.argv[1])):
+        urllib.request.urlopen(os.environ["OPENAI_BASE_URL"] + "/responses", body).read()
+"""
+COUNTS_INTERRUPTS = """
+import signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, awaited := {signal.SIGINT, signal.SIGUSR1})
+print("ready", flush=True)
+count = 0
+while signal.sigwait(awaited) == signal.SIGINT:
+    print("interrupted", flush=True)
+    count += 1
+sys.exit(10 + count)
+"""
+
+
+@pytest.fixture
+def rs(monkeypatch):
+    for name in [name for name in os.environ if name.lower().endswith(("_proxy", "_api_base"))]:
+        monkeypatch.delenv(name)
+    with runstate.testing.server() as server:
+        yield server.client()
+
+
+@pytest.fixture(autouse=True)
+def provider(monkeypatch):
+    with Provider() as made:
+        urls = {"OPENAI": f"{made.url}/v1", "ANTHROPIC": made.url, "GOOGLE_GEMINI": made.url}
+        for name, url in urls.items():
+            monkeypatch.setenv(f"{name}_BASE_URL", url)
+            monkeypatch.setenv(f"{name}_API_KEY", "test")
+        made.configure(text="the Nile", output_tokens=2000)
+        yield made
+
+
+def meter(*options, agent=CARELESS_AGENT, calls=1):
+    command = [*METER, *options, "--provider", "openai", "--", sys.executable, "-c", agent, str(calls)]
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def spent(done):
+    return Decimal(re.search(r"runstate: spent (\S+) USD", done.stderr)[1])
+
+
+@pytest.mark.slow
+def test_official_clients_are_charged_their_bill(rs, provider):
+    rs.setup(budgets={"per-customer": {"limit": 100, "by": "customer"}})
+    options = ["--budget", "0.10", "--charge", "per-customer", "--tag", "customer=acme"]  # less than the worst case
+    done = subprocess.run([*METER, *options, sys.executable, "-c", OFFICIAL_CLIENTS], capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (0, "the Nile\n" * 2), done.stderr
+    (key,) = rs.budgets.keys("per-customer")
+    assert (key["key"], Decimal(key["spent"]), spent(done)) == ("acme", provider.bill, provider.bill)
+
+
+def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):
+    capped = meter("--budget", "0.05", calls=10)
+    assert (capped.returncode, spent(capped)) == (70, provider.bill)
+    assert "too little is left of --budget 0.05" in capped.stderr
+    assert provider.stats()["calls"] == 3  # of $0.02 each: the last one's estimate still fitted
+    assert meter("--budget", "0.05", calls=2).returncode == 0
+
+
+@pytest.mark.slow
+def test_commands_of_one_name_share_their_limits(rs, provider):
+    shared = ("--name", "team", "--budget", "0.05", "--rpm", "3", "--timeout", "0")
+    assert meter(*shared, calls=2).returncode == 0
+    second = meter(*shared, calls=2)
+    assert (second.returncode, "limits set team" in second.stderr, provider.stats()["calls"]) == (70, True, 3)
+    rs.budgets.update("team", limit=5)
+    third = meter(*shared)
+    assert (third.returncode, "team:rpm" in third.stderr, provider.stats()["calls"]) == (70, True, 3)
+
+
+@pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT)])
+def test_signal_reaches_the_command(rs, number, status):
+    command = [*METER, "--budget", "5", "--", "sh", "-c", "echo ready; exec sleep 60"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
+        running.stdout.readline()
+        running.send_signal(number)
+        errors = running.stderr.read()
+    assert (running.returncode, "bypassed the meter" in errors, "spent 0.00 USD" in errors) == (status, True, True)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the setsid command")
+def test_ctrl_c_reaches_the_command_once(rs):
+    keyboard, terminal = pty.openpty()
+    command = ["setsid", "--ctty", *METER, "--budget", "5", "--", sys.executable, "-c", COUNTS_INTERRUPTS]
+    with subprocess.Popen(command, stdin=terminal, stdout=subprocess.PIPE) as running:
+        running.stdout.readline()
+        running.send_signal(signal.SIGSTOP)  # so that a second signal could not merge with the first
+        os.write(keyboard, b"\x03")
+        running.stdout.readline()
+        running.send_signal(signal.SIGCONT)
+        running.send_signal(signal.SIGUSR1)
+    os.close(keyboard)
+    os.close(terminal)
+    assert running.returncode == 11
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "message"),
+    [
+        ("--budget 5", 64, "no command given"),
+        ("-- true", 64, "nothing to limit"),
+        ("--rpm 60 -- true", 64, "add --name"),
+        ("--budget 5 --prices {m:1} -- true", 64, "--prices: invalid JSON"),
+        ("--budget 5 --base-url https://host -- true", 64, "must be VARIABLE=URL"),
+        ("--budget 5 --base-url GROQ_BASE_URL=host -- true", 64, "GROQ_BASE_URL: must be a provider's base URL"),
+        ("--budget 5 -- codex exec", 64, "codex ignores OPENAI_BASE_URL"),
+        ("--charge missing -- true", 70, "'missing'"),
+        ("--name team --budget 6 -- true", 70, "runstate limits set team --limit 6"),
+        ("--budget 5 -- /no/such/agent", 127, "failed to start"),
+    ],
+)
+def test_mistake_is_reported_before_the_command_starts(rs, capsys, arguments, status, message):
+    rs.setup(budgets={"team": 5})
+    assert main(["meter", *arguments.split()]) == status
+    assert message in capsys.readouterr().err
+
+
+def test_variable_that_is_set_decides_where_its_provider_is():
+    urls = provider_urls({"OPENAI_API_BASE": "https://gateway.test/v1"}, ["ANTHROPIC_BASE_URL=https://other.test"])
+    assert urls == {
+        **dict.fromkeys(("OPENAI_BASE_URL", "OPENAI_API_BASE"), "https://gateway.test/v1"),
+        **dict.fromkeys(("ANTHROPIC_BASE_URL", "ANTHROPIC_API_BASE"), "https://other.test"),
+        "GOOGLE_GEMINI_BASE_URL": "https://generativelanguage.googleapis.com",
+    }
+
+
+def test_command_gets_the_local_url_and_no_proxy_for_it():
+    local = {"OPENAI_BASE_URL": "http://127.0.0.1:1/secret"}
+    words = ["url={OPENAI_BASE_URL}", "${OPENAI_BASE_URL}", "{OTHER}"]
+    assert command_line(words, local) == ["url=http://127.0.0.1:1/secret", *words[1:]]
+    environment = command_environment({"https_proxy": "http://proxy.test", "NO_PROXY": ".internal"}, local)
+    assert environment["no_proxy"] == environment["NO_PROXY"] == ".internal,127.0.0.1"
