@@ -192,7 +192,7 @@ def test_boto3_pauses_after_throttling(boto, cloud):
 
 
 LITELLM_CALLS = """
-import asyncio, json, sys
+import asyncio, contextlib, json, sys
 
 litellm.telemetry, litellm.suppress_debug_info = False, True
 complete, acomplete = litellm.completion, litellm.acompletion
@@ -202,37 +202,31 @@ def budget():
     with runstate.Runstate() as client:
         return client.scope(client.run_id()).budget("litellm").status()
 
-async def calls(model, stream):
-    options = {"api_base": url, "max_tokens": 200, "stream": stream}
-    if not stream:
-        yield complete(model, messages, **options).choices[0].message.content
+async def calls(model):
+    yield ask(model, url, "Name a river.")
+    async with meter.endpoint(url) as local:
+        options = {"api_base": local, "max_tokens": 200}
         yield (await acomplete(model, messages, **options)).choices[0].message.content
-    else:
-        yield "".join(chunk.choices[0].delta.content or "" for chunk in complete(model, messages, **options))
-        chunks = await acomplete(model, messages, **options)
+        chunks = complete(model, messages, stream=True, **options)
+        yield "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
+        chunks = await acomplete(model, messages, stream=True, **options)
         yield "".join([chunk.choices[0].delta.content or "" async for chunk in chunks])
 
 async def main():
     for model in models:
-        texts = [text for stream in (False, True) async for text in calls(model, stream)]
-        print(json.dumps([texts, budget()["spent"]]))
+        print(json.dumps([[text async for text in calls(model)], budget()["spent"]]))
     with runstate.budget("litellm", reserve=budget()["available"]):
         pass
     for model in models:
-        for call in (complete, acomplete):
-            try:
-                await call(model, messages, api_base=url)
-            except Exception as error:
-                if isinstance(runstate.llm.refusal_of(error), runstate.BudgetExceededError):
-                    continue
-                raise
+        with contextlib.suppress(runstate.BudgetExceededError):
+            ask(model, url, "Name a river.")
             sys.exit(f"{model} was not refused")
 
 asyncio.run(main())
 """
 
 
-def test_litellm_is_metered_for_each_provider(cloud):
+def test_litellm_is_metered_for_each_provider(cloud, monkeypatch):
     """It runs in one process of its own, because importing it takes seconds and changes global state."""
     costs = {
         "openai/gpt-4o-mini": "0.00021",
@@ -242,6 +236,7 @@ def test_litellm_is_metered_for_each_provider(cloud):
         f"bedrock/{BEDROCK_CLAUDE}": CLAUDE_COST,
         "groq/gpt-4o-mini": "0.00021",  # a loopback URL selects no provider, so the model's name does
     }
+    monkeypatch.setenv("AWS_BEARER_TOKEN_BEDROCK", "test")
     program = [sys.executable, "-c", BLOCKS["LiteLLM"][0].text + LITELLM_CALLS]
     done = subprocess.run([*program, json.dumps([cloud.url, [*costs], MESSAGES])], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
