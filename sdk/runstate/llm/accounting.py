@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import time
 from collections import defaultdict
 from collections.abc import Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
@@ -24,12 +22,12 @@ from runstate.errors import BudgetExceededError, ConfigError, NotFoundError, Val
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
 from runstate.llm.prices import Bill, Prices
-from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, Usage
+from runstate.llm.settlements import Fields, Terms, units
+from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome
 from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run
 
 IDLE_SECONDS = 300.0  # a response that its caller does not read for this long counts as abandoned
-COOLDOWN_SECONDS = (1, 3600)
 MODEL_CHARACTERS = 256
 LEVEL_2_BUDGETS = 2
 
@@ -216,7 +214,7 @@ class Ticket:
             raise ConfigError(
                 f"budgets: {limit.name!r} is in {found['currency']}, but a meter charges dollars; use a budget in USD"
             )
-        if limit.kind != "allowances" or _units(limit, *self._tokens) <= found["unitsLimit"]:
+        if limit.kind != "allowances" or units(limit.option, *self._tokens) <= found["unitsLimit"]:
             return found
         forget(space, found)  # its limit may have been raised
         return await declare(space, limit.kind, limit.name, limit.settings)
@@ -224,7 +222,7 @@ class Ticket:
     async def _acquire_hold(self, resources: list[Resource]) -> Hold:
         account = self.account
         self._taken = {
-            limit.name: max(1, min(_units(limit, *self._tokens), resource["unitsLimit"]))
+            limit.name: max(1, min(units(limit.option, *self._tokens), resource["unitsLimit"]))
             for limit, resource in zip(self._limits, resources, strict=True)
             if limit.kind == "allowances"
         }
@@ -264,71 +262,28 @@ class Ticket:
             return
         self._ended = True
         self._idle_timer.cancel()
-        outcome, fields = self.outcome, self._basis(self._reserve, estimated=True)
+        await self._charge(self.outcome)
+
+    async def _charge(self, outcome: Outcome) -> None:
         if not outcome.sent:
             await self._hold.release()
             return
+        terms = Terms(
+            demand=self.demand,
+            limits=self._limits,
+            taken=self._taken,
+            prices=self._prices,
+            reserved=self._reserve,
+            estimator=self._estimator,
+            refund=self.account.refund,
+            feature_level=self._level,
+            warn_once=self.account.warn_once,
+        )
+        fields: Fields = {}  # these charge everything that was acquired
         try:
-            if outcome.cooldown_seconds is not None:
-                fields = self._rate_limited_fields()
-            elif outcome.usage is not None:
-                fields = self._usage_fields(outcome.usage, outcome.cost)
-        except ValueError as error:  # genai-prices rejects counts that contradict each other
-            self.account.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
+            fields = terms.settlement(outcome, self.pause_until - time.monotonic())
         finally:
-            await self._hold.settle(self._with_pause(fields, outcome.cooldown_seconds))
-
-    def _basis(self, bill: Bill, *, estimated: bool) -> dict[str, Any]:
-        """Return the fields that tell the spending report how a charge was computed."""
-        if self._level < 3 or not self._prices:
-            return {}
-        return drop_none(estimated=estimated or None, priceList=bill.price_list)
-
-    def _rate_limited_fields(self) -> dict[str, Any]:
-        """Keep the units taken: the provider has fewer left than the quotas say, and a refund would keep it so."""
-        return {"budgets": [{"name": limit.name, "amount": "0"} for limit in self._of("budgets")]}
-
-    def _with_pause(self, fields: dict[str, Any], cooldown_seconds: float | None) -> dict[str, Any]:
-        low, high = COOLDOWN_SECONDS
-        left = self.pause_until - time.monotonic()
-        seconds = left if cooldown_seconds is None else min(max(cooldown_seconds, low), high)
-        if seconds <= 0:
-            return fields
-        quotas = {quota["name"]: quota for quota in fields.get("quotas", ())}
-        for name in (limit.name for limit in self._limits if limit.pauses):
-            quotas.setdefault(name, {"name": name, "units": self._taken[name]})["cooldownMs"] = math.ceil(
-                1000 * seconds
-            )
-        return {**fields, "quotas": list(quotas.values())}
-
-    def _usage_fields(self, billed: Usage, cost: int | None) -> dict[str, Any]:
-        usage = billed.total()
-        ran = usage.input_tokens or usage.output_tokens
-        if ran:
-            self._estimator.record(self.demand, usage)
-        bill = self._prices.bill(self.demand, billed, cost) if self._prices and ran else Bill(cost or 0)
-        for name in bill.unpriced:
-            message = (
-                f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
-            )
-            self.account.warn_once(("unpriced", name), message)
-        # Anthropic and Bedrock do not count cache reads against their limits.
-        inputs = usage.input_tokens - (usage.cache_read_tokens if self.demand.api in ("messages", "converse") else 0)
-        quotas = []
-        for limit in self._of("allowances"):
-            least = self._taken[limit.name] if ran and not self.account.refund else 0
-            quotas.append({"name": limit.name, "units": max(least, _units(limit, inputs, usage.output_tokens))})
-        return {
-            "quotas": quotas,
-            "budgets": [{"name": limit.name, "amount": money.text(bill.amount)} for limit in self._of("budgets")],
-            **self._basis(bill, estimated=bool(bill.unpriced)),
-            "inputTokens": usage.input_tokens,
-            "outputTokens": usage.output_tokens,
-        }
-
-
-def _units(limit: Limit, inputs: int, outputs: int) -> int:
-    return {"tpm": inputs + outputs, "input_tpm": inputs, "output_tpm": outputs}.get(limit.option, 1)
+            await self._hold.settle(fields)
 
 
 def _version(resource: Resource) -> tuple[str, int | None]:

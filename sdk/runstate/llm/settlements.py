@@ -1,0 +1,103 @@
+"""Turn the outcome of a call into the amounts that settle its hold. This module does no I/O."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from runstate._runtime import money
+from runstate._transport.retrying import drop_none
+from runstate.llm.estimates import Estimator
+from runstate.llm.limits import Limit
+from runstate.llm.prices import Bill, Prices
+from runstate.llm.usage import Demand, Outcome, Usage
+
+COOLDOWN_SECONDS = (1, 3600)
+
+Fields = dict[str, Any]
+
+
+def units(option: str, inputs: int, outputs: int) -> int:
+    """Return the units that a call with these tokens takes from the quota of an option."""
+    return {"tpm": inputs + outputs, "input_tpm": inputs, "output_tpm": outputs}.get(option, 1)
+
+
+@dataclass(frozen=True)
+class Terms:
+    """What a call was admitted with.
+
+    Attributes:
+        taken: The units that the hold took, by the name of the quota.
+        prices: None for a call without a budget.
+    """
+
+    demand: Demand
+    limits: Sequence[Limit]
+    taken: Mapping[str, int]
+    prices: Prices | None
+    reserved: Bill
+    estimator: Estimator
+    refund: bool
+    feature_level: int
+    warn_once: Callable[[Hashable, str], None]
+
+    def settlement(self, outcome: Outcome, pause_seconds: float) -> Fields:
+        """Return the fields of the settle request. `pause_seconds` applies unless the outcome has a cooldown."""
+        if outcome.cooldown_seconds is not None:
+            low, high = COOLDOWN_SECONDS
+            # The units stay taken: the provider has fewer left than the quotas say, and a refund would keep it so.
+            return self._with_pause(self._charge(0), min(max(outcome.cooldown_seconds, low), high))
+        fields = self._basis(self.reserved, estimated=True)
+        try:
+            if outcome.usage is not None:
+                fields = self._billed(outcome.usage, outcome.cost)
+        except ValueError as error:  # genai-prices rejects counts that contradict each other
+            self.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
+        return self._with_pause(fields, pause_seconds)
+
+    def _billed(self, billed: Usage, cost: int | None) -> Fields:
+        usage = billed.total()
+        ran = usage.input_tokens or usage.output_tokens
+        if ran:
+            self.estimator.record(self.demand, usage)
+        bill = self.prices.bill(self.demand, billed, cost) if self.prices and ran else Bill(cost or 0)
+        for name in bill.unpriced:
+            message = (
+                f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
+            )
+            self.warn_once(("unpriced", name), message)
+        # Anthropic and Bedrock do not count cache reads against their limits.
+        inputs = usage.input_tokens - (usage.cache_read_tokens if self.demand.api in ("messages", "converse") else 0)
+        quotas = []
+        for limit in self._of("allowances"):
+            least = self.taken[limit.name] if ran and not self.refund else 0
+            quotas.append({"name": limit.name, "units": max(least, units(limit.option, inputs, usage.output_tokens))})
+        return {
+            "quotas": quotas,
+            **self._charge(bill.amount),
+            **self._basis(bill, estimated=bool(bill.unpriced)),
+            "inputTokens": usage.input_tokens,
+            "outputTokens": usage.output_tokens,
+        }
+
+    def _charge(self, amount: int) -> Fields:
+        return {"budgets": [{"name": limit.name, "amount": money.text(amount)} for limit in self._of("budgets")]}
+
+    def _basis(self, bill: Bill, *, estimated: bool) -> Fields:
+        """Return the fields that tell the spending report how a charge was computed."""
+        if self.feature_level < 3 or not self.prices:
+            return {}
+        return drop_none(estimated=estimated or None, priceList=bill.price_list)
+
+    def _with_pause(self, fields: Fields, seconds: float) -> Fields:
+        if seconds <= 0:
+            return fields
+        quotas = {quota["name"]: quota for quota in fields.get("quotas", ())}
+        for name in (limit.name for limit in self.limits if limit.pauses):
+            quotas.setdefault(name, {"name": name, "units": self.taken[name]})["cooldownMs"] = math.ceil(1000 * seconds)
+        return {**fields, "quotas": list(quotas.values())}
+
+    def _of(self, kind: str) -> list[Limit]:
+        return [limit for limit in self.limits if limit.kind == kind]
