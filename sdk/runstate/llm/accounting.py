@@ -271,6 +271,7 @@ class Ticket:
         terms = Terms(
             demand=self.demand,
             limits=self._limits,
+            tokens=self._tokens,
             taken=self._taken,
             prices=self._prices,
             reserved=self._reserve,

@@ -29,12 +29,14 @@ class Terms:
     """What a call was admitted with.
 
     Attributes:
-        taken: The units that the hold took, by the name of the quota.
+        tokens: The input and output tokens that the call was expected to count against the quotas.
+        taken: The units that the hold took, by the name of the quota. They are at most the quota's limit.
         prices: None for a call without a budget.
     """
 
     demand: Demand
     limits: Sequence[Limit]
+    tokens: tuple[int, int]
     taken: Mapping[str, int]
     prices: Prices | None
     reserved: Bill
@@ -46,9 +48,7 @@ class Terms:
     def settlement(self, outcome: Outcome, pause_seconds: float) -> Fields:
         """Return the fields of the settle request. `pause_seconds` applies unless the outcome has a cooldown."""
         if outcome.cooldown_seconds is not None:
-            low, high = COOLDOWN_SECONDS
-            # The units stay taken: the provider has fewer left than the quotas say, and a refund would keep it so.
-            return self._with_pause(self._charge(0), min(max(outcome.cooldown_seconds, low), high))
+            return self._rate_limited(outcome, outcome.cooldown_seconds)
         fields = self._basis(self.reserved, estimated=True)
         try:
             if outcome.usage is not None:
@@ -56,6 +56,21 @@ class Terms:
         except ValueError as error:  # genai-prices rejects counts that contradict each other
             self.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         return self._with_pause(fields, pause_seconds)
+
+    def _rate_limited(self, outcome: Outcome, seconds: float) -> Fields:
+        """Keep the units taken if the provider may have fewer left than the quotas say. A refund would keep it so."""
+        refunded, quotas, inputs = self._billed(Usage(), None), self._of("allowances"), self.tokens[0]
+        if outcome.input_limit is None:
+            oversized = any(units(limit.option, inputs, 0) > self.taken[limit.name] for limit in quotas)
+        else:
+            oversized = inputs > outcome.input_limit
+        if oversized:  # no pause makes room for it, and the rejection says nothing about other calls
+            return refunded
+        capped = any(units(limit.option, *self.tokens) > self.taken[limit.name] for limit in quotas)
+        covered = [left >= units(option, *self.tokens) for option, left in outcome.tokens_left.items()]
+        low, high = COOLDOWN_SECONDS
+        fields = refunded if capped or (covered and all(covered)) else self._charge(0)
+        return self._with_pause(fields, min(max(seconds, low), high))
 
     def _billed(self, billed: Usage, cost: int | None) -> Fields:
         usage = billed.total()

@@ -100,12 +100,16 @@ class Outcome:
         usage: What the provider bills.
         cost: The exact price, if the provider or the caller reports it.
         cooldown_seconds: The provider rejected the call for its rate limit, and asks for this pause.
+        input_limit: With a cooldown, the provider's lowest limit that counts input tokens, if it names one.
+        tokens_left: With a cooldown, what the provider says remains, by the name of the option, such as `tpm`.
         sent: False if the request never reached the provider.
     """
 
     usage: Usage | None = None
     cost: int | None = None
     cooldown_seconds: float | None = None
+    input_limit: int | None = None
+    tokens_left: Mapping[str, int] = field(default_factory=dict)
     sent: bool = True
 
 

@@ -1,4 +1,4 @@
-"""Find how long a provider wants its callers to pause."""
+"""Find how long a provider wants its callers to pause, and what it says about its token limits."""
 
 from __future__ import annotations
 
@@ -19,19 +19,37 @@ COOLDOWN_SECONDS = 1.0  # if the provider names no delay
 LONGEST_RESET_SECONDS = 60.0
 
 _RATE_LIMIT = re.compile("rate_limit|429|throttling", re.IGNORECASE)
+_TOO_LARGE = "Request too large"  # OpenAI's words; it counts the output limit too
+_COUNT = re.compile("[0-9]{1,15}")
 _DURATION = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d|$)")
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 def rate_limited(headers: Mapping[str, str], content: bytes) -> Outcome:
-    """Return the outcome of a 429. OpenAI also sends it for an account without credit, which no pause cures."""
+    """Return the outcome of a 429. No pause cures an account without credit, or a request above the whole limit."""
     body = parse(content)
     error = at(body[0] if isinstance(body, list) and body else body, "error")
-    if "insufficient_quota" in (at(error, "code"), at(error, "type")):
+    if "insufficient_quota" in (at(error, "code"), at(error, "type")) or _TOO_LARGE in text_at(error, "message"):
         return REJECTED
     # If no limit is used up, the request needs more tokens than remain.
     delays = _retry_after(headers), _retry_delay(error), exhausted_seconds(headers), _reset(headers, "tokens")
-    return Outcome(cooldown_seconds=next((delay for delay in delays if delay is not None), COOLDOWN_SECONDS))
+    limits = [count for option, count in _tokens(headers, "limit").items() if option != "output_tpm" and count]
+    return Outcome(
+        cooldown_seconds=next((delay for delay in delays if delay is not None), COOLDOWN_SECONDS),
+        input_limit=min(limits, default=None),
+        tokens_left=_tokens(headers, "remaining"),
+    )
+
+
+def _tokens(headers: Mapping[str, str], kind: str) -> dict[str, int]:
+    """Return the lowest count in the token headers of one kind, by the meter's option that they correspond to."""
+    counts: dict[str, int] = {}
+    for name, value in headers.items():
+        words = name.split("-")
+        if {"ratelimit", "tokens", kind} <= set(words) and _COUNT.fullmatch(value):
+            option = "input_tpm" if "input" in words else "output_tpm" if "output" in words else "tpm"
+            counts[option] = min(int(value), counts.get(option, int(value)))
+    return counts
 
 
 def failure(error: Any) -> Outcome:

@@ -84,7 +84,17 @@ export class Accountant {
         try {
           const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
           const warnOnce = this.warnOnce.bind(this);
-          return new Ticket(hold, { demand, resources, quote, reserved, estimator, refund, featureLevel, warnOnce });
+          return new Ticket(hold, {
+            demand,
+            resources,
+            expected,
+            quote,
+            reserved,
+            estimator,
+            refund,
+            featureLevel,
+            warnOnce,
+          });
         } catch (error) {
           if (!(error instanceof BudgetExceededError)) throw error;
           // Refused calls teach nothing, so one long output could otherwise lock every key out for good.

@@ -133,7 +133,7 @@ export class Limits {
 }
 
 /** Returns the units that a call with these tokens takes from a quota. */
-export function unitsOf({ option }: Quota, { inputTokens, outputTokens }: TokenEstimate): number {
+export function unitsOf({ option }: Pick<Quota, 'option'>, { inputTokens, outputTokens }: TokenEstimate): number {
   return { rpm: 1, tpm: inputTokens + outputTokens, inputTpm: inputTokens, outputTpm: outputTokens }[option];
 }
 

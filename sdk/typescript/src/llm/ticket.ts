@@ -4,10 +4,10 @@ import { formatAmount } from '../money.js';
 import type { ResourceHold, Settlement } from '../operations/holds.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
-import type { Estimator } from './estimates.js';
+import type { Estimator, TokenEstimate } from './estimates.js';
 import { type Resources, unitsOf } from './limits.js';
 import type { Bill, Quote } from './prices.js';
-import { type Billed, type Demand, type Outcome, totalCounts } from './usage.js';
+import { type Billed, type Demand, type Outcome, type RateLimited, REJECTED, totalCounts } from './usage.js';
 
 const COOLDOWN_SECONDS = { min: 1, max: 3600 };
 
@@ -15,6 +15,8 @@ const COOLDOWN_SECONDS = { min: 1, max: 3600 };
 export interface Terms {
   demand: Demand;
   resources: Resources;
+  /** The tokens that the call was expected to count against the quotas. */
+  expected: TokenEstimate;
   /** Undefined for a call without a budget. */
   quote: Quote | undefined;
   reserved: Bill;
@@ -27,7 +29,7 @@ export interface Terms {
 export class Ticket {
   readonly #hold: ResourceHold;
   readonly #terms: Terms;
-  /** The units that the hold took from each quota. */
+  /** The units that the hold took from each quota, at most its limit. */
   readonly #taken: number[];
   #pauseUntil = 0;
   #settling: Promise<void> | undefined;
@@ -45,15 +47,31 @@ export class Ticket {
 
   /** Charges the call. Only the first outcome counts. An outage is not thrown, because the provider has done the work. */
   settle(outcome: Outcome): Promise<void> {
-    return (this.#settling ??=
-      outcome.kind === 'not-sent'
-        ? this.#hold.release()
-        : this.#hold.settle(this.#withPause(this.#used(outcome), outcome)));
+    return (this.#settling ??= this.#end(outcome));
+  }
+
+  #end(outcome: Outcome): Promise<void> {
+    if (outcome.kind === 'not-sent') return this.#hold.release();
+    if (outcome.kind === 'rate-limited') return this.#hold.settle(this.#rateLimited(outcome));
+    return this.#hold.settle(this.#withPause(this.#used(outcome), this.#pauseUntil - performance.now()));
+  }
+
+  /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */
+  #rateLimited({ cooldownSeconds, inputLimit, tokensLeft = new Map() }: RateLimited): Settlement {
+    const [{ resources, expected }, refunded] = [this.#terms, this.#billed(REJECTED)];
+    const exceeds = (tokens: TokenEstimate): boolean =>
+      resources.quotas.some((quota, index) => unitsOf(quota, tokens) > this.#taken[index]!);
+    const oversized =
+      inputLimit === undefined ? exceeds({ ...expected, outputTokens: 0 }) : expected.inputTokens > inputLimit;
+    // No pause makes room for it, and the rejection says nothing about other calls.
+    if (oversized) return refunded;
+    const covered =
+      tokensLeft.size > 0 && [...tokensLeft].every(([option, left]) => left >= unitsOf({ option }, expected));
+    const used = covered || exceeds(expected) ? refunded : { budgets: this.#charge(0n) };
+    return this.#withPause(used, 1000 * clamp(cooldownSeconds, COOLDOWN_SECONDS.min, COOLDOWN_SECONDS.max));
   }
 
   #used(outcome: Outcome): Settlement {
-    // The units stay taken: the provider has fewer left than the quotas say, and a refund would keep it so.
-    if (outcome.kind === 'rate-limited') return { budgets: this.#charge(0n) };
     try {
       if (outcome.kind === 'billed') return this.#billed(outcome);
     } catch (error) {
@@ -98,13 +116,8 @@ export class Ticket {
     return this.#terms.quote && this.#terms.featureLevel >= 3 ? { estimated: estimated || undefined, priceList } : {};
   }
 
-  #withPause(used: Settlement, outcome: Outcome): Settlement {
-    const { min, max } = COOLDOWN_SECONDS;
-    const cooldownMs = Math.ceil(
-      outcome.kind === 'rate-limited'
-        ? 1000 * clamp(outcome.cooldownSeconds, min, max)
-        : this.#pauseUntil - performance.now(),
-    );
+  #withPause(used: Settlement, pauseMs: number): Settlement {
+    const cooldownMs = Math.ceil(pauseMs);
     if (cooldownMs <= 0) return used;
     const quotas = this.#terms.resources.quotas.map(({ name, pauses }, index) => ({
       name,

@@ -68,13 +68,25 @@ export interface Billed {
   cost?: bigint | undefined;
 }
 
+export type TokenQuota = 'tpm' | 'inputTpm' | 'outputTpm';
+
+/** The provider rejected the call for its rate limit, and asks for a pause. */
+export interface RateLimited {
+  kind: 'rate-limited';
+  cooldownSeconds: number;
+  /** The provider's lowest limit that counts input tokens, if it names one. */
+  inputLimit?: number | undefined;
+  /** What the provider says remains. */
+  tokensLeft?: ReadonlyMap<TokenQuota, number>;
+}
+
 /** How a call ended. A call with an unknown outcome is charged everything that it acquired. */
-export type Outcome = { kind: 'unknown' | 'not-sent' } | Billed | { kind: 'rate-limited'; cooldownSeconds: number };
+export type Outcome = { kind: 'unknown' | 'not-sent' } | Billed | RateLimited;
 
 export const NO_TOKENS: Counts = { input_tokens: 0, output_tokens: 0 };
 export const UNKNOWN: Outcome = { kind: 'unknown' };
 export const NOT_SENT: Outcome = { kind: 'not-sent' };
-export const REJECTED: Outcome = { kind: 'billed', usage: { counts: NO_TOKENS } };
+export const REJECTED: Billed = { kind: 'billed', usage: { counts: NO_TOKENS } };
 
 /** Returns the counts of a call and its parts together. Only `input_tokens` and `output_tokens` can be 0. */
 export function totalCounts({ counts, parts = [] }: Usage): Counts {

@@ -1,6 +1,6 @@
-/** Finds how long a provider wants its callers to pause. */
+/** Finds how long a provider wants its callers to pause, and what it says about its token limits. */
 
-import { type Outcome, REJECTED } from '../usage.js';
+import { type Outcome, REJECTED, type TokenQuota } from '../usage.js';
 import { at, objectAt, objectsAt, parse, sum, textAt } from './fields.js';
 
 const COOLDOWN_SECONDS = 1; // if the provider names no delay
@@ -8,21 +8,41 @@ const COOLDOWN_SECONDS = 1; // if the provider names no delay
 const LONGEST_RESET_SECONDS = 60;
 
 const RATE_LIMIT = /rate_limit|429|throttling/i;
+const TOO_LARGE = 'Request too large'; // OpenAI's words; it counts the output limit too
 const DURATION = /(\d+(?:\.\d+)?)(ms|s|m|h|d|$)/g;
 const UNIT_SECONDS: Record<string, number> = { ms: 0.001, s: 1, '': 1, m: 60, h: 3600, d: 86_400 };
 
-/** Returns the outcome of a 429. OpenAI also sends it for an account without credit, which no pause cures. */
+/** Returns the outcome of a 429. No pause cures an account without credit, or a request above the whole limit. */
 export function rateLimited(headers: Headers, content: string): Outcome {
   const body = parse(content);
   const error = objectAt(Array.isArray(body) ? body[0] : body, 'error');
   if ([error.code, error.type].includes('insufficient_quota')) return REJECTED;
+  if (textAt(error, 'message').includes(TOO_LARGE)) return REJECTED;
   // If no limit is used up, the request needs more tokens than remain.
   const delay =
     retryAfter(headers) ??
     retryDelay(error) ??
     exhaustedSeconds(headers) ??
     reset(headers, (name) => name.includes('tokens'));
-  return { kind: 'rate-limited', cooldownSeconds: delay ?? COOLDOWN_SECONDS };
+  const limits = [...tokens(headers, 'limit')].filter(([option, count]) => option !== 'outputTpm' && count > 0);
+  return {
+    kind: 'rate-limited',
+    cooldownSeconds: delay ?? COOLDOWN_SECONDS,
+    inputLimit: limits.length > 0 ? Math.min(...limits.map(([, count]) => count)) : undefined,
+    tokensLeft: tokens(headers, 'remaining'),
+  };
+}
+
+/** Returns the lowest count in the token headers of one kind, by the meter's option that they correspond to. */
+function tokens(headers: Headers, kind: string): Map<TokenQuota, number> {
+  const counts = new Map<TokenQuota, number>();
+  for (const [name, value] of headers) {
+    const words = name.split('-');
+    if (!['ratelimit', 'tokens', kind].every((word) => words.includes(word)) || !/^\d{1,15}$/.test(value)) continue;
+    const option = words.includes('input') ? 'inputTpm' : words.includes('output') ? 'outputTpm' : 'tpm';
+    counts.set(option, Math.min(Number(value), counts.get(option) ?? Infinity));
+  }
+  return counts;
 }
 
 /** Returns the outcome of an error that a response with status 200 reports before any output. */
