@@ -91,10 +91,14 @@ class Ticket:
         """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
         if self._prices is None:
             return Bill(0)
-        cases = [estimator.worst(self.demand)]
+        bills = [self._prices.worst(self.demand, *estimator.worst(self.demand))]
         if not strict:
-            cases.append(self._given_tokens or estimator.typical(self.demand))
-        return min((self._prices.worst(self.demand, *tokens) for tokens in cases), key=lambda bill: bill.amount)
+            typical = estimator.typical(self.demand)
+            tokens = self._given_tokens or (typical.input_tokens, typical.output_tokens)
+            bills.append(self._prices.worst(self.demand, *tokens))
+            if typical.cache_read_tokens and not self._given_tokens:
+                bills.append(self._prices.bill(self.demand, typical))
+        return min(bills, key=lambda bill: bill.amount)
 
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 
 from runstate.llm.usage import Demand, Usage
 
@@ -18,25 +19,29 @@ class Estimator:
 
     For quotas, it predicts the recent maximum. An estimate that is too high costs no throughput, since the excess is
     refunded when the call ends. One that is too low lets more calls start than the provider accepts.
+
+    The cached share of the input is a mean instead. Each new conversation misses the cache once, so the recent worst
+    would nearly always be a miss. Requests that mark nothing for the cache have their own history.
     """
 
     def __init__(self) -> None:
         self._outputs = deque([FIRST_OUTPUT_TOKENS], HISTORY_CALLS)
         self._typical_outputs = deque([FIRST_TYPICAL_TOKENS], HISTORY_CALLS)
         self._hidden_inputs = deque([FIRST_HIDDEN_TOKENS], HISTORY_CALLS)
+        self._inputs = {marks_cache: deque[Usage]([], HISTORY_CALLS) for marks_cache in (False, True)}
 
     def expected(self, demand: Demand, *, refund: bool) -> tuple[int, int]:
         """Return the input and output tokens to take from the quotas."""
         recent, limit = max(self._outputs), demand.output_limit
         output = recent if limit is None else min(limit, recent) if refund else limit
-        return demand.input_tokens + self._hidden(demand), demand.choices * output
+        return demand.counted_input(self._input(demand)), demand.choices * output
 
-    def typical(self, demand: Demand) -> tuple[int, int]:
-        """Return the tokens to reserve money for under `reserve="estimate"`, where too many would refuse the call."""
+    def typical(self, demand: Demand) -> Usage:
+        """Return the usage to reserve money for under `reserve="estimate"`, where too much would refuse the call."""
         recent = self._typical_outputs.copy()
         mean, limit = -(-sum(recent) // len(recent)), demand.output_limit
         output = mean if limit is None else min(limit, mean)
-        return demand.input_tokens + self._hidden(demand), demand.choices * output
+        return replace(self._input(demand), output_tokens=demand.choices * output)
 
     def worst(self, demand: Demand) -> tuple[int, int]:
         """Return the input and output tokens to reserve money for."""
@@ -49,8 +54,22 @@ class Estimator:
         output = -(-usage.output_tokens // demand.choices)
         self._outputs.append(output)
         self._typical_outputs.append(output)
+        self._inputs[demand.marks_cache].append(usage)
         if demand.opaque:
             self._hidden_inputs.append(max(0, usage.input_tokens - demand.input_tokens))
+
+    def _input(self, demand: Demand) -> Usage:
+        """Return the expected input, with the shares that recent calls read from the cache and wrote to it."""
+        tokens, recent = demand.input_tokens + self._hidden(demand), self._inputs[demand.marks_cache].copy()
+        total = max(1, sum(usage.input_tokens for usage in recent))
+        written = tokens * sum(usage.cache_write_tokens for usage in recent) // total
+        return Usage(
+            input_tokens=tokens,
+            cache_read_tokens=tokens * sum(usage.cache_read_tokens for usage in recent) // total,
+            cache_write_tokens=written,
+            cache_write_1h_tokens=written if demand.long_cache else 0,
+            variant=demand.variant,
+        )
 
     def _hidden(self, demand: Demand) -> int:
         return max(self._hidden_inputs) if demand.opaque else 0

@@ -83,9 +83,7 @@ class Terms:
                 f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
             )
             self.warn_once(("unpriced", name), message)
-        # Anthropic and Bedrock do not count cache reads against their limits.
-        inputs = usage.input_tokens - (usage.cache_read_tokens if self.demand.api in ("messages", "converse") else 0)
-        quotas = []
+        inputs, quotas = self.demand.counted_input(usage), []
         for limit in self._of("allowances"):
             least = self.taken[limit.name] if ran and not self.refund else 0
             quotas.append({"name": limit.name, "units": max(least, units(limit.option, inputs, usage.output_tokens))})

@@ -28,6 +28,7 @@ class Demand:
         api: The API, or None for a call that is metered by hand.
         url: The provider's URL, which selects its prices.
         cloud: The genai-prices ID of the cloud whose kind of path the URL has, whatever its host.
+        marks_cache: The request marks a part of its input for the prompt cache.
     """
 
     model: str
@@ -44,6 +45,11 @@ class Demand:
     api: Api | None = None
     url: str | None = None
     cloud: str | None = None
+    marks_cache: bool = False
+
+    def counted_input(self, usage: Usage) -> int:
+        """Return the input tokens that count against the provider's limits. Anthropic and Bedrock omit cache reads."""
+        return usage.input_tokens - (usage.cache_read_tokens if self.api in ("messages", "converse") else 0)
 
 
 @dataclass(frozen=True)

@@ -67,9 +67,15 @@ export class Accountant {
     this.#estimators.set(demand.model, estimator);
     const expected = tokens ?? estimator.expected(demand, refund);
     const price = (from: Estimator, reserve = this.#policy.reserve): Bill => {
-      const strict = quote?.worst(from.worst(demand)) ?? FREE;
-      const typical = reserve === 'strict' ? undefined : quote?.worst(tokens ?? from.typical(demand));
-      return typical !== undefined && typical.amount < strict.amount ? typical : strict;
+      if (quote === undefined) return FREE;
+      const bills = [quote.worst(from.worst(demand))];
+      if (reserve === 'estimate') {
+        const typical = from.typical(demand);
+        const { input_tokens: inputTokens, output_tokens: outputTokens, cache_read_tokens: cached } = typical.counts;
+        bills.push(quote.worst(tokens ?? { inputTokens, outputTokens }));
+        if (cached && tokens === undefined) bills.push(quote.bill(typical));
+      }
+      return bills.reduce((least, bill) => (bill.amount < least.amount ? bill : least));
     };
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);

@@ -1,6 +1,7 @@
 /** Predicts the tokens of a call from its request and from recent calls of the same model. */
 
-import type { Counts, Demand } from './usage.js';
+import { sum } from './formats/fields.js';
+import { countedInput, type Counts, type Demand, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;
@@ -18,24 +19,29 @@ export interface TokenEstimate {
  *
  * For quotas, it predicts the recent maximum. The excess of a high estimate is refunded when the call ends, whereas a low
  * one lets more calls start than the provider accepts.
+ *
+ * The cached share of the input is a mean instead. Each new conversation misses the cache once, so the recent worst
+ * would nearly always be a miss. Requests that mark nothing for the cache have their own history.
  */
 export class Estimator {
   #outputs = [FIRST_OUTPUT_TOKENS];
   #typicalOutputs = [FIRST_TYPICAL_TOKENS];
   #hiddenInputs = [FIRST_HIDDEN_TOKENS];
+  /** By `marksCache`. */
+  readonly #inputs = new Map<boolean, Counts[]>();
 
   /** Returns the tokens to take from the quotas. */
   expected(demand: Demand, refund: boolean): TokenEstimate {
     const [recent, limit] = [Math.max(...this.#outputs), demand.outputLimit];
     const output = refund ? Math.min(limit ?? recent, recent) : (limit ?? recent);
-    return { inputTokens: demand.inputTokens + this.#hidden(demand), outputTokens: demand.choices * output };
+    return { inputTokens: countedInput(demand, this.#input(demand)), outputTokens: demand.choices * output };
   }
 
-  /** Returns the tokens to reserve money for under `reserve: 'estimate'`, where too many would refuse the call. */
-  typical(demand: Demand): TokenEstimate {
-    const mean = Math.ceil(this.#typicalOutputs.reduce((sum, each) => sum + each) / this.#typicalOutputs.length);
+  /** Returns the usage to reserve money for under `reserve: 'estimate'`, where too much would refuse the call. */
+  typical(demand: Demand): Usage {
+    const mean = Math.ceil(sum(this.#typicalOutputs) / this.#typicalOutputs.length);
     const output = Math.min(demand.outputLimit ?? mean, mean);
-    return { inputTokens: demand.inputTokens + this.#hidden(demand), outputTokens: demand.choices * output };
+    return { counts: { ...this.#input(demand), output_tokens: demand.choices * output }, variant: demand.variant };
   }
 
   /** Returns the tokens to reserve money for. */
@@ -49,9 +55,30 @@ export class Estimator {
     const output = Math.ceil(counts.output_tokens / demand.choices);
     this.#outputs = [...this.#outputs, output].slice(-HISTORY_CALLS);
     this.#typicalOutputs = [...this.#typicalOutputs, output].slice(-HISTORY_CALLS);
+    this.#inputs.set(demand.marksCache === true, [...this.#recentInputs(demand), counts].slice(-HISTORY_CALLS));
     if (!demand.opaque) return;
     const hidden = Math.max(0, counts.input_tokens - demand.inputTokens);
     this.#hiddenInputs = [...this.#hiddenInputs, hidden].slice(-HISTORY_CALLS);
+  }
+
+  /** Returns the expected input, with the shares that recent calls read from the cache and wrote to it. */
+  #input(demand: Demand): Counts {
+    const [tokens, recent] = [demand.inputTokens + this.#hidden(demand), this.#recentInputs(demand)];
+    const total = (name: keyof Counts): number => sum(recent.map((counts) => counts[name] ?? 0));
+    const share = (name: keyof Counts): number =>
+      Math.floor((tokens * total(name)) / Math.max(1, total('input_tokens')));
+    const written = share('cache_write_tokens');
+    return {
+      input_tokens: tokens,
+      output_tokens: 0,
+      cache_read_tokens: share('cache_read_tokens'),
+      cache_write_tokens: written,
+      cache_write_1h_tokens: demand.longCache ? written : 0,
+    };
+  }
+
+  #recentInputs({ marksCache = false }: Demand): Counts[] {
+    return this.#inputs.get(marksCache) ?? [];
   }
 
   #hidden(demand: Demand): number {

@@ -7,7 +7,15 @@ import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';
 import { type Resources, unitsOf } from './limits.js';
 import type { Bill, Quote } from './prices.js';
-import { type Billed, type Demand, type Outcome, type RateLimited, REJECTED, totalCounts } from './usage.js';
+import {
+  type Billed,
+  countedInput,
+  type Demand,
+  type Outcome,
+  type RateLimited,
+  REJECTED,
+  totalCounts,
+} from './usage.js';
 
 const COOLDOWN_SECONDS = { min: 1, max: 3600 };
 
@@ -84,7 +92,7 @@ export class Ticket {
   #billed({ usage, cost }: Billed): Settlement {
     const { demand, resources, quote, estimator, refund, warnOnce } = this.#terms;
     const counts = totalCounts(usage);
-    const { input_tokens: inputTokens, output_tokens: outputTokens, cache_read_tokens: cached = 0 } = counts;
+    const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
     const ran = inputTokens + outputTokens > 0;
     if (ran) estimator.record(demand, counts);
     const bill = ran && quote ? quote.bill(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
@@ -92,9 +100,7 @@ export class Ticket {
       const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
       warnOnce(message, `unpriced ${name}`);
     }
-    // Anthropic and Bedrock do not count cache reads against their limits.
-    const exempt = demand.api === 'messages' || demand.api === 'converse' ? cached : 0;
-    const counted = { inputTokens: inputTokens - exempt, outputTokens };
+    const counted = { inputTokens: countedInput(demand, counts), outputTokens };
     return {
       quotas: resources.quotas.map((quota, index) => ({
         name: quota.name,

@@ -16,6 +16,8 @@ export interface Demand {
   choices: number;
   /** Whether the provider adds input of unknown size, such as an image or a stored conversation. */
   opaque?: boolean;
+  /** Whether the request marks a part of its input for the prompt cache. */
+  marksCache?: boolean;
   /** Whether the request may write to the one-hour prompt cache, which costs more. */
   longCache?: boolean;
   variant?: Variant;
@@ -95,6 +97,11 @@ export function totalCounts({ counts, parts = [] }: Usage): Counts {
     if (count > 0) totals[name] = (totals[name] ?? 0) + count;
   }
   return totals as Counts;
+}
+
+/** Returns the input tokens that count against the provider's limits. Anthropic and Bedrock omit cache reads. */
+export function countedInput({ api }: Demand, counts: Counts): number {
+  return counts.input_tokens - (api === 'messages' || api === 'converse' ? (counts.cache_read_tokens ?? 0) : 0);
 }
 
 export function isEmpty(usage: Usage): boolean {
