@@ -82,6 +82,7 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
         choices=shape.choices,
         opaque=shape.opaque or bool(shape.media),
         long_cache=b'"1h"' in content,
+        marks_cache=b'"cache_control"' in content or b'"cachePoint"' in content,
         variant={**price_variant(*tiers), **shape.variant},
         tools=tuple(shape.tools),
         tool_models=tuple(shape.tool_models),

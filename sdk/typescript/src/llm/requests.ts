@@ -78,6 +78,7 @@ export function measure(api: Api, url: string, body: Json, content: string, head
     choices,
     opaque: shape.opaque === true || media.length > 0,
     longCache: content.includes('"1h"'),
+    marksCache: content.includes('"cache_control"') || content.includes('"cachePoint"'),
     variant: { ...priceVariant(...tiers), ...shape.variant },
     api,
     url,
