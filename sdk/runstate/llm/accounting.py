@@ -6,7 +6,7 @@ import asyncio
 import os
 import time
 from collections import defaultdict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -23,7 +23,7 @@ from runstate.llm.estimates import Estimator
 from runstate.llm.limits import SHARED_COOLDOWN, Limit, Limits
 from runstate.llm.prices import Bill, Prices
 from runstate.llm.settlements import Fields, Terms, units
-from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome
+from runstate.llm.usage import NOT_SENT, UNKNOWN, Demand, Outcome, Progress
 from runstate.verbs.declarations import declare
 from runstate.verbs.runs import Run
 
@@ -42,6 +42,7 @@ class Account:
     prices: Prices | None
     refund: bool
     strict: bool
+    estimate_stopped: bool
     timeout_ms: float
     estimators: defaultdict[str, Estimator] = field(default_factory=lambda: defaultdict(Estimator))
     warned: set[Hashable] = field(default_factory=set)
@@ -58,6 +59,7 @@ class Ticket:
 
     Attributes:
         outcome: What the call is charged if it ends now.
+        progress: Returns what the response has shown, if it is a stream that has not reached its end.
         idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
@@ -72,6 +74,7 @@ class Ticket:
         self._run = account.run.current()
         self.demand = demand
         self.outcome = UNKNOWN
+        self.progress: Callable[[], Progress | None] | None = None
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
@@ -104,9 +107,13 @@ class Ticket:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
         self.outcome = outcome
         if outcome is UNKNOWN:
-            model = self.demand.model
-            message = f"a response of model {model!r} reported no usage; such calls are charged their reservation"
-            self.account.warn_once(("usage", model), message)
+            charge = "their reservation" if self._stopped_at() is None else "an estimate"
+            message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"
+            self.account.warn_once(message, message)
+
+    def _stopped_at(self) -> Progress | None:
+        """Return the progress from which to estimate the charge, or None if the reservation is charged."""
+        return self.progress() if self.progress and self.account.estimate_stopped else None
 
     def unpriced(self) -> list[str]:
         """Return the tools and options of the request that would make its charge an estimate."""
@@ -286,7 +293,7 @@ class Ticket:
         )
         fields: Fields = {}  # these charge everything that was acquired
         try:
-            fields = terms.settlement(outcome, self.pause_until - time.monotonic())
+            fields = terms.settlement(outcome, self._stopped_at(), self.pause_until - time.monotonic())
         finally:
             await self._hold.settle(fields)
 

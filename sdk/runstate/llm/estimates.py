@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
-from runstate.llm.usage import Demand, Usage
+from runstate.llm.usage import Demand, Progress, Usage
 
 HISTORY_CALLS = 16
 FIRST_OUTPUT_TOKENS = 4096
@@ -42,6 +42,18 @@ class Estimator:
         mean, limit = -(-sum(recent) // len(recent)), demand.output_limit
         output = mean if limit is None else min(limit, mean)
         return replace(self._input(demand), output_tokens=demand.choices * output)
+
+    def stopped(self, demand: Demand, progress: Progress) -> Usage:
+        """Return the usage to charge for a stream that ended early.
+
+        The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
+        """
+        typical, reported = self.typical(demand), progress.reported or Usage()
+        output = max(progress.output_tokens, typical.output_tokens)
+        if demand.output_limit is not None:
+            output = min(output, demand.choices * demand.output_limit)
+        known = reported if reported.input_tokens else typical
+        return replace(known, output_tokens=max(output, reported.output_tokens))
 
     def worst(self, demand: Demand) -> tuple[int, int]:
         """Return the input and output tokens to reserve money for."""

@@ -50,6 +50,9 @@ class Meter:
             and `warn_at` as in `setup`, or `{}` for a budget that exists. A call is charged to at most four budgets.
         reserve: `"strict"` reserves a call's worst-case price. `"estimate"` reserves its expected price, so a small
             budget admits more calls, but those in progress can exceed it.
+        stopped_streams: What a stream that ends early is charged. `"estimate"` charges its input and the larger of
+            the output seen and a typical output, which can be less than the bill. `"reservation"` charges all that
+            the call reserved.
         models: Maps a model, as requests name it, to further limits from `rpm` to `budget`. An entry here or in
             `prices` also covers the dated snapshots of its model, such as `gpt-4o-2024-08-06`, that have none.
         prices: Maps a model to its `input` and `output` prices in dollars per million tokens, and optionally
@@ -86,6 +89,7 @@ class Meter:
         budget: Amount | None = None,
         budgets: Mapping[str, Amount | Mapping[str, Any]] | None = None,
         reserve: Literal["strict", "estimate"] = "strict",
+        stopped_streams: Literal["estimate", "reservation"] = "estimate",
         models: Mapping[str, Mapping[str, Any]] | None = None,
         prices: Mapping[str, Mapping[str, Amount]] | None = None,
         provider: str | None = None,
@@ -107,6 +111,8 @@ class Meter:
                 raise ConfigError(f"{option}: must be True or False, not {value!r:.80}")
         if reserve not in ("strict", "estimate"):
             raise ConfigError(f'reserve: must be "strict" or "estimate", not {reserve!r:.80}')
+        if stopped_streams not in ("estimate", "reservation"):
+            raise ConfigError(f'stopped_streams: must be "estimate" or "reservation", not {stopped_streams!r:.80}')
         if unmetered not in ("warn", "error"):
             raise ConfigError(f'unmetered: must be "warn" or "error", not {unmetered!r:.80}')
         quotas = {"rpm": rpm, "tpm": tpm, "input_tpm": input_tpm, "output_tpm": output_tpm}
@@ -118,6 +124,7 @@ class Meter:
             prices=Prices(prices, provider) if limits.has_budget() else None,
             refund=refund,
             strict=reserve == "strict",
+            estimate_stopped=stopped_streams == "estimate",
             timeout_ms=1000 * (TIMEOUT_SECONDS if timeout is None else parse_duration(timeout, "timeout")),
         )
         self._metering = Metering(self._account, estimate, stream_usage, unmetered == "error")

@@ -10,7 +10,7 @@ from typing import Any
 from runstate.llm.formats import FORMATS
 from runstate.llm.formats.fields import object_at, objects_at, parse, text_at
 from runstate.llm.formats.rate_limits import failure
-from runstate.llm.usage import Api, Outcome
+from runstate.llm.usage import Api, Outcome, Progress
 
 _EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")
 _PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
@@ -45,6 +45,10 @@ class BodyReader:
         """Whether nothing that follows can change `outcome`."""
         return self._stream.done
 
+    def progress(self) -> Progress | None:
+        """Return what a stream has shown if it ends early here. None leaves a call without usage at its reservation."""
+        return None
+
     def feed(self, chunk: bytes) -> bytes:
         """Read a decompressed part of the body, and return the bytes to pass on."""
         self._buffer += chunk
@@ -73,8 +77,14 @@ class _StreamReader(BodyReader):
 
     _hide_usage = False
     _waiting = b""
+    _has_events = _finished = False
+
+    def progress(self) -> Progress | None:
+        # A whole body without events may be an answer in another form.
+        return None if self._finished and not self._has_events else self._stream.progress()
 
     def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
+        self._has_events |= bool(event)
         role = self._stream.add(event) if event else "pass"
         earlier, self._waiting = self._waiting, raw if role == "wait" else b""
         return earlier if role == "wait" or (role == "usage" and self._hide_usage) else earlier + raw
@@ -98,6 +108,7 @@ class EventReader(_StreamReader):
         return b"".join(passed)
 
     def finish(self) -> bytes:
+        self._finished = True
         return self._read_event(self._take(len(self._buffer))) + self._pass(b"", {})
 
     def _read_event(self, raw: bytes) -> bytes:
@@ -125,6 +136,7 @@ class FrameReader(_StreamReader):
         return b"".join(passed) + (self.finish() if self._malformed else b"")
 
     def finish(self) -> bytes:
+        self._finished = True
         return self._pass(self._take(len(self._buffer)), {})
 
 

@@ -12,7 +12,7 @@ from runstate._transport.retrying import drop_none
 from runstate.llm.estimates import Estimator
 from runstate.llm.limits import Limit
 from runstate.llm.prices import Bill, Prices
-from runstate.llm.usage import Demand, Outcome, Usage
+from runstate.llm.usage import Demand, Outcome, Progress, Usage
 
 COOLDOWN_SECONDS = (1, 3600)
 
@@ -45,14 +45,22 @@ class Terms:
     feature_level: int
     warn_once: Callable[[Hashable, str], None]
 
-    def settlement(self, outcome: Outcome, pause_seconds: float) -> Fields:
-        """Return the fields of the settle request. `pause_seconds` applies unless the outcome has a cooldown."""
+    def settlement(self, outcome: Outcome, progress: Progress | None, pause_seconds: float) -> Fields:
+        """Return the fields of the settle request.
+
+        Args:
+            outcome: How the call ended.
+            progress: Gives the estimate for an outcome without usage. Without it, the reservation is charged.
+            pause_seconds: How long the quotas pause, unless the outcome has its own cooldown.
+        """
         if outcome.cooldown_seconds is not None:
             return self._rate_limited(outcome, outcome.cooldown_seconds)
         fields = self._basis(self.reserved, estimated=True)
         try:
             if outcome.usage is not None:
                 fields = self._billed(outcome.usage, outcome.cost)
+            elif progress is not None:
+                fields = self._billed(self.estimator.stopped(self.demand, progress), None, estimated=True)
         except ValueError as error:  # genai-prices rejects counts that contradict each other
             self.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         return self._with_pause(fields, pause_seconds)
@@ -72,10 +80,10 @@ class Terms:
         fields = refunded if capped or (covered and all(covered)) else self._charge(0)
         return self._with_pause(fields, min(max(seconds, low), high))
 
-    def _billed(self, billed: Usage, cost: int | None) -> Fields:
+    def _billed(self, billed: Usage, cost: int | None, *, estimated: bool = False) -> Fields:
         usage = billed.total()
         ran = usage.input_tokens or usage.output_tokens
-        if ran:
+        if ran and not estimated:
             self.estimator.record(self.demand, usage)
         bill = self.prices.bill(self.demand, billed, cost) if self.prices and ran else Bill(cost or 0)
         for name in bill.unpriced:
@@ -90,7 +98,7 @@ class Terms:
         return {
             "quotas": quotas,
             **self._charge(bill.amount),
-            **self._basis(bill, estimated=bool(bill.unpriced)),
+            **self._basis(bill, estimated=estimated or bool(bill.unpriced)),
             "inputTokens": usage.input_tokens,
             "outputTokens": usage.output_tokens,
         }

@@ -119,6 +119,19 @@ class Outcome:
     sent: bool = True
 
 
+@dataclass(frozen=True)
+class Progress:
+    """What a stream showed before it ended early.
+
+    Attributes:
+        reported: The usage that it had reported so far, if any.
+        output_tokens: The approximate size of the output that passed.
+    """
+
+    reported: Usage | None
+    output_tokens: int
+
+
 UNKNOWN = Outcome()
 REJECTED = Outcome(Usage())
 NOT_SENT = Outcome(sent=False)

@@ -17,6 +17,7 @@ class _Body:
         self._response = response
         self._reader = reader
         self._ticket = ticket
+        ticket.progress = reader.progress
         ticket.idle_since = time.monotonic()
         weakref.finalize(self, ticket.abandon)
 

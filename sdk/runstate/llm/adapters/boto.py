@@ -115,6 +115,7 @@ class _EventStream:
         self._events = events
         self._attempt = attempt
         self._stream = attempt.format.stream(attempt.format.read)
+        attempt.ticket.progress = self._stream.progress
         attempt.ticket.idle_since = time.monotonic()
 
     def __iter__(self) -> Iterator[Any]:

@@ -8,10 +8,12 @@ from typing import Any, Literal
 
 from runstate.llm.formats.fields import Json, at, text_at
 from runstate.llm.formats.rate_limits import failure
-from runstate.llm.usage import UNKNOWN, Outcome
+from runstate.llm.usage import UNKNOWN, Outcome, Progress
 
 # What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it.
 Role = Literal["pass", "wait", "usage"]
+
+OUTPUT_BYTES_PER_TOKEN = 4
 
 _MEDIA = ("image", "image_url", "input_image", "input_audio", "file", "input_file", "document", "computer_screenshot")
 _STORED = ("item_reference", "reasoning", "compaction")
@@ -43,14 +45,18 @@ class Stream:
     Attributes:
         outcome: What the call is charged if the stream ends here.
         done: Nothing that follows can change `outcome`.
+        counts_output: `add` passes all generated text to `_count`. If not, an early end is charged the reservation.
     """
+
+    counts_output = False
 
     def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
         self.outcome = UNKNOWN
         self.done = False
         self._read = read
         self._response: dict[str, Any] = {}
-        self._generating = False
+        self._generating = self._interrupted = False
+        self._output_bytes = 0
 
     def add(self, event: Json) -> Role:
         """Read one event."""
@@ -60,12 +66,24 @@ class Stream:
         """Read the `[DONE]` that ends a chat stream."""
         self.done = True
 
+    def progress(self) -> Progress | None:
+        """Return what the stream has shown so far, or None if it is complete or its output is not counted."""
+        if not self.counts_output or (self.done and not self._interrupted):
+            return None
+        reported = self._read(self._response)
+        return Progress(reported.usage if reported else None, -(-self._output_bytes // OUTPUT_BYTES_PER_TOKEN))
+
+    def _count(self, *texts: Any) -> None:
+        for text in texts:
+            if isinstance(text, str):
+                self._output_bytes += len(text.encode(errors="surrogatepass"))
+
     def _accept(self) -> None:
         self.outcome = self._read(self._response) or self.outcome
 
     def _fail(self, error: Any) -> None:
-        """End the stream. After output, the cost of a failed call is unknown."""
-        self.done = True
+        """End the stream with an error. After output, that is an early end."""
+        self.done = self._interrupted = True
         if not self._generating:
             self.outcome = failure(error)
             self._accept()

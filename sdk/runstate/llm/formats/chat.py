@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
-from runstate.llm.formats.fields import Json, count_at, objects_at, text_at
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome
 
@@ -43,6 +43,7 @@ def read(response: Json) -> Outcome | None:
 
 
 class _Chunks(Stream):
+    counts_output = True
     _finished = False
 
     def add(self, event: Json) -> Role:
@@ -55,6 +56,13 @@ class _Chunks(Stream):
             self._fail(event["error"])
             return "pass"
         self._generating |= bool(choices)
+        for choice in choices:
+            delta = object_at(choice, "delta")
+            self._count(
+                choice.get("text"), delta.get("content"), delta.get("reasoning_content") or delta.get("reasoning")
+            )
+            for call in objects_at(delta, "tool_calls"):
+                self._count(at(call, "function", "arguments"))
         if not event.get("usage"):
             return "wait" if finishes else "pass"
         if self._finished:  # some servers send running totals

@@ -60,10 +60,14 @@ def read(response: Json) -> Outcome | None:
 
 
 class _Events(Stream):
+    counts_output = True
+
     def add(self, event: Json) -> Role:
         kind = event.get("type")
         if kind == "error":
             self._fail(event.get("error"))
+        elif delta := object_at(event, "delta"):
+            self._count(delta.get("text"), at(delta, "reasoningContent", "text"), at(delta, "toolUse", "input"))
         elif kind == "metadata" and event.get("usage"):
             self._response = dict(event)
             self._accept()

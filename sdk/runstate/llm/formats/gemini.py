@@ -110,6 +110,8 @@ def _queries(response: Json) -> set[tuple[str, str]]:
 class _Chunks(Stream):
     """Chunks have running totals, and no event marks the end."""
 
+    counts_output = True
+
     def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
         super().__init__(read)
         self._finished: dict[int, bool] = {}  # by candidate
@@ -121,6 +123,8 @@ class _Chunks(Stream):
         self._response.update({key: event[key] for key in ("modelVersion", "usageMetadata") if event.get(key)})
         for candidate in objects_at(event, "candidates"):
             self._generating = True
+            for part in objects_at(candidate, "content", "parts"):
+                self._count(part.get("text"))
             index = count_at(candidate, "index")
             self._finished[index] = self._finished.get(index) or bool(candidate.get("finishReason"))
             if candidate.get("groundingMetadata"):

@@ -85,12 +85,17 @@ def _tokens(usage: Json) -> Usage:
 
 
 class _Events(Stream):
+    counts_output = True
+
     def add(self, event: Json) -> Role:
         if self.done:
             return "pass"
         kind = event.get("type")
         if kind == "message_start":
             self._response = object_at(event, "message")
+        elif kind == "content_block_delta":
+            delta = object_at(event, "delta")
+            self._count(delta.get("text"), delta.get("thinking"), delta.get("partial_json"))
         elif (block := object_at(event, "content_block")).get("type") == "server_tool_use":
             self._response["content"] = [*objects_at(self._response, "content"), block]
         elif kind == "message_delta":

@@ -78,11 +78,15 @@ def read(response: Json) -> Outcome | None:
 
 
 class _Events(Stream):
+    counts_output = True
+
     def add(self, event: Json) -> Role:
         if self.done:
             return "pass"
         kind = event.get("type")
         self._response = object_at(event, "response") or self._response
+        if kind != "response.audio.delta":
+            self._count(event.get("delta"))
         if kind in _LAST_EVENTS:
             self._accept()
         if kind in ("error", "response.failed") or event.get("error"):

@@ -25,6 +25,7 @@ export interface Admission {
 export interface Policy {
   refund: boolean;
   reserve: 'strict' | 'estimate';
+  estimateStopped: boolean;
 }
 
 /** The state that all calls of one meter share. */
@@ -61,7 +62,7 @@ export class Accountant {
   /** Waits until the call may start. */
   async admit(demand: Demand, { tokens, timeoutMs, signal }: Admission): Promise<Ticket> {
     currentJob()?.throwIfEnded();
-    const [run, { label }, { refund }] = [currentRun(this.#run), this, this.#policy];
+    const [run, { label }, { refund, estimateStopped }] = [currentRun(this.#run), this, this.#policy];
     const quote = this.#limits.hasBudget(demand.model) ? await this.#prices.quote(demand) : undefined;
     const estimator = this.#estimators.get(demand.model) ?? new Estimator();
     this.#estimators.set(demand.model, estimator);
@@ -98,6 +99,7 @@ export class Accountant {
             reserved,
             estimator,
             refund,
+            estimateStopped,
             featureLevel,
             warnOnce,
           });

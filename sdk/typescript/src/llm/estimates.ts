@@ -1,7 +1,7 @@
 /** Predicts the tokens of a call from its request and from recent calls of the same model. */
 
 import { sum } from './formats/fields.js';
-import { countedInput, type Counts, type Demand, type Usage } from './usage.js';
+import { countedInput, type Counts, type Demand, type Progress, type Usage } from './usage.js';
 
 const HISTORY_CALLS = 16;
 const FIRST_OUTPUT_TOKENS = 4096;
@@ -42,6 +42,21 @@ export class Estimator {
     const mean = Math.ceil(sum(this.#typicalOutputs) / this.#typicalOutputs.length);
     const output = Math.min(demand.outputLimit ?? mean, mean);
     return { counts: { ...this.#input(demand), output_tokens: demand.choices * output }, variant: demand.variant };
+  }
+
+  /**
+   * Returns the usage to charge for a stream that ended early.
+   *
+   * The output is at least typical, because reasoning can be hidden, and some providers finish the answer.
+   */
+  stopped(demand: Demand, { reported, outputTokens }: Progress): Usage {
+    const [typical, most] = [this.typical(demand), demand.choices * (demand.outputLimit ?? Infinity)];
+    const output = Math.min(Math.max(outputTokens, typical.counts.output_tokens), most);
+    const known = reported?.counts.input_tokens ? reported : typical;
+    return {
+      ...known,
+      counts: { ...known.counts, output_tokens: Math.max(output, reported?.counts.output_tokens ?? 0) },
+    };
   }
 
   /** Returns the tokens to reserve money for. */

@@ -49,7 +49,6 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
 /** A call that may start. */
 interface Admitted {
   api: Api;
-  model: string;
   ticket: Ticket;
   streams: boolean;
   /** The body, if the meter changed it to ask for the usage. */
@@ -127,7 +126,7 @@ class Attempt {
       signal: this.#signal,
     });
     const streams = Boolean(body.stream) || url.searchParams.get('alt') === 'sse';
-    return { api, model: demand.model, ticket, streams, changed };
+    return { api, ticket, streams, changed };
   }
 
   #checkUnmetered(): void {
@@ -171,17 +170,13 @@ class Attempt {
   }
 
   /** Returns the response with a body that settles the call when it ends. */
-  async #observe(response: Response, { api, model, ticket, streams, changed }: Admitted): Promise<Response> {
+  async #observe(response: Response, { api, ticket, streams, changed }: Admitted): Promise<Response> {
     ticket.pauseFor(exhaustedSeconds(response.headers) ?? 0);
     if (response.body === null) return ticket.settle(UNKNOWN).then(() => response);
     const reader = readerFor(api, response.headers.get('content-type') ?? '', streams, changed !== undefined);
     const settle = (complete: boolean): Promise<void> => {
-      if (complete && reader.outcome === UNKNOWN) {
-        this.accountant.warnOnce(
-          `a response of model '${model}' reported no usage; such calls are charged their reservation`,
-        );
-      }
-      return ticket.settle(reader.outcome);
+      if (complete && reader.outcome === UNKNOWN) ticket.warnOfMissingUsage(reader.progress());
+      return ticket.settle(reader.outcome, reader.progress());
     };
     return withBody(response, observeBody(response.body, reader, settle, this.#signal));
   }

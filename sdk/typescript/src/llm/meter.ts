@@ -18,6 +18,7 @@ import { unsent } from './refusals.js';
 const OPTIONS = [
   'budgets',
   'reserve',
+  'stoppedStreams',
   'models',
   'prices',
   'provider',
@@ -41,6 +42,11 @@ export interface MeterOptions extends MeterLimits {
    * tokens, so the calls in progress can exceed a budget.
    */
   reserve?: 'strict' | 'estimate' | undefined;
+  /**
+   * What a stream that ends early is charged. `'estimate'`, the default, charges its input and the larger of the output
+   * seen and a typical output, which can be less than the bill. `'reservation'` charges all that the call reserved.
+   */
+  stoppedStreams?: 'estimate' | 'reservation' | undefined;
   /** Further limits for each model, as requests name it. An entry here or in `prices` covers dated snapshots too. */
   models?: Readonly<Record<string, MeterLimits>> | undefined;
   /** Prices by model. Other models are priced by `@pydantic/genai-prices`, if that is installed. */
@@ -102,6 +108,7 @@ export class Meter {
       if (typeof value !== 'boolean') throw new ConfigError(`${option}: must be true or false, not ${show(value)}`);
     }
     const reserve = checkChoice(options.reserve, ['strict', 'estimate'], 'reserve');
+    const stoppedStreams = checkChoice(options.stoppedStreams, ['estimate', 'reservation'], 'stoppedStreams');
     const unmetered = checkChoice(options.unmetered, ['warn', 'error'], 'unmetered');
     if (provider !== undefined) checkName(provider, 'provider');
     checkCallback(estimate, 'estimate');
@@ -109,7 +116,8 @@ export class Meter {
     const run = Runstate.runOf(runstate);
     const limits = new Limits(run.space, name, options, options.models, options.budgets);
     const prices = new Prices(options.prices, provider);
-    this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, { refund, reserve });
+    const policy = { refund, reserve, estimateStopped: stoppedStreams === 'estimate' };
+    this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, policy);
     this.#timeoutMs = timeout === undefined ? undefined : timeoutMs(timeout);
     this.fetch = meteredFetch(this.#accountant, {
       send: options.fetch,

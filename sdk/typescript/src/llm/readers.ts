@@ -4,7 +4,7 @@ import type { Stream } from './formats/base.js';
 import { isSet, type Json, objectAt, objectsAt, parse, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { failure } from './formats/rate-limits.js';
-import type { Api, Outcome } from './usage.js';
+import type { Api, Outcome, Progress } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
 const [PRELUDE_BYTES, CHECKSUM_BYTES, LARGEST_FRAME_BYTES] = [12, 4, 2 ** 25];
@@ -34,6 +34,11 @@ export abstract class Reader {
   /** Whether nothing that follows can change `outcome`. */
   get done(): boolean {
     return this.stream.done;
+  }
+
+  /** Returns what a stream has shown if it ends early here. Without that, a call without usage is charged its reservation. */
+  progress(): Progress | undefined {
+    return undefined;
   }
 
   /** Reads a part of the body, and returns the bytes to pass on. */
@@ -67,12 +72,19 @@ export class JsonReader extends Reader {
 abstract class StreamReader extends Reader {
   readonly #hideUsage: boolean;
   #waiting = '';
+  #hasEvents = false;
   protected buffer = '';
+  protected finished = false;
 
   /** `hideUsage` drops the usage chunk of a chat stream, for a caller that did not ask for it. */
   constructor(api: Api, hideUsage = false) {
     super(api);
     this.#hideUsage = hideUsage;
+  }
+
+  override progress(): Progress | undefined {
+    // A whole body without events may be an answer in another form.
+    return this.finished && !this.#hasEvents ? undefined : this.stream.progress();
   }
 
   protected take(size = Infinity): string {
@@ -82,6 +94,7 @@ abstract class StreamReader extends Reader {
   }
 
   protected pass(raw: string, event: Json = {}): string {
+    this.#hasEvents ||= isSet(event);
     const [earlier, role] = [this.#waiting, isSet(event) ? this.stream.add(event) : 'pass'];
     this.#waiting = role === 'wait' ? raw : '';
     return role === 'wait' || (role === 'usage' && this.#hideUsage) ? earlier : earlier + raw;
@@ -100,6 +113,7 @@ export class EventReader extends StreamReader {
   }
 
   finish(): Uint8Array {
+    this.finished = true;
     return bytesOf(this.#readEvent(this.take()) + this.pass(''));
   }
 
@@ -123,6 +137,7 @@ export class FrameReader extends StreamReader {
     while (!this.#malformed && this.buffer.length >= PRELUDE_BYTES) {
       const size = bytesOf(this.buffer.slice(0, 4)).readUInt32BE();
       this.#malformed = size < PRELUDE_BYTES + CHECKSUM_BYTES || size > LARGEST_FRAME_BYTES;
+      this.finished = this.#malformed;
       if (this.#malformed || this.buffer.length < size) break;
       const frame = this.take(size);
       passed += this.pass(frame, eventOf(bytesOf(frame)));
@@ -131,6 +146,7 @@ export class FrameReader extends StreamReader {
   }
 
   finish(): Uint8Array {
+    this.finished = true;
     return bytesOf(this.pass(this.take()));
   }
 }

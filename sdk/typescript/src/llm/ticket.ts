@@ -12,6 +12,7 @@ import {
   countedInput,
   type Demand,
   type Outcome,
+  type Progress,
   type RateLimited,
   REJECTED,
   totalCounts,
@@ -30,6 +31,8 @@ export interface Terms {
   reserved: Bill;
   estimator: Estimator;
   refund: boolean;
+  /** Whether a stream that ends early is charged an estimate. */
+  estimateStopped: boolean;
   featureLevel: number;
   warnOnce: (message: string, key: string) => void;
 }
@@ -53,15 +56,31 @@ export class Ticket {
     this.#pauseUntil = performance.now() + 1000 * seconds;
   }
 
-  /** Charges the call. Only the first outcome counts. An outage is not thrown, because the provider has done the work. */
-  settle(outcome: Outcome): Promise<void> {
-    return (this.#settling ??= this.#end(outcome));
+  /**
+   * Charges the call. Only the first outcome counts. An outage is not thrown, because the provider has done the work.
+   *
+   * @param progress Gives the estimate for an outcome without usage.
+   */
+  settle(outcome: Outcome, progress?: Progress): Promise<void> {
+    return (this.#settling ??= this.#end(outcome, this.#stoppedAt(progress)));
   }
 
-  #end(outcome: Outcome): Promise<void> {
+  /** Warns that the provider has ended its response without usage. */
+  warnOfMissingUsage(progress: Progress | undefined): void {
+    const charge = this.#stoppedAt(progress) ? 'an estimate' : 'their reservation';
+    const message = `a response of model '${this.#terms.demand.model}' reported no usage; such calls are charged ${charge}`;
+    this.#terms.warnOnce(message, message);
+  }
+
+  /** Returns the progress from which to estimate the charge, or `undefined` if the reservation is charged. */
+  #stoppedAt(progress: Progress | undefined): Progress | undefined {
+    return this.#terms.estimateStopped ? progress : undefined;
+  }
+
+  #end(outcome: Outcome, progress?: Progress): Promise<void> {
     if (outcome.kind === 'not-sent') return this.#hold.release();
     if (outcome.kind === 'rate-limited') return this.#hold.settle(this.#rateLimited(outcome));
-    return this.#hold.settle(this.#withPause(this.#used(outcome), this.#pauseUntil - performance.now()));
+    return this.#hold.settle(this.#withPause(this.#used(outcome, progress), this.#pauseUntil - performance.now()));
   }
 
   /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */
@@ -79,9 +98,11 @@ export class Ticket {
     return this.#withPause(used, 1000 * clamp(cooldownSeconds, COOLDOWN_SECONDS.min, COOLDOWN_SECONDS.max));
   }
 
-  #used(outcome: Outcome): Settlement {
+  #used(outcome: Outcome, progress: Progress | undefined): Settlement {
+    const { demand, estimator } = this.#terms;
     try {
       if (outcome.kind === 'billed') return this.#billed(outcome);
+      if (progress) return this.#billed({ kind: 'billed', usage: estimator.stopped(demand, progress) }, true);
     } catch (error) {
       // genai-prices rejects counts that contradict each other.
       this.#terms.warnOnce(`failed to price a call, so its reservation is charged: ${describeError(error)}`, 'price');
@@ -89,12 +110,12 @@ export class Ticket {
     return this.#basis(this.#terms.reserved, true);
   }
 
-  #billed({ usage, cost }: Billed): Settlement {
+  #billed({ usage, cost }: Billed, estimated = false): Settlement {
     const { demand, resources, quote, estimator, refund, warnOnce } = this.#terms;
     const counts = totalCounts(usage);
     const { input_tokens: inputTokens, output_tokens: outputTokens } = counts;
     const ran = inputTokens + outputTokens > 0;
-    if (ran) estimator.record(demand, counts);
+    if (ran && !estimated) estimator.record(demand, counts);
     const bill = ran && quote ? quote.bill(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
     for (const name of bill.unpriced) {
       const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
@@ -107,7 +128,7 @@ export class Ticket {
         units: Math.max(ran && !refund ? this.#taken[index]! : 0, unitsOf(quota, counted)),
       })),
       budgets: this.#charge(bill.amount),
-      ...this.#basis(bill, bill.unpriced.length > 0),
+      ...this.#basis(bill, estimated || bill.unpriced.length > 0),
       inputTokens,
       outputTokens,
     };

@@ -85,6 +85,14 @@ export interface RateLimited {
 /** How a call ended. A call with an unknown outcome is charged everything that it acquired. */
 export type Outcome = { kind: 'unknown' | 'not-sent' } | Billed | RateLimited;
 
+/** What a stream showed before it ended early. */
+export interface Progress {
+  /** The usage that it had reported so far, if any. */
+  reported: Usage | undefined;
+  /** The approximate size of the output that passed. */
+  outputTokens: number;
+}
+
 export const NO_TOKENS: Counts = { input_tokens: 0, output_tokens: 0 };
 export const UNKNOWN: Outcome = { kind: 'unknown' };
 export const NOT_SENT: Outcome = { kind: 'not-sent' };

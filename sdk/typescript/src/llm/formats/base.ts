@@ -1,11 +1,13 @@
 /** What each API format provides. */
 
-import { type Billed, type Demand, UNKNOWN, type Variant } from '../usage.js';
+import { type Billed, type Demand, type Progress, UNKNOWN, type Variant } from '../usage.js';
 import { at, isObject, type Json, textAt } from './fields.js';
 import { failure } from './rate-limits.js';
 
 /** What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it. */
 export type Role = 'pass' | 'wait' | 'usage';
+
+const OUTPUT_BYTES_PER_TOKEN = 4;
 
 const MEDIA = [
   'image',
@@ -47,7 +49,11 @@ export class Stream {
   done = false;
   protected response: Json = {};
   protected generating = false;
+  /** Whether `add` passes all generated text to `count`. If not, an early end is charged the reservation. */
+  protected readonly countsOutput: boolean = false;
   readonly #read: Format['read'];
+  #interrupted = false;
+  #outputBytes = 0;
 
   constructor(read: Format['read']) {
     this.#read = read;
@@ -64,13 +70,24 @@ export class Stream {
     this.done = true;
   }
 
+  /** Returns what the stream has shown so far, or `undefined` if it is complete or its output is not counted. */
+  progress(): Progress | undefined {
+    if (!this.countsOutput || (this.done && !this.#interrupted)) return undefined;
+    const outputTokens = Math.ceil(this.#outputBytes / OUTPUT_BYTES_PER_TOKEN);
+    return { reported: this.#read(this.response)?.usage, outputTokens };
+  }
+
+  protected count(...texts: unknown[]): void {
+    for (const text of texts) if (typeof text === 'string') this.#outputBytes += Buffer.byteLength(text);
+  }
+
   protected accept(): void {
     this.outcome = this.#read(this.response) ?? this.outcome;
   }
 
-  /** Ends the stream. After output, the cost of a failed call is unknown. */
+  /** Ends the stream with an error. After output, that is an early end. */
   protected fail(error: unknown): void {
-    this.done = true;
+    this.done = this.#interrupted = true;
     if (this.generating) return;
     this.outcome = failure(error);
     this.accept();

@@ -2,7 +2,7 @@
 
 import type { Billed } from '../usage.js';
 import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
-import { countAt, hasAny, isSet, type Json, objectsAt, pick, textAt } from './fields.js';
+import { at, countAt, hasAny, isSet, type Json, objectAt, objectsAt, pick, textAt } from './fields.js';
 import { readOutcome } from './openai-usage.js';
 
 const SEARCH_FIELDS = ['web_search_options', 'search_parameters'];
@@ -36,6 +36,7 @@ function read(response: Json): Billed | undefined {
 }
 
 class Chunks extends Stream {
+  protected override readonly countsOutput = true;
   #finished = false;
 
   override add(event: Json): Role {
@@ -48,6 +49,11 @@ class Chunks extends Stream {
       return 'pass';
     }
     this.generating ||= choices.length > 0;
+    for (const choice of choices) {
+      const delta = objectAt(choice, 'delta');
+      this.count(choice.text, delta.content, delta.reasoning_content || delta.reasoning);
+      for (const call of objectsAt(delta, 'tool_calls')) this.count(at(call, 'function', 'arguments'));
+    }
     if (!isSet(event.usage)) return finishes ? 'wait' : 'pass';
     // Some servers send running totals.
     if (this.#finished) {

@@ -51,9 +51,12 @@ function read(response: Json): Billed | undefined {
 }
 
 class Events extends Stream {
+  protected override readonly countsOutput = true;
+
   override add(event: Json): Role {
-    const { type } = event;
+    const { type, delta } = event;
     if (type === 'error') this.fail(event.error);
+    else if (delta) this.count(at(delta, 'text'), at(delta, 'reasoningContent', 'text'), at(delta, 'toolUse', 'input'));
     else if (type === 'metadata' && isSet(event.usage)) {
       this.response = event;
       this.accept();

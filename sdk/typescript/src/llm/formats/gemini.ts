@@ -111,6 +111,7 @@ function countQueries(response: Json): number {
 
 /** Chunks have running totals, and no event marks the end. */
 class Chunks extends Stream {
+  protected override readonly countsOutput = true;
   /** By candidate. */
   readonly #finished = new Map<number, boolean>();
 
@@ -122,6 +123,7 @@ class Chunks extends Stream {
     Object.assign(this.response, pick(event, ['modelVersion', 'usageMetadata']));
     for (const candidate of objectsAt(event, 'candidates')) {
       this.generating = true;
+      for (const part of objectsAt(candidate, 'content', 'parts')) this.count(part.text);
       const index = countAt(candidate, 'index');
       this.#finished.set(index, this.#finished.get(index) || isSet(candidate.finishReason));
       if (isSet(candidate.groundingMetadata)) {

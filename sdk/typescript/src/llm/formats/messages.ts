@@ -75,10 +75,13 @@ function tokensOf(usage: Json): Counts {
 }
 
 class Events extends Stream {
+  protected override readonly countsOutput = true;
+
   override add(event: Json): Role {
     if (this.done) return 'pass';
-    const [{ type }, block] = [event, objectAt(event, 'content_block')];
+    const [{ type }, block, delta] = [event, objectAt(event, 'content_block'), objectAt(event, 'delta')];
     if (type === 'message_start') this.response = objectAt(event, 'message');
+    else if (type === 'content_block_delta') this.count(delta.text, delta.thinking, delta.partial_json);
     else if (block.type === 'server_tool_use') this.response.content = [...objectsAt(this.response, 'content'), block];
     else if (type === 'message_delta') this.#update(objectAt(event, 'usage'));
     else if (type === 'error' || isSet(event.error)) this.fail(isSet(event.error) ? event.error : event);

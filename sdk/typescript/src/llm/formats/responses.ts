@@ -77,10 +77,13 @@ function read(response: Json): Billed | undefined {
 }
 
 class Events extends Stream {
+  protected override readonly countsOutput = true;
+
   override add(event: Json): Role {
     if (this.done) return 'pass';
     const [type, response] = [textAt(event, 'type'), objectAt(event, 'response')];
     if (isSet(response)) this.response = response;
+    if (type !== 'response.audio.delta') this.count(event.delta);
     if (LAST_EVENTS.includes(type)) this.accept();
     if (type === 'error' || type === 'response.failed' || isSet(event.error)) {
       this.fail([event.error, this.response.error].find(isSet) ?? event);
