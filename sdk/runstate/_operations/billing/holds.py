@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from runstate._operations.acquire import LEASE_SECONDS, AcquireRequest, Acquisition, Identity, acquire, record_grant
@@ -19,7 +20,7 @@ from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop
 from runstate._session.session import Space
 from runstate._transport.retrying import drop_none
-from runstate.errors import LeaseLostError, NotFoundError
+from runstate.errors import LeaseLostError, NotFoundError, RunstateError
 
 _SHORTAGES = {  # by the kind of resource: its list in the requirements, and the cause of a timeout
     "allowance": ("quotas", "limit {!r} has too few units left or is in a cooldown"),
@@ -61,6 +62,14 @@ class Hold:
     def abandon(self) -> None:
         """Release in the background. Suits the `undelivered` argument of `run_async` and `run_sync`."""
         self._end("release", {})
+
+    async def let_expire(self) -> None:
+        """Free the slots now, and stop renewing the lease. A later `settle` corrects what its expiry charged."""
+        space = self._acquisition.space
+        space.leases.untrack(self.lease)
+        with suppress(RunstateError):  # the expiry frees them too
+            for grant in self._acquisition.response["grants"]:
+                await space.request("POST", f"/grants/{grant['grantId']}/release", {"token": grant["token"]})
 
     def _end(self, action: str, fields: Mapping[str, Any]) -> asyncio.Task[None] | None:
         if self.lease.ended:

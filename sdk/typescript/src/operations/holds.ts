@@ -79,6 +79,15 @@ export class ResourceHold {
     return this.#end('release', {}, send);
   }
 
+  /** Frees the slots now, and stops renewing the lease. A later `settle` corrects what its expiry charged. */
+  async letExpire(): Promise<void> {
+    this.#lease.end();
+    for (const { grantId, token } of this.#granted.grants) {
+      // After a failure, the expiry frees them.
+      await sendAlone(this.#space, 'releaseGrant', { params: { grantId }, body: { token } }).catch(() => {});
+    }
+  }
+
   #end(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
     this.#lease.end();
     return (this.#ending ??= sendCharge(this.#space, `failed to ${action} ${this.request.label}`, (inDoubt) =>
