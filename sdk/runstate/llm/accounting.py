@@ -57,9 +57,13 @@ class Account:
 class Ticket:
     """The hold of one call. Only the first outcome counts, from whichever thread it comes.
 
+    The hold of a background response without usage is not settled. It expires, which charges the reservation in a way
+    that `correct` can replace.
+
     Attributes:
         outcome: What the call is charged if it ends now.
         progress: Returns what the response has shown, if it is a stream that has not reached its end.
+        background: The provider finishes the call whatever its caller does.
         idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
@@ -75,11 +79,13 @@ class Ticket:
         self.demand = demand
         self.outcome = UNKNOWN
         self.progress: Callable[[], Progress | None] | None = None
+        self.background = False
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
         self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = False
+        self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
         self._pid = os.getpid()
         self._limits = account.limits.of(demand.model)
         self._estimator = account.estimators[demand.model]
@@ -106,14 +112,21 @@ class Ticket:
     def end_response(self, outcome: Outcome) -> None:
         """Set the outcome of a response that was read to its end, and warn if it has no usage."""
         self.outcome = outcome
-        if outcome is UNKNOWN:
+        if outcome is UNKNOWN and not self._may_be_corrected():
             charge = "their reservation" if self._stopped_at() is None else "an estimate"
             message = f"a response of model {self.demand.model!r} reported no usage; such calls are charged {charge}"
             self.account.warn_once(message, message)
 
     def _stopped_at(self) -> Progress | None:
         """Return the progress from which to estimate the charge, or None if the reservation is charged."""
-        return self.progress() if self.progress and self.account.estimate_stopped else None
+        return self.progress() if self.progress and self.account.estimate_stopped and not self.background else None
+
+    def expect_correction(self, on_charged: Callable[[], object]) -> None:
+        """Note that a later request may call `correct`. `on_charged` is called once that has no more effect."""
+        self._on_charged = on_charged
+
+    def _may_be_corrected(self) -> bool:
+        return self._on_charged is not None and self._prices is not None
 
     def unpriced(self) -> list[str]:
         """Return the tools and options of the request that would make its charge an estimate."""
@@ -148,6 +161,20 @@ class Ticket:
         if self._is_open():
             self._abandoned = True
             spawn_threadsafe(self._settle())
+
+    def correct(self, outcome: Outcome) -> None:
+        """Charge the usage that a later request has shown, unless the hold is settled. An outage is not raised."""
+        if self._pid != os.getpid():
+            return
+        if _native.thread_id() == private_loop().thread_id:  # as in `settle`
+            spawn_threadsafe(self._charge(outcome))
+        else:
+            run_sync(self._charge(outcome), shield=True)
+
+    async def acorrect(self, outcome: Outcome) -> None:
+        """Async version of `correct`."""
+        if self._pid == os.getpid():
+            await run_async(self._charge(outcome), shield=True)
 
     def _is_open(self) -> bool:
         return not (self._ended or self._abandoned) and self._pid == os.getpid()
@@ -271,11 +298,23 @@ class Ticket:
     async def _settle(self) -> None:
         if self._ended:
             return
+        if self.outcome is UNKNOWN and self._may_be_corrected():
+            self._end()
+            self.progress = self.reading_loop = None  # the ticket may be kept for days
+            await self._hold.let_expire()
+        else:
+            await self._charge(self.outcome)
+
+    def _end(self) -> None:
         self._ended = True
         self._idle_timer.cancel()
-        await self._charge(self.outcome)
 
     async def _charge(self, outcome: Outcome) -> None:
+        self._end()
+        if self._on_charged is not None:
+            self._on_charged()
+        if self._hold.lease.ended:
+            return
         if not outcome.sent:
             await self._hold.release()
             return

@@ -34,6 +34,7 @@ class BodyReader:
         self._format = FORMATS[api]
         self._stream = self._format.stream(self._format.read)
         self._buffer = bytearray()
+        self._id = ""
 
     @property
     def outcome(self) -> Outcome:
@@ -44,6 +45,12 @@ class BodyReader:
     def done(self) -> bool:
         """Whether nothing that follows can change `outcome`."""
         return self._stream.done
+
+    @property
+    def response_id(self) -> str:
+        """The ID by which a later request can retrieve the response, or "" if none is known."""
+        background = self._format.background
+        return self._id or (self._stream.field(background.id_field) if background else "")
 
     def progress(self) -> Progress | None:
         """Return what a stream has shown if it ends early here. None leaves a call without usage at its reservation."""
@@ -60,6 +67,8 @@ class BodyReader:
         for event in objects_at(body):
             self._stream.add(event)
         response = object_at(body)
+        if background := self._format.background:
+            self._id = text_at(response, background.id_field)
         if outcome := self._format.read(response):
             self._stream.outcome = outcome
         elif response.get("error") and not any(map(response.get, ("choices", "output", "candidates"))):

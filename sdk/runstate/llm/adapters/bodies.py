@@ -9,14 +9,16 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from runstate.llm.accounting import Ticket
+from runstate.llm.adapters.background import Retrieval, remember
 from runstate.llm.readers import BodyReader
 
 
 class _Body:
-    def __init__(self, response: Any, reader: BodyReader, ticket: Ticket) -> None:
+    def __init__(self, response: Any, reader: BodyReader, ticket: Ticket | Retrieval) -> None:
         self._response = response
         self._reader = reader
         self._ticket = ticket
+        self._to_remember = ticket if isinstance(ticket, Ticket) and ticket.background else None
         ticket.progress = reader.progress
         ticket.idle_since = time.monotonic()
         weakref.finalize(self, ticket.abandon)
@@ -24,6 +26,9 @@ class _Body:
     def _read(self, chunk: bytes | None) -> bytes:
         """Return the bytes to pass on for a chunk, or for the end of the body."""
         passed = self._reader.finish() if chunk is None else self._reader.feed(chunk)
+        if self._to_remember and (response_id := self._reader.response_id):
+            remember(self._to_remember, response_id)  # at once, since a retrieval can overtake the end of a stream
+            self._to_remember = None
         self._ticket.outcome = self._reader.outcome
         if chunk is None or self._reader.done:
             self._ticket.end_response(self._reader.outcome)
@@ -67,7 +72,7 @@ class AsyncBody(_Body):
     stream's own slot may never run. The provider finishes such a call, so the task finds its usage and ends its hold.
     """
 
-    def __init__(self, response: Any, reader: BodyReader, ticket: Ticket) -> None:
+    def __init__(self, response: Any, reader: BodyReader, ticket: Ticket | Retrieval) -> None:
         super().__init__(response, reader, ticket)
         ticket.reading_loop = asyncio.get_running_loop()
         self._chunks: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()

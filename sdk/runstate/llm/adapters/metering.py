@@ -38,9 +38,10 @@ class Metering:
     def ticket(self, api: Api, url: str, body: Json, content: bytes, headers: Mapping[str, str]) -> Ticket:
         """Return the ticket for a request, with the arguments of `requests.measure`. Raises ConfigError."""
         ticket = Ticket(self.account, requests.measure(api, url, body, content, headers), self._tokens(body))
+        ticket.background = bool(body.get("background"))
         if self.refuse_unmetered:
-            if body.get("background") and not body.get("stream"):
-                raise self.refusal("a background response does not report its usage", "Remove `background`")
+            if ticket.background and not body.get("stream"):
+                raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
             if unpriced := ticket.unpriced():
                 cause = f"{unpriced[0]!r} has no known price for model {ticket.demand.model!r}"
                 raise self.refusal(cause, "Remove it from the request")

@@ -12,6 +12,7 @@ from typing import Any
 
 from runstate.errors import ConfigError
 from runstate.llm import requests
+from runstate.llm.adapters.background import retrieval_of
 from runstate.llm.adapters.bodies import AsyncBody, SyncBody
 from runstate.llm.adapters.metering import Metering
 from runstate.llm.formats import rate_limits
@@ -79,13 +80,14 @@ class _Attempt:
         streams = self._streams or self.request.url.params.get("alt") == "sse"
         reader = reader_for(self._api, content_type, streams=streams, hide_usage=self._hide_usage)
         self.ticket.pause_until = time.monotonic() + (rate_limits.exhausted_seconds(response.headers) or 0)
-        response.request = self.request  # for the errors that reading it can raise
-        return self._http.Response(
-            response.status_code,
-            headers=_without(response.headers, b"content-encoding", b"content-length"),
-            stream=stream_class(response, reader, self.ticket),
-            extensions=response.extensions,
-        )
+        return _with_body(self._http, self.request, response, stream_class(response, reader, self.ticket))
+
+
+def _with_body(http: Any, request: Any, response: Any, body: Any) -> Any:
+    """Return a copy of the response with a body that is already decompressed."""
+    response.request = request  # for the errors that reading it can raise
+    headers = _without(response.headers, b"content-encoding", b"content-length")
+    return http.Response(response.status_code, headers=headers, stream=body, extensions=response.extensions)
 
 
 def _without(headers: Any, *names: bytes) -> list[tuple[bytes, bytes]]:
@@ -104,6 +106,15 @@ class _Transport:
         api = self._metering.api_of(request.url.path, request.content if _may_be_metered(request) else None)
         return None if api is None else _Attempt(self._http, self._metering, api, request)
 
+    def _watch(self, request: Any, response: Any, stream_class: Any) -> Any:
+        """Return the response to a request that is not metered. If it is a retrieval, its body corrects a charge."""
+        retrieval = retrieval_of(self._metering.account, request.method, request.url.path)
+        if retrieval is None or not response.is_success:
+            return response
+        streams = request.url.params.get("stream") == "true"
+        reader = reader_for(retrieval.api, response.headers.get("content-type", ""), streams=streams, hide_usage=False)
+        return _with_body(self._http, request, response, stream_class(response, reader, retrieval))
+
 
 class MeteredTransport(_Transport):
     """Meters the requests that pass to a synchronous transport."""
@@ -116,12 +127,13 @@ class MeteredTransport(_Transport):
             attempt = self._attempt(request)
             if attempt is not None:
                 attempt.ticket.acquire()
+        body = derive(SyncBody, self._http.SyncByteStream)
         if attempt is None:
-            return self._inner.handle_request(request)
+            return self._watch(request, self._inner.handle_request(request), body)
         try:
             response = self._inner.handle_request(attempt.request)
             if response.is_success:
-                return attempt.observe(response, derive(SyncBody, self._http.SyncByteStream))
+                return attempt.observe(response, body)
             attempt.note_rejection(response)
             if response.status_code == 429:
                 attempt.note_rejection(response, response.read())
@@ -152,12 +164,13 @@ class AsyncMeteredTransport(_Transport):
             attempt = self._attempt(request)
             if attempt is not None:
                 await attempt.ticket.aacquire()
+        body = derive(AsyncBody, self._http.AsyncByteStream)
         if attempt is None:
-            return await self._inner.handle_async_request(request)
+            return self._watch(request, await self._inner.handle_async_request(request), body)
         try:
             response = await self._inner.handle_async_request(attempt.request)
             if response.is_success:
-                return attempt.observe(response, derive(AsyncBody, self._http.AsyncByteStream))
+                return attempt.observe(response, body)
             attempt.note_rejection(response)
             if response.status_code == 429:
                 attempt.note_rejection(response, await response.aread())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -66,6 +67,10 @@ class Stream:
         """Read the `[DONE]` that ends a chat stream."""
         self.done = True
 
+    def field(self, name: str) -> str:
+        """Return a string field of the response, or "" if no event has shown it."""
+        return text_at(self._response, name)
+
     def progress(self) -> Progress | None:
         """Return what the stream has shown so far, or None if it is complete or its output is not counted."""
         if not self.counts_output or (self.done and not self._interrupted):
@@ -90,18 +95,33 @@ class Stream:
 
 
 @dataclass(frozen=True)
+class Background:
+    """How an API returns the response to a request with `background`, which the provider finishes by itself.
+
+    Attributes:
+        path: Matches the end of a path that retrieves or cancels a response. Its group is the ID.
+        id_field: The field of a response that has the ID.
+    """
+
+    path: re.Pattern[str]
+    id_field: str = "id"
+
+
+@dataclass(frozen=True)
 class Format:
     """One API format.
 
     Attributes:
         describe: Reads a request's body.
-        read: Returns the outcome of a whole response, or None if it reports no usage.
+        read: Returns the outcome of a whole response, or None if it reports no usage or is still running.
         stream: Reads a streamed response.
+        background: Lets a later request correct the charge of a background response.
     """
 
     describe: Callable[[Json], Shape]
     read: Callable[[Json], Outcome | None]
     stream: type[Stream] = Stream
+    background: Background | None = None
 
 
 def price_variant(*objects: Json) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.base import Background, Format, Role, Shape, Stream, opaque_blocks, price_variant
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.openai_usage import read_outcome, read_usage
 from runstate.llm.usage import Outcome
@@ -16,6 +16,7 @@ _NO_FEE = re.compile(
 )
 _KNOWN_TOOL_USAGE = re.compile(r"image_gen|web_search\.num_requests")
 _STORED_CONTEXT = ("previous_response_id", "conversation", "prompt", "context_management")
+_RUNNING = ("queued", "in_progress")
 _PREAMBLE = ("response.created", "response.queued", "response.in_progress", "keepalive", "ping")
 _LAST_EVENTS = ("response.completed", "response.incomplete", "response.failed")
 
@@ -57,7 +58,9 @@ def _image_model(body: Json) -> str:
 
 
 def read(response: Json) -> Outcome | None:
-    """Read a response."""
+    """Read a response that has ended."""
+    if response.get("background") and response.get("status") in _RUNNING:
+        return None
     calls = [item for item in objects_at(response, "output") if text_at(item, "type").endswith("_call")]
     # Opening a page or looking in it is free.
     billed = [call for call in calls if at(call, "action", "type") not in ("open_page", "find_in_page", "find")]
@@ -96,4 +99,4 @@ class _Events(Stream):
         return "pass"
 
 
-FORMAT = Format(describe, read, _Events)
+FORMAT = Format(describe, read, _Events, Background(re.compile(r"/responses/([^/]+)(?:/cancel)?/?$")))

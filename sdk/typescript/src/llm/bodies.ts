@@ -9,12 +9,14 @@ import type { Reader } from './readers.js';
  * The call is settled before the caller gets the last event, the end of the body or an error.
  *
  * @param settle Charges `reader.outcome`. `complete` is whether the provider has ended its response.
+ * @param onRead Called after the reader has got each part of the body.
  */
 export function observeBody(
   source: ReadableStream<Uint8Array>,
   reader: Reader,
   settle: (complete: boolean) => Promise<void>,
   signal: AbortSignal | undefined,
+  onRead?: () => void,
 ): ReadableStream<Uint8Array> {
   const upstream = source.getReader();
   let cancelled = false;
@@ -36,6 +38,7 @@ export function observeBody(
         if (cancelled) return;
         done = next.done;
         const bytes = next.done ? reader.finish() : reader.feed(next.value);
+        onRead?.();
         if (done || reader.done) await settle(true);
         if (cancelled) return;
         if (bytes.length > 0) controller.enqueue(bytes);

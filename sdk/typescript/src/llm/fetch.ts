@@ -6,6 +6,7 @@ import { ConfigError, RunstateError } from '../errors.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
+import { remember, retrievalOf } from './background.js';
 import { observeBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
@@ -35,15 +36,48 @@ type Input = Parameters<typeof fetch>[0];
 export function meteredFetch(accountant: Accountant, settings: FetchSettings): typeof fetch {
   return async (input, init) => {
     const request = typeof input === 'object' && 'url' in input ? input : undefined;
-    if ((init?.method ?? request?.method)?.toUpperCase() !== 'POST') return (settings.send ?? fetch)(input, init);
+    const method = (init?.method ?? request?.method ?? 'GET').toUpperCase();
+    const watch = (response: Response): Response =>
+      watchRetrieval(
+        accountant.label,
+        method,
+        request?.url ?? (input as string | URL).toString(),
+        response,
+        signalOf(init, request),
+      );
+    if (method !== 'POST') return watch(await (settings.send ?? fetch)(input, init));
     const attempt = new Attempt(accountant, settings, input, init, request);
     try {
-      return await attempt.run();
+      return watch(await attempt.run());
     } catch (error) {
       if (!attempt.sent && init?.headers) unsent.add(init.headers);
       throw error;
     }
   };
+}
+
+/** Returns the response. If it is a remembered background response, the usage in its body corrects the charge. */
+function watchRetrieval(
+  label: string,
+  method: string,
+  url: string,
+  response: Response,
+  signal: AbortSignal | undefined,
+): Response {
+  const retrieval = retrievalOf(label, method, url);
+  if (retrieval === undefined || !response.ok || response.body === null) return response;
+  const streams = /[?&]stream=true\b/.test(url);
+  const reader = readerFor(retrieval.api, response.headers.get('content-type') ?? '', streams, false);
+  const correct = async (): Promise<void> => {
+    const { outcome } = reader;
+    // An error without usage does not show that the call was free: the provider may have worked for a long time.
+    if (outcome.kind === 'billed' && outcome !== REJECTED) await retrieval.ticket.correct(outcome);
+  };
+  return withBody(response, observeBody(response.body, reader, correct, signal));
+}
+
+function signalOf(init: RequestInit | undefined, request: Request | undefined): AbortSignal | undefined {
+  return (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
 }
 
 /** A call that may start. */
@@ -77,7 +111,7 @@ class Attempt {
     this.#url = new URL(request?.url ?? input);
     this.#path = unescape(this.#url.pathname);
     this.#headers = new Headers(init?.headers ?? request?.headers);
-    this.#signal = (init?.signal === undefined ? request?.signal : init.signal) ?? undefined;
+    this.#signal = signalOf(init, request);
   }
 
   async run(): Promise<Response> {
@@ -125,6 +159,7 @@ class Attempt {
       timeoutMs: Math.min(settings.timeoutMs ?? defaultTimeoutMs(headers), signed ? SIGNED_TIMEOUT_MS : Infinity),
       signal: this.#signal,
     });
+    ticket.background = Boolean(body.background);
     const streams = Boolean(body.stream) || url.searchParams.get('alt') === 'sse';
     return { api, ticket, streams, changed };
   }
@@ -140,7 +175,7 @@ class Attempt {
 
   async #checkAccountable(demand: Demand, body: Json, lacksUsage: boolean): Promise<void> {
     if (body.background && !body.stream) {
-      throw this.#refusal('a background response does not report its usage', 'Remove `background`');
+      throw this.#refusal('a background response reports its usage only if retrieved', 'Remove `background`');
     }
     if (lacksUsage) throw this.#refusal('the stream would not report its usage', 'Set `stream_options.include_usage`');
     const [unpriced] = await this.accountant.unpriced(demand);
@@ -178,7 +213,14 @@ class Attempt {
       if (complete && reader.outcome === UNKNOWN) ticket.warnOfMissingUsage(reader.progress());
       return ticket.settle(reader.outcome, reader.progress());
     };
-    return withBody(response, observeBody(response.body, reader, settle, this.#signal));
+    let awaitsId = ticket.background;
+    // This does not wait for the end of a stream, which a retrieval can overtake.
+    const rememberId = (): void => {
+      if (!awaitsId || reader.responseId === '') return;
+      awaitsId = false;
+      remember(this.accountant.label, ticket, reader.responseId);
+    };
+    return withBody(response, observeBody(response.body, reader, settle, this.#signal, rememberId));
   }
 }
 

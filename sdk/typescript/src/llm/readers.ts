@@ -21,6 +21,7 @@ export function readerFor(api: Api, contentType: string, streams: boolean, hideU
 
 export abstract class Reader {
   protected readonly stream: Stream;
+  protected id = '';
 
   constructor(protected readonly api: Api) {
     this.stream = new FORMATS[api].Stream(FORMATS[api].read);
@@ -34,6 +35,12 @@ export abstract class Reader {
   /** Whether nothing that follows can change `outcome`. */
   get done(): boolean {
     return this.stream.done;
+  }
+
+  /** The ID by which a later request can retrieve the response, or `''` if none is known. */
+  get responseId(): string {
+    const { background } = FORMATS[this.api];
+    return this.id || (background ? this.stream.field(background.idField) : '');
   }
 
   /** Returns what a stream has shown if it ends early here. Without that, a call without usage is charged its reservation. */
@@ -61,7 +68,8 @@ export class JsonReader extends Reader {
   finish(): Uint8Array {
     const body = parse(this.#text);
     for (const event of objectsAt(body)) this.stream.add(event);
-    const response = objectAt(body);
+    const [response, { background }] = [objectAt(body), FORMATS[this.api]];
+    if (background) this.id = textAt(response, background.idField);
     const failed = isSet(response.error) && ![response.choices, response.output, response.candidates].some(isSet);
     this.stream.outcome = FORMATS[this.api].read(response) ?? (failed ? failure(response.error) : this.outcome);
     return new Uint8Array();

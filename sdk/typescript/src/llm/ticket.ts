@@ -37,13 +37,24 @@ export interface Terms {
   warnOnce: (message: string, key: string) => void;
 }
 
+/**
+ * The hold of one call.
+ *
+ * That of a background response without usage is not settled. It expires, which charges the reservation in a way that
+ * `correct` can replace.
+ */
 export class Ticket {
+  /** Whether the provider finishes the call whatever its caller does. */
+  background = false;
   readonly #hold: ResourceHold;
   readonly #terms: Terms;
   /** The units that the hold took from each quota, at most its limit. */
   readonly #taken: number[];
   #pauseUntil = 0;
   #settling: Promise<void> | undefined;
+  #charging: Promise<void> | undefined;
+  /** Set if a correction may follow. */
+  #onCharged: (() => void) | undefined;
 
   constructor(hold: ResourceHold, terms: Terms) {
     this.#hold = hold;
@@ -62,22 +73,47 @@ export class Ticket {
    * @param progress Gives the estimate for an outcome without usage.
    */
   settle(outcome: Outcome, progress?: Progress): Promise<void> {
-    return (this.#settling ??= this.#end(outcome, this.#stoppedAt(progress)));
+    return (this.#settling ??=
+      outcome.kind === 'unknown' && this.#mayBeCorrected
+        ? this.#hold.letExpire()
+        : (this.#charging ??= this.#end(outcome, this.#stoppedAt(progress))));
+  }
+
+  /** Notes that a later request may call `correct`. `onCharged` is called once that has no more effect. */
+  expectCorrection(onCharged: () => void): void {
+    this.#onCharged = onCharged;
+  }
+
+  /** Charges the usage that a later request has shown, unless the hold is settled. An outage is not thrown. */
+  correct(outcome: Billed): Promise<void> {
+    return (this.#settling = this.#charging ??= this.#end(outcome));
+  }
+
+  get #mayBeCorrected(): boolean {
+    return this.#onCharged !== undefined && this.#terms.quote !== undefined;
+  }
+
+  /** Logs a warning, unless the meter has already logged it. */
+  warnOnce(message: string): void {
+    this.#terms.warnOnce(message, message);
   }
 
   /** Warns that the provider has ended its response without usage. */
   warnOfMissingUsage(progress: Progress | undefined): void {
+    if (this.#mayBeCorrected) return;
     const charge = this.#stoppedAt(progress) ? 'an estimate' : 'their reservation';
-    const message = `a response of model '${this.#terms.demand.model}' reported no usage; such calls are charged ${charge}`;
-    this.#terms.warnOnce(message, message);
+    this.warnOnce(
+      `a response of model '${this.#terms.demand.model}' reported no usage; such calls are charged ${charge}`,
+    );
   }
 
   /** Returns the progress from which to estimate the charge, or `undefined` if the reservation is charged. */
   #stoppedAt(progress: Progress | undefined): Progress | undefined {
-    return this.#terms.estimateStopped ? progress : undefined;
+    return this.#terms.estimateStopped && !this.background ? progress : undefined;
   }
 
   #end(outcome: Outcome, progress?: Progress): Promise<void> {
+    this.#onCharged?.();
     if (outcome.kind === 'not-sent') return this.#hold.release();
     if (outcome.kind === 'rate-limited') return this.#hold.settle(this.#rateLimited(outcome));
     return this.#hold.settle(this.#withPause(this.#used(outcome, progress), this.#pauseUntil - performance.now()));

@@ -24,6 +24,7 @@ const NO_FEE = anyOf(
 const FREE_ACTIONS = ['open_page', 'find_in_page', 'find'];
 const KNOWN_TOOL_USAGE = anyOf(/image_gen|web_search\.num_requests/);
 const STORED_CONTEXT = ['previous_response_id', 'conversation', 'prompt', 'context_management'];
+const RUNNING = ['queued', 'in_progress'];
 const PREAMBLE = ['response.created', 'response.queued', 'response.in_progress', 'keepalive', 'ping'];
 const LAST_EVENTS = ['response.completed', 'response.incomplete', 'response.failed'];
 
@@ -59,6 +60,7 @@ function imageModel(body: Json): string {
 }
 
 function read(response: Json): Billed | undefined {
+  if (response.background && RUNNING.includes(textAt(response, 'status'))) return undefined;
   const fees = objectsAt(response, 'output')
     .filter((item) => textAt(item, 'type').endsWith('_call') && !FREE_ACTIONS.includes(textAt(item, 'action', 'type')))
     .flatMap((call) => feesOf(textAt(call, 'type').replace(/_call$/, ''), call));
@@ -94,4 +96,9 @@ class Events extends Stream {
   }
 }
 
-export const RESPONSES: Format = { describe, read, Stream: Events };
+export const RESPONSES: Format = {
+  describe,
+  read,
+  Stream: Events,
+  background: { path: /\/responses\/([^/]+)(?:\/cancel)?\/?$/, idField: 'id' },
+};
