@@ -174,8 +174,15 @@ def test_boto3_charges_failures_as_the_transports_do(boto, cloud):
         client.converse(**CONVERSE)
     client.meta.events.unregister("before-sign", fail_to_sign)
     assert reserved[0] > 0  # so the wait precedes the signature
-    with charged(boto, reserved[0]):
-        client.converse_stream(**CONVERSE)["stream"].close()
+
+
+def test_boto3_charges_a_closed_stream_an_estimate(boto, cloud):
+    prices = {BEDROCK_CLAUDE: {"input": 0, "output": 1000}}
+    meter = runstate.llm.Meter("stopped", budget=5, prices=prices)
+    client = meter.attach(boto.boto3.client("bedrock-runtime"))
+    client.converse_stream(**CONVERSE)["stream"].close()
+    assert Decimal(status("stopped")["spent"]) == Decimal("0.512")  # the reservation is 4.096
+    client.close()
 
 
 def test_boto3_pauses_after_throttling(boto, cloud):

@@ -20,6 +20,7 @@ from tests.sdk.support.proxy import Proxy
 CHAT = "/v1/chat/completions"
 OUTPUT_PRICE = {"local-model": {"input": 0, "output": 1000}}
 RESERVATION = Decimal("0.1")  # of `chat("local-model")` at that price
+ESTIMATE = Decimal("0.512")  # of a stream that ends early, with an output limit of 1000
 both = pytest.mark.parametrize("sync", [True, False], ids=["sync", "async"])
 
 
@@ -39,7 +40,7 @@ def post(meter, url, body, *, sync=True, path=CHAT, **options):
 
 
 def open_stream(client, provider):
-    request = client.build_request("POST", provider.url + CHAT, json=chat("local-model", stream=True))
+    request = client.build_request("POST", provider.url + CHAT, json=chat("local-model", stream=True, max_tokens=1000))
     return client.send(request, stream=True)
 
 
@@ -163,12 +164,14 @@ def test_a_connection_that_never_opens_costs_nothing(cluster, provider, sync):
 @pytest.mark.parametrize(
     ("behavior", "error"), [({"delay_seconds": 30}, httpx2.ReadTimeout), ({"cut_after": 2}, httpx2.TransportError)]
 )
-def test_a_call_that_breaks_off_is_charged_its_reservation(cluster, provider, behavior, error, sync):
+def test_a_call_that_breaks_off_is_charged_an_estimate_only_if_it_had_a_response(
+    cluster, provider, behavior, error, sync
+):
     provider.enqueue(**behavior)
     meter, timeout = cluster.meter(prices=OUTPUT_PRICE), httpx2.Timeout(10, read=0.1)
     with pytest.raises(error):
-        post(meter, provider.url, chat("local-model", stream=True), sync=sync, timeout=timeout)
-    assert cluster.money() == (RESERVATION, 0)
+        post(meter, provider.url, chat("local-model", stream=True, max_tokens=1000), sync=sync, timeout=timeout)
+    assert cluster.money() == (ESTIMATE if "cut_after" in behavior else 10 * RESERVATION, 0)
 
 
 def test_missing_usage_is_charged_its_reservation_with_one_warning(cluster, provider, caplog):
@@ -195,7 +198,7 @@ def test_an_abandoned_stream_is_charged_and_frees_its_slot(cluster, provider, mo
         elif end == "dropped":
             del response, lines
             gc.collect()
-        assert cluster.settled() == RESERVATION
+        assert cluster.settled() == ESTIMATE
         assert post(meter, provider.url, chat()).status_code == 200
 
 
@@ -208,7 +211,7 @@ def test_an_async_stream_that_is_left_unread_is_charged_its_usage_unless_it_is_c
             response = await open_stream(client, provider)
             if closed:
                 await response.aclose()
-            assert await asyncio.to_thread(cluster.settled) == (RESERVATION if closed else Decimal("0.02"))
+            assert await asyncio.to_thread(cluster.settled) == (ESTIMATE if closed else Decimal("0.02"))
             await asyncio.to_thread(eventually, lambda: not provider.stats()["open"], within_seconds=10, what="the end")
             assert closed or (await response.aread()).endswith(b"[DONE]\n\n")
 
@@ -265,7 +268,7 @@ def test_a_call_that_outlives_its_lease_or_its_run_is_charged_its_usage(cluster,
     with cluster.meter(prices=OUTPUT_PRICE).client(verify=False) as client:
         response = open_stream(client, provider)
         cluster.server.advance(60)
-        assert cluster.money() == (RESERVATION, 0)
+        assert cluster.money() == (10 * RESERVATION, 0)
         cluster.rs.stop()
         response.read()
     assert cluster.money() == (Decimal("0.02"), 0)

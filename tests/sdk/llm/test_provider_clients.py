@@ -185,4 +185,4 @@ def test_a_process_exits_with_a_stream_left_open_and_is_charged(cluster, provide
     provider.configure(chunk_delay_seconds=0.05, output_tokens=2000, tokens_per_chunk=1)
     run_program(LEFT_OPEN, provider)
     cluster.server.advance(60)
-    assert cluster.settled() > provider.bill > 0
+    assert cluster.settled() > 0.00512  # the input, and at least a typical output

@@ -205,15 +205,15 @@ describe('meter.fetch', { concurrency: true }, () => {
   });
 
   for (const how of ['cancelled', 'aborted', 'cut']) {
-    it(`charges the reservation of a stream that is ${how}`, async (t) => {
-      const { post, provider, acquired, balance } = await start(t);
+    it(`charges an estimate for a stream that is ${how}`, async (t) => {
+      const { post, provider, balance } = await start(t);
       const [stream, caller] = [openStream(provider), new AbortController()];
       const reader = (await post({ stream: true }, { signal: caller.signal })).body.getReader();
       if (how === 'cut') stream.controller.error(new RangeError('terminated'));
       assert.equal(Buffer.from((await reader.read()).value).toString(), TEXT);
       if (how === 'aborted') caller.abort(new RangeError('enough'));
       await (how === 'cancelled' ? reader.cancel() : assert.rejects(reader.read(), RangeError));
-      assert.deepEqual(await balance(), { spent: Number(acquired().budgets[0].reserve), reserved: 0 });
+      assert.deepEqual(await balance(), { spent: 0.001027, reserved: 0 }); // 27 input and 500 output tokens
       assert.equal(stream.cancelled, how !== 'cut');
     });
   }

@@ -170,7 +170,7 @@ for (const api of ['chat', 'messages']) {
       assert.deepEqual([await started.balance(), (await stats()).requests], [{ spent: 0, reserved: 0 }, 0]);
     });
 
-    it('is charged the reservation for a stream that it leaves or loses', async (t) => {
+    it('is charged an estimate for a stream that it leaves or loses', async (t) => {
       const started = await start(t, { concurrency: 1 });
       await control('enqueue', { chunk_delay_seconds: 0.5, output_tokens: 400 });
       for await (const event of await call(started, { stream: true })) if (event) break;
