@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-Api = Literal["chat", "responses", "embeddings", "messages", "gemini", "gemini_embeddings", "converse"]
+Api = Literal["chat", "responses", "embeddings", "messages", "gemini", "gemini_embeddings", "interactions", "converse"]
 
 
 @dataclass(frozen=True)

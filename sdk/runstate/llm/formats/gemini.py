@@ -21,7 +21,7 @@ _KNOWN = re.compile(
 # Google's older clients ask for enums as numbers. A document is billed as images.
 _MEDIA = {"IMAGE": "image", "VIDEO": "video", "AUDIO": "audio", "DOCUMENT": "image"}
 _MEDIA |= {"2": "image", "3": "video", "4": "audio", "5": "image"}
-_FEE_PER_PROMPT = re.compile(r"gemini-[12]\b")  # later models have a fee per query
+FEE_PER_PROMPT = re.compile(r"gemini-[12]\b")  # later models have a fee per query
 
 
 def _fields(value: Any) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def read(response: Json) -> Outcome | None:
             input_tokens=inputs,
             output_tokens=max(outputs, count_at(reported, "totalTokenCount") - inputs),
             cache_read_tokens=min(inputs, count_at(reported, "cachedContentTokenCount")),
-            web_searches=min(queries, 1) if _FEE_PER_PROMPT.match(model) else queries,
+            web_searches=min(queries, 1) if FEE_PER_PROMPT.match(model) else queries,
             model=model or None,
             variant=price_variant({"service_tier": tier}),
             unpriced=tuple(unknown_quantities(reported, _KNOWN)),

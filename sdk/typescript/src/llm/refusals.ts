@@ -27,7 +27,7 @@ export function wasNotSent(ending: unknown): boolean {
 export function refuse(error: errors.RunstateError, api: Api | undefined): Response {
   const { name, code, status, requestId, retryAfter, details, outcomeUnknown } = error;
   const [message, httpStatus] = [`runstate: ${error.message}`, error instanceof errors.BudgetExceededError ? 402 : 400];
-  const codes = api === 'gemini' ? { code: httpStatus, status: code } : { code };
+  const codes = api === 'gemini' || api === 'interactions' ? { code: httpStatus, status: code } : { code };
   const body = {
     type: 'error',
     message,

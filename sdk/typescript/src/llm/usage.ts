@@ -1,6 +1,7 @@
 /** What a call may use and what it did use, in terms that do not depend on the provider. */
 
-export type Api = 'chat' | 'responses' | 'embeddings' | 'messages' | 'gemini' | 'gemini_embeddings' | 'converse';
+export type Api =
+  'chat' | 'responses' | 'embeddings' | 'messages' | 'gemini' | 'gemini_embeddings' | 'interactions' | 'converse';
 /** The fields of a request or response that select other prices, such as `service_tier`. */
 export type Variant = Record<string, string>;
 

@@ -29,7 +29,7 @@ const MODALITIES: [Medium, unknown[]][] = [
   ['video', ['VIDEO', 3]],
   ['audio', ['AUDIO', 4]],
 ];
-const FEE_PER_PROMPT = /^gemini-[12]\b/; // later models have a fee per query
+export const FEE_PER_PROMPT = /^gemini-[12]\b/; // later models have a fee per query
 
 /** Returns the fields of an object by their names in camel case. Requests may also use snake case. */
 function fieldsOf(value: unknown): Json {
