@@ -22,6 +22,21 @@ def gemini(path, _):
     return plain({**chunk(TEXT, finishReason="STOP"), "usageMetadata": usage})
 
 
+def interactions(_, body):
+    usage = {"total_input_tokens": INPUT_TOKENS, "total_output_tokens": 40, "total_thought_tokens": OUTPUT_TOKENS - 40}
+    started, text = {"id": "i", "status": "in_progress", "model": body["model"]}, {"type": "text", "text": TEXT}
+    ended = {**started, "status": "completed", "usage": usage}
+    if not body.get("stream"):
+        return plain({**ended, "steps": [{"type": "model_output", "content": [text]}]})
+    events = [
+        {"event_type": "interaction.created", "interaction": started},
+        {"event_type": "step.start", "index": 0, "step": {"type": "model_output"}},
+        {"event_type": "step.delta", "index": 0, "delta": text},
+        {"event_type": "interaction.completed", "interaction": ended},
+    ]
+    return sse(events)
+
+
 def embeddings(path, _):
     if ":predict" in path:
         return plain({"predictions": [{"embeddings": {"values": [1], "statistics": {"token_count": INPUT_TOKENS}}}]})
@@ -100,6 +115,7 @@ def binary(events):
 FORMATS = {
     "embed": embeddings,
     "generatecontent": gemini,
+    "interactions": interactions,
     "converse": converse,
     "completions": chat,
     "responses": responses,

@@ -105,6 +105,31 @@ def test_google_genai_is_metered_on_both_apis(load, cloud, loop, google_credenti
     assert_refused(recipe, cloud, lambda: vertex.models.generate_content(**request))
 
 
+def test_google_genais_interactions_are_metered_on_both_apis(load, cloud, loop, google_credentials):
+    recipe, request = load("Gemini"), {"model": "gemini-2.0-flash", "input": "Name a river."}
+    where = {"project": "test", "location": "global", "credentials": google_credentials}
+    vertex = recipe.genai.Client(http_options=recipe.options, vertexai=True, **where)
+
+    def text_of(events):
+        return "".join(event.delta.text for event in events if event.event_type == "step.delta")
+
+    async def streamed(interactions):
+        return text_of([event async for event in await interactions.create(**request, stream=True)])
+
+    for client in (recipe.client, vertex):
+        with charged(recipe, 4 * Decimal("0.00014")):
+            assert client.interactions.create(**request).output_text == TEXT
+            assert text_of(client.interactions.create(**request, stream=True)) == TEXT
+            assert loop.run_until_complete(client.aio.interactions.create(**request)).output_text == TEXT
+            assert loop.run_until_complete(streamed(client.aio.interactions)) == TEXT
+    assert_refused(
+        recipe,
+        cloud,
+        lambda: recipe.client.interactions.create(**request),
+        lambda: loop.run_until_complete(streamed(vertex.aio.interactions)),
+    )
+
+
 def test_anthropics_clients_are_metered_on_both_clouds(load, cloud, loop, google_credentials):
     import anthropic
 

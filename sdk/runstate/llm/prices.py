@@ -81,11 +81,13 @@ class Prices:
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
         written = replace(plain, cache_write_tokens=input_tokens)
         cases = [plain, replace(written, cache_write_1h_tokens=input_tokens if demand.long_cache else 0)]
-        if demand.api == "gemini":  # images and speech are output tokens with a higher price
+        if demand.api in ("gemini", "interactions"):  # images and speech are output tokens with a higher price
             cases += [
                 replace(plain, output_image_tokens=output_tokens),
                 replace(plain, output_audio_tokens=output_tokens),
             ]
+        if demand.api == "interactions":
+            cases.append(replace(plain, output_video_tokens=output_tokens))
         if demand.variant:  # the provider can fall back to the standard tier
             cases += [replace(case, variant={}) for case in cases]
         return max(map(price, cases), key=lambda bill: bill.amount)

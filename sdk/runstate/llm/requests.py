@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
-from runstate.llm.formats import FORMATS
+from runstate.llm.formats import FORMATS, interactions
 from runstate.llm.formats.base import price_variant
 from runstate.llm.formats.fields import Json, at, text_at
 from runstate.llm.usage import Api, Demand
@@ -18,7 +18,7 @@ TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSO
 TOOL_PROMPT_TOKENS = 1024  # the most that a provider's instructions for tools or structured output add
 
 _INVOKE = r"/model/(.+)/invoke(?:-with-response-stream)?"
-# The end of a path, its API, and its cloud. A cloud's path names the model.
+# The end of a path, its API, and its cloud. A group in the path is the model.
 _ROUTES: list[tuple[str, Api, str | None]] = [
     (r"/completions", "chat", None),
     (r"/responses(?:/compact)?", "responses", None),
@@ -29,6 +29,7 @@ _ROUTES: list[tuple[str, Api, str | None]] = [
     (r"/publishers/anthropic/models/([^/]+):(?:rawPredict|streamRawPredict)", "messages", "google"),
     (r"/([^/]+):(?:generateContent|streamGenerateContent)", "gemini", "google"),
     (r"/([^/]+):(?:embedContent|batchEmbedContents)", "gemini_embeddings", "google"),
+    (r"/interactions", "interactions", "google"),
     (r"/models/([^/]*embedding[^/]*):predict", "gemini_embeddings", "google"),
 ]
 _FREE = re.compile(
@@ -36,7 +37,7 @@ _FREE = re.compile(
     r"|(/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$"
     # A deployment or a gateway's prefix can have one of these names.
     r"|/(files|uploads|conversations|assistants)"
-    r"(?!.*/(completions|responses|compact|embeddings|v1/messages)/?$|.*/models?/)(/|$)"
+    r"(?!.*/(completions|responses|compact|embeddings|interactions|v1/messages)/?$|.*/models?/)(/|$)"
 )
 _ID = re.compile(r"(?<=/)(?=[^/]*[0-9])[^/:]{12,}")
 _DEPLOYMENT = re.compile(r"/deployments/([^/]+)/")
@@ -58,7 +59,7 @@ def _route(path: str) -> tuple[Api | None, str | None, str]:
     """Return the API, the cloud and the model that a path names."""
     for pattern, api, cloud in _ROUTES:
         if found := re.search(pattern + "/?$", path):
-            return api, cloud, _MODEL_ARN.sub("", unquote(found[1])) if cloud else ""
+            return api, cloud, _MODEL_ARN.sub("", unquote(found[1])) if found.lastindex else ""
     return None, None, ""
 
 
@@ -71,11 +72,12 @@ def measure(api: Api, url: str, body: Json, content: bytes, headers: Mapping[str
     """Return the demand of a request. `url` has no query, and `content` is the encoded `body`."""
     shape = FORMATS[api].describe(body)
     _, cloud, model = _route(url)
+    named = interactions.model_of(body) if api == "interactions" else text_at(body, "model")
     text_bytes = max(0, len(content) - _characters(list(shape.media)))
     added = 0 if shape.output_limit == 0 else TEMPLATE_TOKENS + (TOOL_PROMPT_TOKENS if shape.instructed else 0)
     tiers = [{"service_tier": (headers or {}).get(name)} for name in _TIER_HEADERS]
     return Demand(
-        model=model or text_at(body, "model") or deployment_of(url) or "",
+        model=model or named or deployment_of(url) or "",
         input_tokens=-(-text_bytes // BYTES_PER_TOKEN),
         input_bound=text_bytes + added,
         output_limit=shape.output_limit,

@@ -1,6 +1,6 @@
 """The providers' API formats. Each module describes requests, and reads usage from responses and streams."""
 
-from runstate.llm.formats import chat, converse, embeddings, gemini, messages, responses
+from runstate.llm.formats import chat, converse, embeddings, gemini, interactions, messages, responses
 from runstate.llm.formats.base import Format
 from runstate.llm.usage import Api
 
@@ -11,5 +11,6 @@ FORMATS: dict[Api, Format] = {
     "messages": messages.FORMAT,
     "gemini": gemini.FORMAT,
     "gemini_embeddings": embeddings.GEMINI,
+    "interactions": interactions.FORMAT,
     "converse": converse.FORMAT,
 }

@@ -86,8 +86,9 @@ export class Quote {
       { ...plain, cache_write_tokens: inputTokens, cache_write_1h_tokens: longCache ? inputTokens : 0 },
     ];
     // Images and speech are output tokens with a higher price.
-    if (api === 'gemini')
+    if (api === 'gemini' || api === 'interactions')
       cases.push({ ...plain, output_image_tokens: outputTokens }, { ...plain, output_audio_tokens: outputTokens });
+    if (api === 'interactions') cases.push({ ...plain, output_video_tokens: outputTokens });
     // The provider can fall back to the standard tier.
     const variants = Object.keys(variant).length > 0 ? [variant, {}] : [{}];
     return variants

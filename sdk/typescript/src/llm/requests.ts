@@ -4,6 +4,7 @@ import { unescape } from 'node:querystring';
 import { priceVariant } from './formats/base.js';
 import { at, isObject, type Json, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
+import { modelOf } from './formats/interactions.js';
 import type { Api, Demand } from './usage.js';
 
 const BYTES_PER_TOKEN = 4; // typical; a token is never shorter than one byte
@@ -11,7 +12,7 @@ const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what 
 const TOOL_PROMPT_TOKENS = 1024; // the most that a provider's instructions for tools or structured output add
 
 const INVOKE = /\/model\/(.+)\/invoke(?:-with-response-stream)?\/?$/;
-/** The end of a path, its API, and its cloud. A cloud's path names the model. */
+/** The end of a path, its API, and its cloud. A group in the path is the model. */
 const ROUTES: [RegExp, Api, string?][] = [
   [/\/completions\/?$/, 'chat'],
   [/\/responses(?:\/compact)?\/?$/, 'responses'],
@@ -22,13 +23,14 @@ const ROUTES: [RegExp, Api, string?][] = [
   [/\/publishers\/anthropic\/models\/([^/]+):(?:rawPredict|streamRawPredict)\/?$/, 'messages', 'google'],
   [/\/([^/]+):(?:generateContent|streamGenerateContent)\/?$/, 'gemini', 'google'],
   [/\/([^/]+):(?:embedContent|batchEmbedContents)\/?$/, 'gemini_embeddings', 'google'],
+  [/\/interactions\/?$/, 'interactions', 'google'],
   [/\/models\/([^/]*embedding[^/]*):predict\/?$/, 'gemini_embeddings', 'google'],
 ];
 const FREE = [
   /\/(count_tokens|input_tokens|tokenize|moderations|cancel|token|threads|threads\/[^/]+\/messages)$/,
   /(\/count-tokens(:rawPredict)?|:countTokens|:computeTokens|:cancel)$/,
   // A deployment or a gateway's prefix can have one of these names.
-  /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
+  /\/(files|uploads|conversations|assistants)(?!.*\/(completions|responses|compact|embeddings|interactions|v1\/messages)\/?$|.*\/models?\/)(\/|$)/,
 ];
 const ID = /(?<=\/)(?=[^/]*[0-9])[^/:]{12,}/g;
 const DEPLOYMENT = /\/deployments\/([^/]+)\//;
@@ -72,7 +74,7 @@ export function measure(api: Api, url: string, body: Json, content: string, head
   const tiers = TIER_HEADERS.map((name) => ({ service_tier: headers?.get(name) }));
   return {
     ...shape,
-    model: model || textAt(body, 'model') || (deploymentOf(url) ?? ''),
+    model: model || (api === 'interactions' ? modelOf(body) : textAt(body, 'model')) || (deploymentOf(url) ?? ''),
     inputTokens: Math.ceil(textBytes / BYTES_PER_TOKEN),
     inputBound: textBytes + added,
     choices,

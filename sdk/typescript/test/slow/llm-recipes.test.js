@@ -57,6 +57,12 @@ const google = (options) => async (streams, maxOutputTokens) => {
   return join(await models.generateContentStream(request), ({ text }) => text);
 };
 
+const interactions = (options) => async (stream, limit) => {
+  const request = { model: GEMINI, input: prompt, generation_config: { max_output_tokens: limit }, stream };
+  const response = await new GoogleGenAI(options).interactions.create(request);
+  return stream ? join(response, ({ delta }) => delta?.text) : response.output_text;
+};
+
 const anthropic = (client, model) => async (stream, limit) => {
   const response = await client.messages.create({
     model,
@@ -97,6 +103,11 @@ const RECIPES = {
     COSTS.gemini,
     (fetch, baseURL) => aiSdk(createGoogleGenerativeAI({ fetch, baseURL, apiKey })(GEMINI)),
   ],
+  "AI SDK, Google's interactions": [
+    'google',
+    COSTS.gemini,
+    (fetch, baseURL) => aiSdk(createGoogleGenerativeAI({ fetch, baseURL, apiKey }).interactions(GEMINI)),
+  ],
   'AI SDK, Bedrock': [
     'aws',
     COSTS.haiku,
@@ -106,6 +117,11 @@ const RECIPES = {
     'google',
     COSTS.gemini,
     (fetch, baseUrl) => google({ httpOptions: { fetch, baseUrl, retryOptions: { attempts: 3 } }, apiKey }),
+  ],
+  '@google/genai, interactions': [
+    'google',
+    COSTS.gemini,
+    (fetch, baseUrl) => interactions({ httpOptions: { fetch, baseUrl }, apiKey }),
   ],
   '@google/genai on Vertex': [
     'google',

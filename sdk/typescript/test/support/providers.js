@@ -70,6 +70,23 @@ function gemini(streams) {
   return streams ? sse([chunk(TEXT), chunk('', 'STOP', counts)]) : whole(chunk(TEXT, 'STOP', counts));
 }
 
+function interactions(streams) {
+  const usage = { total_input_tokens: INPUT_TOKENS, total_output_tokens: OUTPUT_TOKENS - 50, total_thought_tokens: 50 };
+  const [started, text] = [
+    { id: 'i', status: 'in_progress', model: 'gemini-2.5-flash' },
+    { type: 'text', text: TEXT },
+  ];
+  const ended = { ...started, status: 'completed', usage };
+  if (!streams) return whole({ ...ended, steps: [{ type: 'model_output', content: [text] }] });
+  return sse([
+    { event_type: 'interaction.created', interaction: started },
+    { event_type: 'step.start', index: 0, step: { type: 'model_output' } },
+    { event_type: 'step.delta', index: 0, delta: text },
+    { event_type: 'step.stop', index: 0 },
+    { event_type: 'interaction.completed', interaction: ended },
+  ]);
+}
+
 function converse(streams) {
   const usage = { inputTokens: INPUT_TOKENS, outputTokens: OUTPUT_TOKENS, totalTokens: INPUT_TOKENS + OUTPUT_TOKENS };
   const message = { role: 'assistant', content: [{ text: TEXT }] };
@@ -88,6 +105,7 @@ const FORMATS = [
   [/(\/messages|rawPredict)$/i, messages],
   [/\/invoke/, invoke],
   [/generateContent$/i, gemini],
+  [/\/interactions$/, interactions],
   [/\/converse/, converse],
 ];
 

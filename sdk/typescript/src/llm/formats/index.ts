@@ -6,6 +6,7 @@ import { CHAT } from './chat.js';
 import { CONVERSE } from './converse.js';
 import { GEMINI_EMBEDDINGS, OPENAI_EMBEDDINGS } from './embeddings.js';
 import { GEMINI } from './gemini.js';
+import { INTERACTIONS } from './interactions.js';
 import { MESSAGES } from './messages.js';
 import { RESPONSES } from './responses.js';
 
@@ -16,5 +17,6 @@ export const FORMATS: Readonly<Record<Api, Format>> = {
   messages: MESSAGES,
   gemini: GEMINI,
   gemini_embeddings: GEMINI_EMBEDDINGS,
+  interactions: INTERACTIONS,
   converse: CONVERSE,
 };
