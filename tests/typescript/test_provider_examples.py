@@ -9,7 +9,7 @@ import runstate.testing
 from chaos.harness.node_sdk import PACKAGE
 from chaos.testbed.llm_provider import Provider
 from ops.docgen.pages import DOCS
-from tests.integration.support.doc_examples import blocks, compile_typescript, reader, run
+from tests.integration.support.doc_examples import MOCK_HOST_WARNING, blocks, compile_typescript, reader, run
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +30,6 @@ def test_examples_print_the_answer_and_are_charged_the_bill(tmp_path: Path) -> N
     with runstate.testing.server() as server, Provider() as provider:
         provider.configure(text=ANSWER)
         mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
-        run(examples, reader({**server.environ(), **mock}, "default"), tmp_path / "examples")
+        run(examples, reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=MOCK_HOST_WARNING)
         rs = server.client()
         assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0

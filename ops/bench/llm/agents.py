@@ -30,7 +30,9 @@ async def run_agents(assignment: Assignment) -> ProcessReport:
             PER_REQUEST: {"limit": workload.request_cap, "per": "run"},
             PER_CUSTOMER: {"limit": workload.customer_cap(), "per": "month", "by": "customer"},
         }
-        meter = runstate.llm.Meter(METER, rpm=workload.rpm, tpm=workload.tpm, budget=assignment.budget, budgets=caps)
+        meter = runstate.llm.Meter(
+            METER, rpm=workload.rpm, tpm=workload.tpm, budget=assignment.budget, budgets=caps, provider="openai"
+        )
         http_client = meter.async_client()
     client = AsyncOpenAI(base_url=f"{assignment.provider_url}/v1", api_key="bench", http_client=http_client)
     completions = client.chat.completions

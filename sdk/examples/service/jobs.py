@@ -11,6 +11,7 @@ from .database import query
 
 meter = runstate.llm.Meter(
     "openai",
+    provider="openai",  # its prices also apply behind a gateway or a mock
     rpm=500,
     tpm=200_000,
     budgets={

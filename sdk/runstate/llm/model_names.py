@@ -11,6 +11,11 @@ T = TypeVar("T")
 _DATE = re.compile(r"(-20[0-9]{2}-[01][0-9]-[0-3][0-9]|[-@]20[0-9]{2}[01][0-9][0-3][0-9])\Z")
 
 
+def undated(model: str) -> str:
+    """Return a model's name without the date of its snapshot."""
+    return _DATE.sub("", model)
+
+
 def find_entry(entries: Mapping[str, T], *models: str) -> T | None:
     """Return the first exact entry for these names, or else the first for a name without its snapshot date."""
     for model in models:
@@ -18,6 +23,6 @@ def find_entry(entries: Mapping[str, T], *models: str) -> T | None:
             return entries[model]
     if entries:
         for model in models:
-            if (undated := _DATE.sub("", model)) in entries:
-                return entries[undated]
+            if (name := undated(model)) in entries:
+                return entries[name]
     return None

@@ -6,12 +6,13 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import TYPE_CHECKING
 
 from runstate._runtime import money
 from runstate.errors import ConfigError
-from runstate.llm.model_names import find_entry
+from runstate.llm import guesses
+from runstate.llm.model_names import find_entry, undated
 from runstate.llm.requests import deployment_of
 from runstate.llm.usage import Demand, Usage
 from runstate.units import Amount
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
 
 _FIELDS = ("input", "output", "cache_read", "cache_write", "cache_write_1h")
 _EXAMPLE = '{"input": "0.15", "output": "0.60"}'
+_OPTION = re.compile(f" (?=(?:{'|'.join(guesses.OPTIONS)})=)")
 _INSTALL = "install genai-prices (the `llm` extra, which needs Python 3.11)"
-_STANDARD = ("default", "auto", "standard", "standard_only", "on_demand", "unspecified", "global", "not_available")
 _FEES = {"web_searches": "web_searches_kcount", "storage_searches": "storage_searches_kcount"}
 _REPORTS_COST = ("openrouter", "x-ai")
 _REPORTS_COST_URL = re.compile(r"https://((api\.)?openrouter\.ai|api\.x\.ai)/")
@@ -35,7 +36,7 @@ class Bill:
 
     Attributes:
         amount: The price, as in `runstate._runtime.money`.
-        unpriced: What the amount leaves out or only approximates.
+        unpriced: What the amount leaves out or only approximates. See `guesses`.
         price_list: The name and version of the price list, if one priced any of it.
     """
 
@@ -45,6 +46,16 @@ class Bill:
 
 
 Price = Callable[[Usage], Bill]
+Rates = Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class _Listing:
+    """A model in the price list. `inferred` says that neither the user nor the URL named its provider."""
+
+    provider: Provider
+    model: ModelInfo
+    inferred: bool
 
 
 @cache
@@ -61,14 +72,17 @@ def _bundled() -> DataSnapshot | None:
 class Prices:
     """The prices of one meter. Amounts are integers, as in `runstate._runtime.money`."""
 
-    def __init__(self, prices: Mapping[str, Mapping[str, Amount]] | None, provider: str | None) -> None:
+    def __init__(self, prices: Mapping[str, Mapping[str, Amount]] | None, provider: str | None, name: str = "") -> None:
         """Validate the arguments of `Meter`, and load the data now so that no call has to. Raises ConfigError."""
         if prices is not None and not isinstance(prices, Mapping):
             raise ConfigError(f"prices: must be a dict that maps each model to its prices, not {prices!r:.80}")
-        self._rates = {model: _parse(rates, f"prices[{model!r}]") for model, rates in (prices or {}).items()}
-        self._provider = provider
+        self._rates: dict[str, dict[str, Rates]] = {"": {}}  # by `guesses.options_of`, and then by model
+        for entry, rates in (prices or {}).items():
+            model, *options = _OPTION.split(str(entry))
+            self._rates.setdefault(" ".join(sorted(options)), {})[model] = _parse(rates, f"prices[{entry!r}]")
+        self._provider, self._name = provider, name
         bundled = _bundled()
-        if bundled is None and not self._rates:
+        if bundled is None and not prices:
             raise ConfigError(f"budget: the meter has no prices; {_INSTALL}, or pass prices=")
         if bundled is not None and provider is not None:
             known = sorted(each.id for each in bundled.providers)
@@ -100,12 +114,17 @@ class Prices:
         if reported is not None:
             return Bill(reported)
         price = self._find(demand, usage.model)
-        bills = [price(usage)]
         unpriced = [*demand.unreported, *usage.unpriced]
+        if guesses.options_of({name: value for name, value in demand.variant.items() if name not in usage.variant}):
+            # The response does not say whether the provider granted the options. Only the user's price settles that.
+            usage = replace(usage, variant={**demand.variant, **usage.variant})
+            if self._own(usage.variant, usage.model or demand.model, demand.model) is None:
+                unpriced.append(guesses.options_of(usage.variant))
+        bills = [price(usage)]
         for part in usage.parts:
             own = self._of_tool(demand, part.model) if part.model else None
             bills.append(own(part) if own else price(replace(part, variant=usage.variant)))
-            unpriced += [*part.unpriced, *([part.model] if part.model and not own else [])]
+            unpriced += [*part.unpriced, *([f"model={part.model}"] if part.model and not own else [])]
         unpriced += [name for bill in bills for name in bill.unpriced]
         return Bill(
             sum(bill.amount for bill in bills),
@@ -114,7 +133,7 @@ class Prices:
         )
 
     def unpriced(self, demand: Demand) -> list[str]:
-        """Return the tools and options of a request that would make its charge an estimate."""
+        """Return what is known before a call to make its charge an estimate."""
         if self._provider in _REPORTS_COST or _REPORTS_COST_URL.match(demand.url or ""):
             return []
         trial = Usage(
@@ -131,50 +150,84 @@ class Prices:
             return self._find(replace(demand, model=model), None)
         return None
 
+    def _own(self, variant: Mapping[str, str], *models: str) -> Rates | None:
+        """Return the user's rates for exactly these options."""
+        return find_entry(self._rates.get(guesses.options_of(variant), {}), *models)
+
+    def _listed(self, demand: Demand, model: str) -> _Listing | None:
+        listing = _look_up(self._provider, demand.url, demand.cloud, demand.api, model) if _bundled() else None
+        if listing and demand.url is None and listing.provider.id == self._name:
+            return replace(listing, inferred=False)  # a call by hand has no URL that could contradict the meter's name
+        return listing
+
     def _find(self, demand: Demand, billed_model: str | None) -> Price:
         # Bedrock's responses omit the prefix of the model, which selects global or regional prices.
-        models = [billed_model, demand.model] if billed_model and demand.cloud != "aws" else [demand.model]
-        if (rates := find_entry(self._rates, *models)) is not None:
-            return partial(_custom_cost, rates)
-        bundled = _bundled()
-        if bundled is not None:
-            for model in models:
-                with suppress(LookupError):
-                    provider = self._find_provider(bundled, demand, model)
-                    return partial(_bundled_cost, *bundled.find_provider_model(model, provider, None, None))
-        own = f"Pass prices={{{demand.model!r}: {_EXAMPLE}}} to the meter, in dollars per million tokens"
-        if demand.model == deployment_of(demand.url or ""):
-            raise ConfigError(
-                f"{demand.model!r} is the name of a deployment and has no known price, so the call was not sent. {own}."
-            )
-        remedy = _INSTALL if bundled is None else "upgrade genai-prices, or name the provider with provider="
-        raise ConfigError(f"model {demand.model!r} has no known price, so the call was not sent. {own}, or {remedy}.")
+        billed = billed_model if billed_model and demand.cloud != "aws" else demand.model
+        standard, substituted = self._find_standard(demand, billed)
 
-    def _find_provider(self, bundled: DataSnapshot, demand: Demand, model: str) -> Provider:
-        if self._provider is not None:
-            return bundled.find_provider(None, self._provider, None)
+        def price(usage: Usage) -> Bill:
+            rates = self._own(usage.variant, billed, demand.model) if len(self._rates) > 1 else None
+            bill = standard(usage) if rates is None else _custom_cost(rates, replace(usage, variant={}))
+            return replace(bill, unpriced=(*bill.unpriced, f"model={billed}")) if substituted else bill
+
+        return price
+
+    def _find_standard(self, demand: Demand, billed: str) -> tuple[Price, bool]:
+        """Return the price of the billed model, or else of the requested one, and whether that is another model."""
+        own, requested = self._rates[""], demand.model
+        renamed = undated(billed) != undated(requested)
+        if (rates := find_entry(own, billed, requested)) is not None:
+            # An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
+            if renamed and find_entry(own, billed) is None:
+                first, second = self._listed(demand, requested), self._listed(demand, billed)
+                return partial(_custom_cost, rates), bool(first and second and first.model is not second.model)
+            return partial(_custom_cost, rates), False
+        if listing := self._listed(demand, billed):
+            return partial(_bundled_cost, listing, demand.url), False
+        if listing := self._listed(demand, requested):
+            return partial(_bundled_cost, listing, demand.url), renamed
+        raise _unknown_price(demand)
+
+
+def _unknown_price(demand: Demand) -> ConfigError:
+    own = f"Pass prices={{{demand.model!r}: {guesses.PLACEHOLDERS}}} to the meter, in dollars per million tokens"
+    if demand.model == deployment_of(demand.url or ""):
+        return ConfigError(
+            f"{demand.model!r} is the name of a deployment and has no known price, so the call was not sent. {own}."
+        )
+    remedy = _INSTALL if _bundled() is None else "upgrade genai-prices, or name the provider with provider="
+    return ConfigError(f"model {demand.model!r} has no known price, so the call was not sent. {own}, or {remedy}.")
+
+
+@lru_cache(maxsize=1024)
+def _look_up(given: str | None, url: str | None, cloud: str | None, api: str | None, model: str) -> _Listing | None:
+    """Find a model under the `given` provider, or else under the first that the other arguments suggest."""
+    bundled = _bundled()
+    assert bundled is not None
+
+    def find(model: str | None = None, name: str | None = None, url: str | None = None) -> Provider | None:
         with suppress(LookupError):
-            return bundled.find_provider(None, None, demand.url)
-        if demand.cloud is not None:
-            return bundled.find_provider(None, demand.cloud, None)
-        with suppress(LookupError):
-            return bundled.find_provider(model.lower(), None, None)
-        return bundled.find_provider(None, "anthropic" if demand.api == "messages" else "openai", None)
+            return bundled.find_provider(model, name, url)
+        return None
+
+    named = find(name=given) if given else find(url=url)
+    default = "anthropic" if api == "messages" else "openai"
+    provider = named or find(name=cloud) or find(model.lower()) or find(name=default)
+    with suppress(LookupError):
+        return _Listing(*bundled.find_provider_model(model, provider, None, None), inferred=named is None)
+    return None
 
 
-def _parse(rates: object, what: str) -> dict[str, int]:
+def _parse(rates: object, what: str) -> Rates:
     if not isinstance(rates, Mapping) or not {"input", "output"} <= set(rates) <= set(_FIELDS):
         raise ConfigError(
             f"{what}: must be a dict such as {_EXAMPLE}, in dollars per million tokens, not {rates!r:.80}; "
             f"it can also have {', '.join(_FIELDS[2:])}"
         )
-    parsed = {name: money.parse(rate, f"{what}[{name!r}]") for name, rate in rates.items()}
-    parsed.setdefault("cache_read", parsed["input"])
-    parsed.setdefault("cache_write_1h", parsed.setdefault("cache_write", parsed["input"]))
-    return parsed
+    return {name: money.parse(rate, f"{what}[{name!r}]") for name, rate in rates.items()}
 
 
-def _custom_cost(rates: Mapping[str, int], usage: Usage) -> Bill:
+def _custom_cost(given: Rates, usage: Usage) -> Bill:
     tokens = {
         "input": usage.input_tokens - usage.cache_read_tokens - usage.cache_write_tokens,
         "output": usage.output_tokens,
@@ -182,21 +235,39 @@ def _custom_cost(rates: Mapping[str, int], usage: Usage) -> Bill:
         "cache_write": usage.cache_write_tokens - usage.cache_write_1h_tokens,
         "cache_write_1h": usage.cache_write_1h_tokens,
     }
+    plain = given["input"]
+    rates = {"cache_read": plain, "cache_write": plain, "cache_write_1h": given.get("cache_write", plain), **given}
     amount = -(-sum(count * rates[name] for name, count in tokens.items()) // 1_000_000)
-    return Bill(amount, tuple(name for name in usage.counts() if name in _FEES or "audio" in name))
+    unpriced = [name for name, count in tokens.items() if count and name not in given]
+    for name, count in usage.counts().items():
+        # One rate cannot be right for both text and pictures.
+        mixed = name in ("output_image_tokens", "output_video_tokens") and count < usage.output_tokens
+        if mixed or name in _FEES or "audio" in name:
+            unpriced.append(name)
+    if options := guesses.options_of(usage.variant):
+        unpriced.append(options)
+    return Bill(amount, tuple(unpriced))
 
 
-def _bundled_cost(provider: Provider, model: ModelInfo, usage: Usage) -> Bill:
+def _bundled_cost(listing: _Listing, url: str | None, usage: Usage) -> Bill:
     import genai_prices
 
+    provider, model = listing.provider, listing.model
     counts = {"input_tokens": 0, "output_tokens": 0, **usage.counts()}
     found = model.calc_price(genai_prices.Usage(**counts), provider, price_context=usage.variant)
     unpriced = [name for name, rate in _FEES.items() if name in counts and getattr(found.model_price, rate) is None]
-    # genai-prices ignores the variants of a model that it found under another provider.
-    variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
-    for name, value in usage.variant.items():
-        if value not in _STANDARD and not any(variant.when.get(name) == value for variant in variants):
-            unpriced.append(f"{name}={value}")
+    if options := guesses.options_of(usage.variant):
+        # genai-prices ignores the variants of a model that it found under another provider.
+        variants = (model.price_variants or ()) if any(model is each for each in provider.models) else ()
+        lacking = {
+            name: value
+            for name, value in usage.variant.items()
+            if not any(variant.when.get(name) == value for variant in variants)
+        }
+        if guesses.options_of(lacking):
+            unpriced.append(options)
+    surcharges = guesses.surcharges(url or "", provider.id, model.id, audio="input_audio_tokens" in counts)
+    unpriced += surcharges or ([guesses.host_of(url)] if listing.inferred else [])
     return Bill(
         money.parse(found.total_price, "price"), tuple(unpriced), f"genai-prices {genai_prices.__version__[:40]} (PyPI)"
     )

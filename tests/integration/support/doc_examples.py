@@ -31,6 +31,8 @@ _PARTS = re.compile(
     r"|(?:<!-- (?P<note>(?:not run|runs): [^\n]+) -->\n)?```(?P<language>[^\n]*)\n(?P<text>.*?)^```)$",
     re.MULTILINE | re.DOTALL,
 )
+# What an example prints whose provider is a mock, because the price list does not know that host.
+MOCK_HOST_WARNING = r"runstate: meter '\w+': 'host=127\.0\.0\.1' .*\n"
 
 
 @dataclass
@@ -110,10 +112,10 @@ def compile_typescript(folders: Mapping[str, Sequence[Block]], project: Path) ->
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "") -> None:
+def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin: str = "", warns: str = "") -> None:
     """Run the blocks in order, in one directory. `begin` gives setup commands that all others depend on.
 
-    For `ts` blocks, `folder` must come from `compile_typescript`.
+    For `ts` blocks, `folder` must come from `compile_typescript`. Each block's stderr must match the pattern `warns`.
     """
     serving: list[Program] = []
     try:
@@ -129,7 +131,8 @@ def run(blocks: Sequence[Block], environ: Mapping[str, str], folder: Path, begin
                 serving.append(Program(block.file, command, folder / "log", environ=environ, directory=folder))
                 continue
             done = subprocess.run(command, env=environ, cwd=folder, capture_output=True, text=True, check=False)
-            assert (done.returncode, done.stderr) == (0, ""), f"{block.text}\n{done.stdout}{done.stderr}"
+            succeeded = done.returncode == 0 and re.fullmatch(warns, done.stderr)
+            assert succeeded, f"{block.text}\n{done.stdout}{done.stderr}"
             if block.printed is not None:
                 pattern = re.escape(block.printed.strip()).replace("…", ".+")
                 assert re.fullmatch(pattern, done.stdout.strip()), f"{block.text}\nprints\n{done.stdout}"

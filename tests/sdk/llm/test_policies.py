@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from decimal import Decimal
 
 import httpx2
@@ -134,7 +135,7 @@ def test_a_success_that_uses_up_the_providers_limit_is_charged_and_pauses(cluste
 
 
 def test_only_a_request_that_cannot_be_accounted_for_is_refused(cluster):
-    meter, sent = cluster.meter(unmetered="error", stream_usage=False), []
+    meter, sent = cluster.meter(unmetered="error", stream_usage=False, provider="openai"), []
     for path, body, cause in [
         ("/v1/images/generations", {}, "is not metered"),
         ("/model/amazon.titan/invoke", {"inputText": "hi"}, "is not metered"),
@@ -148,6 +149,17 @@ def test_only_a_request_that_cannot_be_accounted_for_is_refused(cluster):
     post(meter, {}, replying(sent=sent), "/v1/moderations")
     post(meter, {"model": "gpt-5", "tools": [{"type": "web_search"}]}, replying(sent=sent), "/v1/responses")
     assert len(sent) == 2
+
+
+def test_a_guessed_price_is_an_estimate_with_one_warning_or_is_refused(cluster, settlements, caplog):
+    meter, remedy = cluster.meter(), r"'host=127\.0\.0\.1' .* name it with provider="
+    for each in (meter, meter, cluster.meter(provider="openai", unmetered="error")):
+        post(each, chat())
+    assert [fields.get("estimated") for fields in settlements] == [True, True, None]
+    (warning,) = caplog.messages
+    assert re.search(remedy, warning)
+    with pytest.raises(runstate.ConfigError, match=remedy):
+        post(cluster.meter(unmetered="error"), chat())
 
 
 def test_a_signed_request_is_not_changed_and_does_not_outwait_its_signature(cluster, monkeypatch):

@@ -1,5 +1,7 @@
 """Prices are exact, reservations are upper bounds, and bad options are rejected before any request."""
 
+import ast
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -9,6 +11,7 @@ import pytest
 from runstate import ConfigError
 from runstate._runtime import money
 from runstate.llm import Meter, prices
+from runstate.llm.guesses import remedy_for
 from runstate.llm.limits import Limits
 from runstate.llm.prices import Prices
 from runstate.llm.usage import Demand, Usage
@@ -53,7 +56,9 @@ def test_the_price_of_the_requested_name_precedes_that_of_the_billed_models_fami
 
 def test_missing_price_error_identifies_a_deployment():
     request = demand("prod", url="http://127.0.0.1/openai/deployments/prod/chat/completions")
-    with pytest.raises(ConfigError, match=r"'prod' is the name of a deployment .* prices=\{'prod'"):
+    with pytest.raises(
+        ConfigError, match=r"'prod' is the name of a deployment .* prices=\{'prod': .*cache_read.: \.\.\.\}"
+    ):
         Prices(None, None).worst(request, 1, 1)
 
 
@@ -71,6 +76,42 @@ def test_the_url_or_the_option_selects_the_provider():
     by_url = cost(demand(model, url="https://api.groq.com/openai/v1/chat/completions"), million)
     assert by_url == cost(demand(model), million, provider="groq") == "0.59"
     assert cost(demand("text-embedding-3-small", api="embeddings"), million) == "0.02"
+
+
+def test_the_provider_option_confirms_a_gateway_or_a_call_by_hand_but_no_region():
+    urls = "https://llm.example/v1/responses", None, "https://eu.api.openai.com/v1/responses"
+    for provider, unpriced in ((None, [["host=llm.example"], ["host=unknown"]]), ("openai", [[], []])):
+        found = [Prices(None, provider).unpriced(demand("gpt-5.4", url=url)) for url in urls]
+        assert found == [*unpriced, ["region=eu"]]
+
+
+def test_a_meters_name_confirms_the_provider_only_of_a_call_by_hand():
+    named = Prices(None, None, "openai")
+    requests = demand("gpt-4o", url=None), demand("claude-haiku-4-5", url=None), demand("gpt-4o")
+    assert list(map(named.unpriced, requests)) == [[], ["host=unknown"], ["host=127.0.0.1"]]
+
+
+@pytest.mark.parametrize(
+    ("host", "usage"),
+    [
+        ("llm.example", Usage(1000)),
+        ("eu.api.openai.com", Usage(1000, model="gpt-4o-2024-08-06")),
+        ("api.openai.com", Usage(1000, model="internal-name")),
+        ("api.openai.com", Usage(1000, variant={"service_tier": "priority", "speed": "fast"})),
+        ("api.openai.com", Usage(1000, parts=(Usage(1000, model="advisor"),))),
+    ],
+)
+def test_the_prices_that_a_warning_asks_for_make_the_charge_exact(host, usage):
+    request = demand("gpt-4o", url=f"https://{host}/v1/chat/completions")
+    (name,) = Prices(None, None).bill(request, usage).unpriced
+    pasted = re.search(r"prices=(\{.*\})", remedy_for(name, request.model))[1]
+    assert Prices(ast.literal_eval(pasted.replace("...", "3")), None).bill(request, usage).unpriced == ()
+
+
+def test_the_reservation_covers_the_own_price_of_a_tier():
+    own = {"prod": {"input": "2.50", "output": 15}, "prod service_tier=priority": {"input": 5, "output": 30}}
+    worst = Prices(own, None).worst(demand("prod", variant={"service_tier": "priority"}), 100_000, 10_000)
+    assert money.text(worst.amount) == "0.8"
 
 
 @pytest.mark.parametrize("long_cache", [False, True])

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import pickle  # noqa: TID251  users hand meters and errors to other processes
+import re
 import socket
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from operator import attrgetter
 import pytest
 
 import runstate
+from tests.integration.support.doc_examples import MOCK_HOST_WARNING
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +46,7 @@ asyncio.run(main())
 
 LEFT_OPEN = """\
 import openai, runstate
-client = openai.OpenAI(http_client=runstate.llm.Meter("llm", budget=5).client())
+client = openai.OpenAI(http_client=runstate.llm.Meter("llm", budget=5, provider="openai").client())
 stream = client.chat.completions.create(model="gpt-4o", messages=[], stream=True)
 next(stream)
 """
@@ -171,18 +173,20 @@ def test_a_transport_of_the_older_httpx_is_metered(cluster, provider):
 def run_program(program, provider):
     environ = {**os.environ, "OPENAI_BASE_URL": provider.url + "/v1", "OPENAI_API_KEY": "test"}
     done = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout
+    assert done.returncode == 0, done.stderr
+    return done.stdout, done.stderr
 
 
 def test_the_example_of_the_manual(cluster, provider):
     provider.configure(text="The Nile.")
-    assert run_program(MANUAL, provider) == "The Nile.\n"
+    printed, warned = run_program(MANUAL, provider)
+    assert printed == "The Nile.\n"
+    assert re.fullmatch(MOCK_HOST_WARNING, warned)
     assert cluster.money("openai") == (provider.bill, 0)
 
 
 def test_a_process_exits_with_a_stream_left_open_and_is_charged(cluster, provider):
     provider.configure(chunk_delay_seconds=0.05, output_tokens=2000, tokens_per_chunk=1)
-    run_program(LEFT_OPEN, provider)
+    assert run_program(LEFT_OPEN, provider) == ("", "")
     cluster.server.advance(60)
     assert cluster.settled() > 0.00512  # the input, and at least a typical output

@@ -6,32 +6,34 @@ import { join } from 'node:path';
 import type * as GenaiPrices from '@pydantic/genai-prices';
 import { parseAmount } from '../money.js';
 import { debug } from '../runtime/log.js';
+import { hostOf, optionsOf, surcharges } from './guesses.js';
 import { type Counts, type Demand, totalCounts, type Usage } from './usage.js';
 
 type Library = typeof GenaiPrices;
 
 /** The counts that have a fee instead of a price per token, and the names of their rates. */
 export const FEES = { web_searches: 'web_searches_kcount', storage_searches: 'storage_searches_kcount' } as const;
-const STANDARD = [
-  'default',
-  'auto',
-  'standard',
-  'standard_only',
-  'on_demand',
-  'unspecified',
-  'global',
-  'not_available',
-];
 
 /** Each rate, with the amount that it applies to in millionths of the rate's unit. For tokens, that is their number. */
 export type Items = (readonly [rate: bigint, millionths: number])[];
 /** The prices of one model. It ignores the `parts` and `unpriced` of the usage. */
 export type Itemize = (usage: Usage) => { items: Items; unpriced: string[]; priceList?: string };
 
+/** A model in the price list. */
+export interface Listing {
+  id: string;
+  itemize: Itemize;
+}
+
 export interface Catalog {
   hasProvider(id: string): boolean;
   /** Returns the prices of a model, if it has any. By default, the demand selects the provider. */
-  find(demand: Demand, model: string, providerId: string | undefined): Itemize | undefined;
+  find(
+    demand: Demand,
+    model: string,
+    providerId: string | undefined,
+    meterName: string | undefined,
+  ): Listing | undefined;
 }
 
 let loading: Promise<Catalog | undefined> | undefined;
@@ -66,18 +68,27 @@ function listName(): string {
 function catalogOf(library: Library, priceList: string): Catalog {
   return {
     hasProvider: (providerId) => library.findProvider({ providerId }) !== undefined,
-    find({ url, api, cloud }, model, given) {
+    find({ url, api, cloud }, model, given, meterName) {
+      const named = given ?? library.findProvider({ providerApiUrl: url })?.id;
       const providerId =
-        given ??
-        library.findProvider({ providerApiUrl: url })?.id ??
+        named ??
         cloud ??
         library.findProvider({ modelId: model.toLowerCase() })?.id ??
         (api === 'messages' ? 'anthropic' : 'openai');
-      if (library.calcPrice({}, model, { providerId }) === null) return undefined;
-      return (usage) => {
-        const found = library.calcPrice({}, model, { providerId, priceContext: usage.variant })!;
-        const counts = totalCounts({ counts: usage.counts });
-        return { items: itemize(library, found.model_price, counts), unpriced: lacking(found, usage), priceList };
+      const id = library.calcPrice({}, model, { providerId })?.model.id;
+      if (id === undefined) return undefined;
+      // A call by hand has no URL that could contradict the meter's name.
+      const inferred = named === undefined && (url !== undefined || providerId !== meterName);
+      return {
+        id,
+        itemize(usage) {
+          const found = library.calcPrice({}, model, { providerId, priceContext: usage.variant })!;
+          const counts = totalCounts({ counts: usage.counts });
+          const guessed = surcharges(url ?? '', found.provider.id, id, 'input_audio_tokens' in counts);
+          if (guessed.length === 0 && inferred) guessed.push(hostOf(url));
+          const unpriced = [...lacking(found, usage), ...guessed];
+          return { items: itemize(library, found.model_price, counts), unpriced, priceList };
+        },
       };
     },
   };
@@ -91,9 +102,12 @@ function lacking({ model, model_price: rates, provider }: GenaiPrices.PriceCalcu
   // genai-prices ignores the variants of a model that it found under another provider.
   const listed = provider.models.includes(model) ? (model.price_variants ?? []) : [];
   const variants = Object.entries(usage.variant ?? {}).filter(
-    ([name, value]) => !STANDARD.includes(value) && !listed.some(({ when }) => when[name] === value),
+    ([name, value]) => !listed.some(({ when }) => when[name] === value),
   );
-  return [...fees.map(([name]) => name), ...variants.map(([name, value]) => `${name}=${value}`)];
+  return [
+    ...fees.map(([name]) => name),
+    ...(optionsOf(Object.fromEntries(variants)) ? [optionsOf(usage.variant)] : []),
+  ];
 }
 
 /**

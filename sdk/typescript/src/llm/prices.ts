@@ -4,13 +4,15 @@ import { checkOptions, show } from '../arguments.js';
 import { ConfigError } from '../errors.js';
 import { isPlainObject } from '../json.js';
 import { type Amount, parseAmount } from '../money.js';
-import { type Catalog, FEES, type Itemize, openCatalog } from './catalog.js';
+import { type Catalog, FEES, type Itemize, type Listing, openCatalog } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
-import { findEntry } from './model-names.js';
+import { OPTIONS, optionsOf, PLACEHOLDERS } from './guesses.js';
+import { findEntry, undated } from './model-names.js';
 import { deploymentOf } from './requests.js';
 import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
 
 const MILLION = 1_000_000n;
+const OPTION = new RegExp(` (?=(?:${OPTIONS.join('|')})=)`);
 const REPORTS_COST = ['openrouter', 'x-ai'];
 const REPORTS_COST_URL = /^https:\/\/((api\.)?openrouter\.ai|api\.x\.ai)\//;
 
@@ -29,29 +31,44 @@ export interface ModelPrices {
 /** The price of some usage. */
 export interface Bill {
   amount: bigint;
-  /** What the amount leaves out or only approximates. */
+  /** What the amount leaves out or only approximates. See `guesses.ts`. */
   unpriced: string[];
   /** The name and version of the price list, if one priced any of it. */
   priceList?: string | undefined;
 }
 
+/** The prices of a model. `own` returns the user's for exactly these options. */
+interface Priced {
+  itemize: Itemize;
+  own(options: string): Itemize | undefined;
+}
+type Find = (billed: string, requested?: string) => Priced | undefined;
+
 /** The prices of one meter. */
 export class Prices {
-  readonly #own: Map<string, Itemize>;
+  /** By `optionsOf`, and then by model. */
+  readonly #own = new Map([['', new Map<string, Itemize>()]]);
   readonly #provider: string | undefined;
+  readonly #name: string | undefined;
 
-  constructor(prices: Readonly<Record<string, ModelPrices>> = {}, provider?: string) {
+  constructor(prices: Readonly<Record<string, ModelPrices>> = {}, provider?: string, name?: string) {
     if (!isPlainObject(prices)) {
       throw new ConfigError(`prices: must be an object that maps each model to its prices, not ${show(prices)}`);
     }
-    this.#own = new Map(Object.entries(prices).map(([model, each]) => [model, parse(each, `prices[${show(model)}]`)]));
+    for (const [entry, rates] of Object.entries(prices)) {
+      const [model, ...options] = entry.split(OPTION);
+      const key = options.sort().join(' ');
+      const models = this.#own.get(key) ?? new Map<string, Itemize>();
+      this.#own.set(key, models.set(model!, parse(rates, `prices[${show(entry)}]`)));
+    }
     this.#provider = provider;
+    this.#name = name;
   }
 
   /** Throws `ConfigError` if the model has no price. */
   async quote(demand: Demand): Promise<Quote> {
     const [catalog, provider] = [await openCatalog(), this.#provider];
-    const find = (...models: string[]): Itemize | undefined => this.#find(catalog, demand, models);
+    const find: Find = (billed, requested = billed) => this.#find(catalog, demand, billed, requested);
     const requested = find(demand.model);
     if (requested === undefined && provider !== undefined && catalog?.hasProvider(provider) === false) {
       throw new ConfigError(`provider: genai-prices has no '${provider}'; use one of its IDs, such as 'groq'`);
@@ -61,10 +78,37 @@ export class Prices {
     return new Quote(demand, requested, find, reportsCost);
   }
 
-  /** Returns the user's prices for any of these names, or else the list's for the first that it has. */
-  #find(catalog: Catalog | undefined, demand: Demand, models: string[]): Itemize | undefined {
-    const own = findEntry(this.#own, ...models);
-    return models.reduce((found, model) => found ?? catalog?.find(demand, model, this.#provider), own);
+  #find(catalog: Catalog | undefined, demand: Demand, billed: string, requested: string): Priced | undefined {
+    const [standard, substituted] = this.#findStandard(catalog, demand, billed, requested);
+    if (standard === undefined) return undefined;
+    const own = (options: string): Itemize | undefined => {
+      const entries = this.#own.get(options);
+      return entries && findEntry(entries, billed, requested);
+    };
+    const itemize: Itemize = (usage) => {
+      const found = own(optionsOf(usage.variant))?.({ counts: usage.counts }) ?? standard(usage);
+      return substituted ? { ...found, unpriced: [...found.unpriced, `model=${billed}`] } : found;
+    };
+    return { itemize, own };
+  }
+
+  /** Returns the prices of the billed model, or else of the requested one, and whether that is another model. */
+  #findStandard(
+    catalog: Catalog | undefined,
+    demand: Demand,
+    billed: string,
+    requested: string,
+  ): [Itemize | undefined, boolean] {
+    const listed = (model: string): Listing | undefined => catalog?.find(demand, model, this.#provider, this.#name);
+    const [entries, renamed] = [this.#own.get('')!, undated(billed) !== undated(requested)];
+    const own = findEntry(entries, billed, requested);
+    if (own === undefined) {
+      const listing = listed(billed);
+      return listing ? [listing.itemize, false] : [listed(requested)?.itemize, renamed];
+    }
+    // An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
+    const first = renamed && findEntry(entries, billed) === undefined ? listed(requested) : undefined;
+    return [own, first !== undefined && (listed(billed) ?? first).id !== first.id];
   }
 }
 
@@ -72,8 +116,8 @@ export class Prices {
 export class Quote {
   constructor(
     private readonly demand: Demand,
-    private readonly requested: Itemize,
-    private readonly find: (...models: string[]) => Itemize | undefined,
+    private readonly requested: Priced,
+    private readonly find: Find,
     private readonly reportsCost: boolean,
   ) {}
 
@@ -103,15 +147,21 @@ export class Quote {
    */
   bill(usage: Usage, reported?: bigint): Bill {
     if (reported !== undefined) return { amount: reported, unpriced: [] };
-    const { model, cloud, unreported = [] } = this.demand;
+    const { model, cloud, variant = {}, unreported = [] } = this.demand;
     // Bedrock's responses omit the prefix of the model, which selects global or regional prices.
     const billed = (usage.model && cloud !== 'aws' ? this.find(usage.model, model) : undefined) ?? this.requested;
-    const bills = [price(billed, usage)];
     const unpriced = [...unreported, ...(usage.unpriced ?? [])];
+    const unconfirmed = Object.entries(variant).filter(([name]) => usage.variant?.[name] === undefined);
+    if (optionsOf(Object.fromEntries(unconfirmed))) {
+      // The response does not say whether the provider granted the options. Only the user's price settles that.
+      usage = { ...usage, variant: { ...variant, ...usage.variant } };
+      if (!billed.own(optionsOf(usage.variant))) unpriced.push(optionsOf(usage.variant));
+    }
+    const bills = [price(billed, usage)];
     for (const part of usage.parts ?? []) {
       const own = part.model ? this.find(part.model) : undefined;
       bills.push(own ? price(own, part) : price(billed, { ...part, variant: usage.variant }));
-      unpriced.push(...(part.unpriced ?? []), ...(part.model && !own ? [part.model] : []));
+      unpriced.push(...(part.unpriced ?? []), ...(part.model && !own ? [`model=${part.model}`] : []));
     }
     return {
       amount: bills.reduce((sum, { amount }) => sum + amount, 0n),
@@ -120,7 +170,7 @@ export class Quote {
     };
   }
 
-  /** Returns the tools and options of the request that would make its charge an estimate. */
+  /** Returns what is known before the call to make its charge an estimate. */
   unpriced(): string[] {
     if (this.reportsCost) return [];
     const { tools = [], toolModels = [], variant } = this.demand;
@@ -137,14 +187,14 @@ export class Quote {
 function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean): ConfigError {
   const failure =
     `has no known price, so the call was not sent. Pass prices: { ${show(model)}: ` +
-    `{ input: '0.15', output: '0.60' } } to the meter, in dollars per million tokens`;
+    `${PLACEHOLDERS} } to the meter, in dollars per million tokens`;
   if (model === deploymentOf(url)) return new ConfigError(`${show(model)} is the name of a deployment and ${failure}.`);
   const remedy = hasCatalog ? 'upgrade @pydantic/genai-prices, or set provider' : 'install @pydantic/genai-prices';
   return new ConfigError(`model ${show(model)} ${failure}, or ${remedy}.`);
 }
 
 /** Adds the items up, and rounds the sum up to 12 decimal places. */
-function price(itemize: Itemize, usage: Usage): Bill {
+function price({ itemize }: Priced, usage: Usage): Bill {
   const { items, ...basis } = itemize(usage);
   const millionths = items.reduce((sum, [rate, amount]) => sum + rate * BigInt(amount), 0n);
   return { amount: (millionths + MILLION - 1n) / MILLION, ...basis };
@@ -157,7 +207,7 @@ function parse(prices: ModelPrices, what: string): Itemize {
     prices[name] === undefined ? otherwise : parseAmount(prices[name], `${what}.${name}`);
   const [cacheRead, cacheWrite] = [optional('cacheRead', input), optional('cacheWrite', input)];
   const cacheWrite1h = optional('cacheWrite1h', cacheWrite);
-  return ({ counts }) => {
+  return ({ counts, variant }) => {
     const { cache_read_tokens: read = 0, cache_write_tokens: written = 0, cache_write_1h_tokens: long = 0 } = counts;
     const items = [
       [input, counts.input_tokens - read - written],
@@ -166,7 +216,15 @@ function parse(prices: ModelPrices, what: string): Itemize {
       [cacheWrite, written - long],
       [cacheWrite1h, long],
     ] as const;
-    const used = Object.keys(totalCounts({ counts }));
-    return { items: [...items], unpriced: used.filter((name) => Object.hasOwn(FEES, name) || name.includes('audio')) };
+    const unpriced = Object.entries(totalCounts({ counts })).flatMap(([name, count]) => {
+      // One rate cannot be right for both text and pictures.
+      const mixed = /^output_(image|video)_tokens$/.test(name) && count < counts.output_tokens;
+      return mixed || Object.hasOwn(FEES, name) || name.includes('audio') ? [name] : [];
+    });
+    if (read > 0 && prices.cacheRead === undefined) unpriced.push('cache_read');
+    if (written > long && prices.cacheWrite === undefined) unpriced.push('cache_write');
+    if (long > 0 && prices.cacheWrite1h === undefined) unpriced.push('cache_write_1h');
+    if (optionsOf(variant)) unpriced.push(optionsOf(variant));
+    return { items: [...items], unpriced };
   };
 }

@@ -166,7 +166,7 @@ describe('meter.fetch', { concurrency: true }, () => {
   });
 
   it('reports the price list, and whether a charge is an estimate', async (t) => {
-    const { post, provider, settled } = await start(t);
+    const { post, provider, settled } = await start(t, { provider: 'openai' });
     const basis = async (model) => (await (await post({ model })).text(), [settled().estimated, settled().priceList]);
     const list = `genai-prices ${LIST_VERSION} (npm)`;
     assert.deepEqual(
@@ -227,6 +227,16 @@ describe('meter.fetch', { concurrency: true }, () => {
       [String(COST), true, 1],
     );
     assert.match(server.warnings[0], /'citation_tokens' in a call of model 'large' has no known price/);
+  });
+
+  it('warns once about a guessed price with a remedy, or refuses the call', async (t) => {
+    const [lenient, strict] = [await start(t), await start(t, { unmetered: 'error' })];
+    for (let call = 0; call < 2; call++) await (await lenient.post({ model: 'gpt-4o' })).text();
+    assert.deepEqual([lenient.settled().estimated, lenient.server.warnings.length], [true, 1]);
+    const refusal = refusalOf(await strict.post({ model: 'gpt-4o' }));
+    for (const message of [lenient.server.warnings[0], refusal.message]) {
+      assert.match(message, /'host=provider.test' .* name it with the provider option/);
+    }
   });
 
   it('pauses when a successful response says that a limit is used up', async (t) => {

@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { describe, it } from 'node:test';
 import { Meter } from 'runstate-cluster-sdk';
 import { Estimator } from '../../dist/llm/estimates.js';
+import { remedyFor } from '../../dist/llm/guesses.js';
 import { findEntry } from '../../dist/llm/model-names.js';
 import { Prices } from '../../dist/llm/prices.js';
 import { exhaustedSeconds, rateLimited } from '../../dist/llm/formats/rate-limits.js';
@@ -200,7 +201,10 @@ describe('prices', () => {
 
   it('must be given for a deployment', async () => {
     const url = 'http://127.0.0.1/openai/deployments/prod/chat/completions';
-    await assert.rejects(quote('prod', { url }), /'prod' is the name of a deployment .* prices: { 'prod'/);
+    await assert.rejects(
+      quote('prod', { url }),
+      /'prod' is the name of a deployment .* prices: { 'prod': .*cacheRead: \.\.\. }/,
+    );
   });
 
   it('are those of the provider that the URL or the option selects', async () => {
@@ -208,6 +212,37 @@ describe('prices', () => {
     assert.equal(await cost(quote(model, { url }), million), '0.59');
     assert.equal(await cost(quote(model, {}, {}, 'groq'), million), '0.59');
     await assert.rejects(quote(model, {}, {}, 'grok-typo'), /ConfigError: provider: genai-prices has no/);
+  });
+
+  it('are confirmed by the provider option for a gateway or a call by hand, but for no region', async () => {
+    const urls = ['https://llm.example/v1/responses', undefined, 'https://eu.api.openai.com/v1/responses'];
+    const found = (provider) =>
+      Promise.all(urls.map(async (url) => (await quote('gpt-5.4', { url }, {}, provider)).unpriced()));
+    assert.deepEqual(await found(), [['host=llm.example'], ['host=unknown'], ['region=eu']]);
+    assert.deepEqual(await found('openai'), [[], [], ['region=eu']]);
+  });
+
+  it("are confirmed by the meter's name only for a call by hand", async () => {
+    const found = async (model, url) => (await quote(model, { url }, {}, undefined, 'openai')).unpriced();
+    assert.deepEqual(
+      [await found('gpt-4o'), await found('claude-haiku-4-5'), await found('gpt-4o', 'http://127.0.0.1/v1/responses')],
+      [[], ['host=unknown'], ['host=127.0.0.1']],
+    );
+  });
+
+  it('that a warning asks for make the charge exact', async () => {
+    for (const [host, fields] of [
+      ['llm.example', {}],
+      ['eu.api.openai.com', { model: 'gpt-4o-2024-08-06' }],
+      ['api.openai.com', { model: 'internal-name' }],
+      ['api.openai.com', { variant: { service_tier: 'priority', speed: 'fast' } }],
+      ['api.openai.com', { parts: [{ ...million, model: 'advisor' }] }],
+    ]) {
+      const url = `https://${host}/v1/chat/completions`;
+      const unpriced = async (own) => (await quote('gpt-4o', { url }, own)).bill({ ...million, ...fields }).unpriced;
+      const [, entry] = /prices: { '(.*)':/.exec(remedyFor((await unpriced())[0], 'gpt-4o'));
+      assert.deepEqual(await unpriced({ [entry]: { input: 3, output: 3 } }), [], entry);
+    }
   });
 
   it('of a reservation cover the most expensive use of the cache, and a fallback from a cheaper tier', async () => {

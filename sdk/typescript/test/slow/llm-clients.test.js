@@ -72,7 +72,7 @@ async function occupy(meter) {
 describe("the charge equals the provider's bill", () => {
   for (const [api, call] of Object.entries(CALLS)) {
     it(`for ${api}, streamed or not, with cached tokens, compression and split events`, async (t) => {
-      const started = await start(t);
+      const started = await start(t, { provider: api === 'messages' ? 'anthropic' : 'openai' });
       const cached = { cached_tokens: 37, ...(api === 'messages' && { cache_write_tokens: 19 }) };
       for (const behavior of [{}, { ...cached, gzip: true }, { split_bytes: 37, text: 'Grüße aus 東京' }]) {
         await control('configure', behavior);
