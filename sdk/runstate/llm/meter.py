@@ -56,14 +56,16 @@ class Meter:
         models: Maps a model, as requests name it, to further limits from `rpm` to `budget`. An entry here or in
             `prices` also covers the dated snapshots of its model, such as `gpt-4o-2024-08-06`, that have none.
         prices: Maps a model to its `input` and `output` prices in dollars per million tokens, and optionally
-            `cache_read`, `cache_write` and `cache_write_1h`. Other models are priced by genai-prices.
-        provider: The genai-prices ID of the provider, such as `"groq"`. By default, the URL or the model selects it.
+            `cache_read`, `cache_write` and `cache_write_1h`. Other models are priced by genai-prices. A service tier
+            has its own entry, such as `"gpt-4o service_tier=priority"`.
+        provider: The genai-prices ID of the provider, such as `"groq"`. By default, the URL selects it.
+            If only the model's name suggests one, as behind a gateway, the charge is an estimate.
         estimate: Computes `(input_tokens, output_tokens)` to take from the quotas, given the request's JSON body.
         refund: Whether unused tokens return to the quotas. Pass False if the provider counts `max_tokens`.
         stream_usage: Whether to add `stream_options.include_usage` to chat streams. Pass False if the server
             rejects it.
         unmetered: `"error"` refuses a request that the meter cannot account for, such as one to an unknown endpoint
-            or with a tool that has no price. `"warn"` sends it, and logs one warning.
+            or with a price that it would have to guess. `"warn"` sends it, and logs one warning.
         timeout: The maximum wait for capacity, which the provider client's timeout does not include. Defaults to 10
             minutes.
         runstate: The client whose cluster and run to use. Defaults to that of the module-level functions, which
@@ -121,7 +123,7 @@ class Meter:
             label=f"meter {name!r}",
             run=client._run,
             limits=limits,
-            prices=Prices(prices, provider) if limits.has_budget() else None,
+            prices=Prices(prices, provider, name) if limits.has_budget() else None,
             refund=refund,
             strict=reserve == "strict",
             estimate_stopped=stopped_streams == "estimate",

@@ -10,6 +10,7 @@ from typing import Any
 from runstate._runtime import money
 from runstate._transport.retrying import drop_none
 from runstate.llm.estimates import Estimator
+from runstate.llm.guesses import remedy_for
 from runstate.llm.limits import Limit
 from runstate.llm.prices import Bill, Prices
 from runstate.llm.usage import Demand, Outcome, Progress, Usage
@@ -90,7 +91,8 @@ class Terms:
             message = (
                 f"{name!r} in a call of model {self.demand.model!r} has no known price; such charges are estimates"
             )
-            self.warn_once(("unpriced", name), message)
+            remedy = remedy_for(name, self.demand.model)
+            self.warn_once(("unpriced", name), f"{message}. {remedy}." if remedy else message)
         inputs, quotas = self.demand.counted_input(usage), []
         for limit in self._of("allowances"):
             least = self.taken[limit.name] if ran and not self.refund else 0

@@ -10,6 +10,7 @@ from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.accounting import Account, Ticket
 from runstate.llm.formats.fields import Json
+from runstate.llm.guesses import remedy_for
 from runstate.llm.usage import Api
 from runstate.units import check_count
 
@@ -44,7 +45,7 @@ class Metering:
                 raise self.refusal("a background response reports its usage only if retrieved", "Remove `background`")
             if unpriced := ticket.unpriced():
                 cause = f"{unpriced[0]!r} has no known price for model {ticket.demand.model!r}"
-                raise self.refusal(cause, "Remove it from the request")
+                raise self.refusal(cause, remedy_for(unpriced[0], ticket.demand.model) or "Remove it from the request")
         return ticket
 
     def refusal(self, cause: str, remedy: str) -> ConfigError:

@@ -11,6 +11,7 @@ import { observeBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
+import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
 import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
@@ -180,7 +181,8 @@ class Attempt {
     if (lacksUsage) throw this.#refusal('the stream would not report its usage', 'Set `stream_options.include_usage`');
     const [unpriced] = await this.accountant.unpriced(demand);
     if (unpriced !== undefined) {
-      throw this.#refusal(`'${unpriced}' has no known price for model '${demand.model}'`, 'Remove it from the request');
+      const remedy = remedyFor(unpriced, demand.model) ?? 'Remove it from the request';
+      throw this.#refusal(`'${unpriced}' has no known price for model '${demand.model}'`, remedy);
     }
   }
 

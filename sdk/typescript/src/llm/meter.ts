@@ -51,7 +51,7 @@ export interface MeterOptions extends MeterLimits {
   models?: Readonly<Record<string, MeterLimits>> | undefined;
   /** Prices by model. Other models are priced by `@pydantic/genai-prices`, if that is installed. */
   prices?: Readonly<Record<string, ModelPrices>> | undefined;
-  /** The genai-prices ID of the provider, such as `'groq'`. By default, the URL or the model selects it. */
+  /** The genai-prices ID of the provider, such as `'groq'`. By default, the URL selects it, or it is guessed. */
   provider?: string | undefined;
   /** Computes the tokens to take from the quotas, and for `reserve: 'estimate'`, given the request's JSON body. */
   estimate?: ((body: Record<string, unknown>) => TokenEstimate) | undefined;
@@ -115,7 +115,7 @@ export class Meter {
     checkCallback(options.fetch, 'fetch');
     const run = Runstate.runOf(runstate);
     const limits = new Limits(run.space, name, options, options.models, options.budgets);
-    const prices = new Prices(options.prices, provider);
+    const prices = new Prices(options.prices, provider, name);
     const policy = { refund, reserve, estimateStopped: stoppedStreams === 'estimate' };
     this.#accountant = new Accountant(`meter '${name}'`, run, limits, prices, policy);
     this.#timeoutMs = timeout === undefined ? undefined : timeoutMs(timeout);

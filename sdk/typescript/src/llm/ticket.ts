@@ -5,6 +5,7 @@ import type { ResourceHold, Settlement } from '../operations/holds.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
 import type { Estimator, TokenEstimate } from './estimates.js';
+import { remedyFor } from './guesses.js';
 import { type Resources, unitsOf } from './limits.js';
 import type { Bill, Quote } from './prices.js';
 import {
@@ -155,7 +156,8 @@ export class Ticket {
     const bill = ran && quote ? quote.bill(usage, cost) : { amount: cost ?? 0n, unpriced: [] };
     for (const name of bill.unpriced) {
       const message = `'${name}' in a call of model '${demand.model}' has no known price; such charges are estimates`;
-      warnOnce(message, `unpriced ${name}`);
+      const remedy = remedyFor(name, demand.model);
+      warnOnce(remedy ? `${message}. ${remedy}.` : message, `unpriced ${name}`);
     }
     const counted = { inputTokens: countedInput(demand, counts), outputTokens };
     return {
