@@ -9,7 +9,7 @@ from typing import Any
 from runstate._runtime import money
 from runstate.errors import ConfigError
 from runstate.llm.formats.base import price_variant
-from runstate.llm.formats.fields import Json, at, count_at, object_at, text_at, unknown_quantities
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
 TICKS_PER_DOLLAR = 10**10  # xAI's unit
@@ -51,11 +51,25 @@ def read_usage(usage: Json, **fields: Any) -> Usage:
 
 
 def read_outcome(response: Json, **fields: Any) -> Outcome | None:
-    """Return the outcome of a response, or None if it reports neither tokens nor a cost."""
+    """Return the outcome of a response, or None if it does not report what it used."""
     reported = object_at(response, "usage")
     model, variant = text_at(response, "model") or None, price_variant(response, reported)
     usage, cost = read_usage(reported, model=model, variant=variant, **fields), reported_cost(reported)
-    return Outcome(usage, cost) if usage.input_tokens or usage.output_tokens or cost else None
+    if usage.input_tokens or usage.output_tokens or cost:
+        return Outcome(usage, cost)
+    return Outcome(usage) if _ran_no_model(response) and not (usage.total().counts() or usage.unpriced) else None
+
+
+def _ran_no_model(response: Json) -> bool:
+    """Return whether a usage of zero is true, as when a program calls its next tool. A gateway may just not count."""
+    return (
+        response.get("status") == "completed"
+        and at(response, "usage", "input_tokens") == at(response, "usage", "output_tokens") == 0
+        and all(
+            item.get("type") == "program_output" or at(item, "caller", "type") == "program"
+            for item in objects_at(response, "output")
+        )
+    )
 
 
 def reported_cost(usage: Json) -> int | None:

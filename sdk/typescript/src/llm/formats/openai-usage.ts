@@ -1,9 +1,9 @@
 /** The `usage` object of OpenAI's APIs, with the additions of compatible servers. */
 
 import { minorUnit, parseAmount } from '../../money.js';
-import type { Billed, Counts, Usage } from '../usage.js';
+import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
 import { priceVariant } from './base.js';
-import { anyOf, at, countAt, type Json, objectAt, textAt, unknownQuantities } from './fields.js';
+import { anyOf, at, countAt, type Json, objectAt, objectsAt, textAt, unknownQuantities } from './fields.js';
 
 const TICK = minorUnit(10); // xAI's unit
 
@@ -46,11 +46,10 @@ export function readUsage(usage: Json): Required<Pick<Usage, 'counts' | 'unprice
   return { counts, unpriced: unknownQuantities(usage, KNOWN) };
 }
 
-/** Returns the outcome of a response, or `undefined` if it reports neither tokens nor a cost. */
+/** Returns the outcome of a response, or `undefined` if it does not report what it used. */
 export function readOutcome(response: Json, extras: Extras = {}): Billed | undefined {
   const reported = objectAt(response, 'usage');
   const [{ counts, unpriced }, cost] = [readUsage(reported), reportedCost(reported)];
-  if (!counts.input_tokens && !counts.output_tokens && !cost) return undefined;
   const usage = {
     counts: { ...counts, ...extras.counts },
     model: textAt(response, 'model') || undefined,
@@ -58,7 +57,19 @@ export function readOutcome(response: Json, extras: Extras = {}): Billed | undef
     parts: extras.parts ?? [],
     unpriced: [...unpriced, ...(extras.unpriced ?? [])],
   };
-  return { kind: 'billed', usage, cost };
+  if (counts.input_tokens || counts.output_tokens || cost) return { kind: 'billed', usage, cost };
+  return ranNoModel(response) && isEmpty(usage) && usage.unpriced.length === 0 ? { kind: 'billed', usage } : undefined;
+}
+
+/** Returns whether a usage of zero is true, as when a program calls its next tool. A gateway may just not count. */
+function ranNoModel(response: Json): boolean {
+  return (
+    response.status === 'completed' &&
+    ['input_tokens', 'output_tokens'].every((name) => at(response, 'usage', name) === 0) &&
+    objectsAt(response, 'output').every(
+      (item) => item.type === 'program_output' || at(item, 'caller', 'type') === 'program',
+    )
+  );
 }
 
 /** Returns what the provider says that it bills. */
