@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from runstate._runtime.loop import private_loop
+from runstate._runtime.reporting import report
 from runstate._session.retry import retry
 from runstate._session.session import Space
 from runstate._transport.retrying import Reply
@@ -76,7 +77,9 @@ async def send_with_retries(call: Call, failure: str) -> None:
     `failure` is the start of the warning that is logged, instead of raising, if the call finally fails.
     """
     until = asyncio.get_running_loop().time() + RELEASE_SECONDS
-    await _send(call, failure, lambda error: isinstance(error, UnavailableError) and is_transient(error), until)
+    await _send(
+        call, failure, lambda error: isinstance(error, UnavailableError) and is_transient(error), until, logger.warning
+    )
 
 
 async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failure: str) -> None:
@@ -84,7 +87,8 @@ async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failu
 
     Args:
         call: Sends the request. Its argument says whether an earlier attempt may have been applied.
-        failure: The start of the warning that is logged, instead of raising, if the call is delayed or fails.
+        failure: The start of the warning that is logged, instead of raising, if the call is delayed or fails. It
+            is printed if logging is not configured, because it may be the only record of the charge.
     """
     in_doubt = False
 
@@ -93,11 +97,18 @@ async def send_charge(call: Callable[[bool], Coroutine[Any, Any, object]], failu
         in_doubt |= isinstance(error, UnavailableError) and error.outcome_unknown
         return is_transient(error) or error.code in LASTING_CODES
 
-    if (error := await _send(lambda: call(in_doubt), failure, is_temporary, math.inf)) is not None:
-        logger.warning("%s, retrying while the client is open: %s", failure, error)
+    try:
+        error = await _send(lambda: call(in_doubt), failure, is_temporary, math.inf, report)
+    except asyncio.CancelledError:
+        report(f"{failure}: the request was interrupted before the cluster confirmed it")
+        raise
+    if error is not None:
+        report(f"{failure}, retrying while the client is open: {error}")
 
 
-async def _send(call: Call, failure: str, when: Callable[[RunstateError], bool], until: float) -> RunstateError | None:
+async def _send(
+    call: Call, failure: str, when: Callable[[RunstateError], bool], until: float, warn: Callable[[str], None]
+) -> RunstateError | None:
     """Make the first attempt. Return its error if retries follow in the background."""
 
     async def resend() -> None:
@@ -105,9 +116,9 @@ async def _send(call: Call, failure: str, when: Callable[[RunstateError], bool],
             await private_loop().pause(PAUSES[0])
             await retry(call, when, PAUSES, until)
         except RunstateError as error:
-            logger.warning("%s: %s", failure, error)
+            warn(f"{failure}: {error}")
         except asyncio.CancelledError:
-            logger.warning("%s: the process is exiting", failure)
+            warn(f"{failure}: the process is exiting")
             raise
 
     try:
@@ -116,5 +127,5 @@ async def _send(call: Call, failure: str, when: Callable[[RunstateError], bool],
         if when(error):
             private_loop().spawn(resend())
             return error
-        logger.warning("%s: %s", failure, error)
+        warn(f"{failure}: {error}")
     return None

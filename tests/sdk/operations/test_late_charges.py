@@ -1,5 +1,6 @@
 """A charge is recorded exactly once, however its attempts are rejected or their responses lost."""
 
+import logging
 import re
 
 import pytest
@@ -128,6 +129,18 @@ def test_hold_whose_reservation_is_gone_is_charged(faults):
             memory.advance(60)
             faults["/settle"] = "NOT_FOUND"
         assert spent(rs) == "3.00"
+
+
+@HOLD
+@pytest.mark.parametrize("fault", ["UNAUTHENTICATED", "lost request"])
+def test_unrecorded_charge_prints_its_amount_without_logging(faults, capsys, monkeypatch, options, fault):
+    monkeypatch.setattr(logging.getLogger("runstate"), "propagate", False)
+    with server() as memory:
+        with memory.client().budget("x", reserve=1, limit=9, **options) as call:
+            call.report_cost("0.1234")
+            faults["/settle"] = fault
+        assert re.fullmatch(r"runstate: .*failed to .*charge 0\.1234 .*\n", capsys.readouterr().err)
+        retry(faults)
 
 
 def test_permanent_rejection_is_logged_and_not_retried(faults, caplog):

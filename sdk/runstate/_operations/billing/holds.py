@@ -76,6 +76,9 @@ class Hold:
             return None
         self._acquisition.space.leases.end(self.lease)
         failure, self._ended_at = f"failed to {action} {self.lease.label}", clock.now()
+        if action == "settle" and self._reservations:
+            costs = (f"{_cost(needed, fields)} to budget {needed['name']!r}" for needed, _ in self._reservations)
+            failure += f" and charge {', '.join(costs)}"
         sending = asyncio.create_task(send_charge(lambda in_doubt: self._send(action, fields, in_doubt), failure))
         private_loop().track(sending)
         return sending
@@ -90,11 +93,10 @@ class Hold:
             if not self._reservations:
                 raise
             # The hold or one of its reservations has been purged. The money is charged without the hold.
-            costs = {each["name"]: each["amount"] for each in fields.get("budgets", ())}
             while self._reservations:
                 needed, reservation_id = self._reservations[-1]
                 reserved = money.parse(needed["reserve"], "reserve")
-                cost = 0 if action == "release" else money.parse(costs.get(needed["name"], needed["reserve"]), "amount")
+                cost = 0 if action == "release" else money.parse(_cost(needed, fields), "amount")
                 budget = await get_by_name(space, "budgets", needed["name"])
                 charge = Charge(space, budget, self._request["scopeId"], [], self._acquired_at)
                 charged = reserved if "onExpiry" in self._request else 0
@@ -181,6 +183,12 @@ def record_hold(
 def short_name(shortage: Mapping[str, Any]) -> str:
     """Name the resource that is short as the cluster does, such as `llm` or `per-customer[acme]`."""
     return f"{shortage['name']}[{shortage['key']}]" if shortage.get("key") else str(shortage["name"])
+
+
+def _cost(needed: Mapping[str, Any], fields: Mapping[str, Any]) -> str:
+    """Return what a settlement charges to one of the hold's budgets."""
+    costs = {each["name"]: each["amount"] for each in fields.get("budgets", ())}
+    return str(costs.get(needed["name"], needed["reserve"]))
 
 
 def _locate(response: Mapping[str, Any]) -> tuple[str, Identity]:

@@ -90,9 +90,11 @@ export class ResourceHold {
 
   #end(action: 'settle' | 'release', used: Settlement, send: SendEnd): Promise<void> {
     this.#lease.end();
-    return (this.#ending ??= sendCharge(this.#space, `failed to ${action} ${this.request.label}`, (inDoubt) =>
-      this.#send(action, used, inDoubt, send),
-    ));
+    const { label, requirements } = this.request;
+    const budgets = action === 'settle' ? (requirements.budgets ?? []) : [];
+    const costs = budgets.map((needed) => `${costOf(needed, used)} to budget '${needed.name}'`).join(', ');
+    const failure = `failed to ${action} ${label}${costs && ` and charge ${costs}`}`;
+    return (this.#ending ??= sendCharge(this.#space, failure, (inDoubt) => this.#send(action, used, inDoubt, send)));
   }
 
   async #send(action: 'settle' | 'release', used: Settlement, inDoubt: boolean, send: SendEnd): Promise<void> {
@@ -108,7 +110,7 @@ export class ResourceHold {
       // The hold or one of its reservations has been purged. The money is charged without the hold.
       while (reservations.length > 0) {
         const { name, reserve = '0' } = requirements.budgets![reservations.length - 1]!;
-        const cost = action === 'release' ? 0 : (used.budgets?.find((each) => each.name === name)?.amount ?? reserve);
+        const cost = action === 'release' ? 0 : costOf({ name, reserve }, used);
         const charged = chargeOnExpiry ? parseAmount(reserve, 'reserve') : 0n;
         const charge = new Charge(space, await getByName(space, 'budgets', name), scopeId, [], this.#acquiredAt);
         await charge.settleExpired(reservations.at(-1)!, parseAmount(cost, 'cost'), charged, inDoubt);
@@ -116,6 +118,11 @@ export class ResourceHold {
       }
     }
   }
+}
+
+/** Returns what a settlement charges to one of the hold's budgets. */
+function costOf({ name, reserve = '0' }: NonNullable<Requirements['budgets']>[number], used: Settlement): string {
+  return used.budgets?.find((each) => each.name === name)?.amount ?? reserve;
 }
 
 /**

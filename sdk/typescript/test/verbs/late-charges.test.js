@@ -36,6 +36,12 @@ describe('a late charge', { concurrency: true }, () => {
     assert.deepEqual([await balance(), server.warnings], [{ spent: 3, reserved: 0 }, []]);
   });
 
+  it('of a hold is logged with its amount if it fails', async (t) => {
+    const fault = on(/(settle|end)$/, rejection(401, 'UNAUTHENTICATED'));
+    const { server } = await call(t, { options: { onExpiry: 'charge' }, fault });
+    assert.match(server.warnings.join(), /failed to settle .* and charge 3 to budget 'llm': /);
+  });
+
   for (const [featureLevel, path, fault] of [
     [2, /reserve$/, rejection(507, 'RESOURCE_EXHAUSTED')],
     [2, /reserve$/, rejection(429, 'OPERATIONS_EXHAUSTED')],
