@@ -19,6 +19,8 @@ _VERTEX = re.compile(r"aiplatform\.|/locations/|/publishers/")
 
 def options_of(variant: Mapping[str, str]) -> str:
     """Return the options that are not standard, as they follow a model's name in `prices=`, or "" if all are."""
+    if not variant:
+        return ""
     return " ".join(sorted(f"{name}={value}" for name, value in variant.items() if value not in _STANDARD))
 
 

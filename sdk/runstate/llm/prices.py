@@ -93,8 +93,8 @@ class Prices:
         """Return the most that these tokens can cost. Raises ConfigError if the model has no price."""
         price = self._find(demand, None)
         plain = Usage(input_tokens, output_tokens, variant=demand.variant)
-        written = replace(plain, cache_write_tokens=input_tokens)
-        cases = [plain, replace(written, cache_write_1h_tokens=input_tokens if demand.long_cache else 0)]
+        long = input_tokens if demand.long_cache else 0
+        cases = [plain, replace(plain, cache_write_tokens=input_tokens, cache_write_1h_tokens=long)]
         if demand.api in ("gemini", "interactions"):  # images and speech are output tokens with a higher price
             cases += [
                 replace(plain, output_image_tokens=output_tokens),
@@ -115,7 +115,8 @@ class Prices:
             return Bill(reported)
         price = self._find(demand, usage.model)
         unpriced = [*demand.unreported, *usage.unpriced]
-        if guesses.options_of({name: value for name, value in demand.variant.items() if name not in usage.variant}):
+        unconfirmed = {name: value for name, value in demand.variant.items() if name not in usage.variant}
+        if guesses.options_of(unconfirmed):
             # The response does not say whether the provider granted the options. Only the user's price settles that.
             usage = replace(usage, variant={**demand.variant, **usage.variant})
             if self._own(usage.variant, usage.model or demand.model, demand.model) is None:
@@ -164,9 +165,11 @@ class Prices:
         # Bedrock's responses omit the prefix of the model, which selects global or regional prices.
         billed = billed_model if billed_model and demand.cloud != "aws" else demand.model
         standard, substituted = self._find_standard(demand, billed)
+        if not substituted and len(self._rates) == 1:
+            return standard
 
         def price(usage: Usage) -> Bill:
-            rates = self._own(usage.variant, billed, demand.model) if len(self._rates) > 1 else None
+            rates = self._own(usage.variant, billed, demand.model)
             bill = standard(usage) if rates is None else _custom_cost(rates, replace(usage, variant={}))
             return replace(bill, unpriced=(*bill.unpriced, f"model={billed}")) if substituted else bill
 
@@ -175,7 +178,7 @@ class Prices:
     def _find_standard(self, demand: Demand, billed: str) -> tuple[Price, bool]:
         """Return the price of the billed model, or else of the requested one, and whether that is another model."""
         own, requested = self._rates[""], demand.model
-        renamed = undated(billed) != undated(requested)
+        renamed = billed != requested and undated(billed) != undated(requested)
         if (rates := find_entry(own, billed, requested)) is not None:
             # An entry may be for an alias, such as a deployment. Only the list can show that the models differ.
             if renamed and find_entry(own, billed) is None:
