@@ -203,7 +203,7 @@ for (const [recipe, [provider, cost]] of Object.entries(RECIPES)) {
 }
 
 it("recognizes a refusal that ends the AI SDK's retries, and no error of the provider", async (t) => {
-  const { call, providers } = await start(t, 'AI SDK, OpenAI', { rpm: 2, timeout: 0 });
+  const { call, providers } = await start(t, 'AI SDK, OpenAI', { provider: 'openai', rpm: 2, timeout: 0 });
   providers.failures = [400, 500];
   assert.equal(await call(false, 200).catch(refusalOf), undefined);
   const error = await call(false, 200).catch((error) => error);
