@@ -28,7 +28,7 @@ from chaos.testbed.llm_provider import Provider
 from chaos.testbed.service import ResearchProvider, Service, service
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL
 from tests.integration.operations.test_upgrade import THIS, baseline, give, supported_levels
-from tests.integration.support.doc_examples import Block, blocks, reader, run
+from tests.integration.support.doc_examples import MOCK_HOST_WARNING, Block, blocks, reader, run
 
 PER_PARTITION = 4  # of the queue "steps"
 REQUEST_CAP = Decimal("0.50")
@@ -416,7 +416,12 @@ asyncio.run(main())
     with runstate.testing.server() as server, Provider() as provider:
         provider.configure(text="notes")
         environ = reader({**server.environ(), "OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "mock"}, "app")
-        run([Block("python", f"import asyncio\n{shown.text}{main}", "['notes', 'notes']\n" * 2)], environ, tmp_path)
+        run(
+            [Block("python", f"import asyncio\n{shown.text}{main}", "['notes', 'notes']\n" * 2)],
+            environ,
+            tmp_path,
+            warns=MOCK_HOST_WARNING,
+        )
     assert len(provider.requests) == 2
 
 
