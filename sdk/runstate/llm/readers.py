@@ -49,8 +49,7 @@ class BodyReader:
     @property
     def response_id(self) -> str:
         """The ID by which a later request can retrieve the response, or "" if none is known."""
-        background = self._format.background
-        return self._id or (self._stream.field(background.id_field) if background else "")
+        return (self._id or self._stream.response_id) if self._format.retrieval else ""
 
     def progress(self) -> Progress | None:
         """Return what a stream has shown if it ends early here. None leaves a call without usage at its reservation."""
@@ -67,8 +66,7 @@ class BodyReader:
         for event in objects_at(body):
             self._stream.add(event)
         response = object_at(body)
-        if background := self._format.background:
-            self._id = text_at(response, background.id_field)
+        self._id = text_at(response, "id")
         if outcome := self._format.read(response):
             self._stream.outcome = outcome
         elif response.get("error") and not any(map(response.get, ("choices", "output", "candidates"))):

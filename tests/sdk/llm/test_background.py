@@ -125,6 +125,17 @@ def test_a_background_stream_keeps_its_reservation_until_any_client_retrieves_it
     assert cluster.money() == (BILL, 0)
 
 
+@pytest.mark.parametrize("stream", [False, True])
+def test_a_retrieval_corrects_an_interaction(cluster, stream):
+    meter, running = cluster.meter(prices=PRICES), {"id": "v1_1", "status": "in_progress"}
+    reply = [{"event_type": "interaction.created", "interaction": running}] if stream else running
+    send(meter, "POST", "/v1beta/interactions", reply, json={**REQUEST, "stream": stream})
+    usage = {"total_input_tokens": 60_000, "total_output_tokens": 30_000}
+    send(meter, "GET", "/v1beta/interactions/v1_1", {**running, "usage": {"total_input_tokens": 10}})
+    send(meter, "GET", "/v1beta/interactions/v1_1", {**running, "status": "completed", "usage": usage})
+    assert cluster.money() == (BILL, 0)
+
+
 def test_the_oldest_of_too_many_responses_keeps_its_reservation(cluster, monkeypatch, caplog):
     monkeypatch.setattr(background, "PENDING_MAX", 1)
     meter = cluster.meter(prices=PRICES)

@@ -33,7 +33,7 @@ def retrieval_of(account: Account, method: str, path: str) -> Retrieval | None:
     """Return the retrieval if a request gets or cancels a response that a meter of this name remembers."""
     if _pending and method in ("GET", "POST"):
         for api, api_format in FORMATS.items():
-            found = api_format.background and api_format.background.path.search(path)
+            found = api_format.retrieval and api_format.retrieval.search(path)
             if found and (ticket := _pending.get((account.label, found[1]))):
                 return Retrieval(api, ticket)
     return None

@@ -67,9 +67,10 @@ class Stream:
         """Read the `[DONE]` that ends a chat stream."""
         self.done = True
 
-    def field(self, name: str) -> str:
-        """Return a string field of the response, or "" if no event has shown it."""
-        return text_at(self._response, name)
+    @property
+    def response_id(self) -> str:
+        """The ID of the response, or "" if no event has shown it."""
+        return text_at(self._response, "id")
 
     def progress(self) -> Progress | None:
         """Return what the stream has shown so far, or None if it is complete or its output is not counted."""
@@ -95,19 +96,6 @@ class Stream:
 
 
 @dataclass(frozen=True)
-class Background:
-    """How an API returns the response to a request with `background`, which the provider finishes by itself.
-
-    Attributes:
-        path: Matches the end of a path that retrieves or cancels a response. Its group is the ID.
-        id_field: The field of a response that has the ID.
-    """
-
-    path: re.Pattern[str]
-    id_field: str = "id"
-
-
-@dataclass(frozen=True)
 class Format:
     """One API format.
 
@@ -115,13 +103,13 @@ class Format:
         describe: Reads a request's body.
         read: Returns the outcome of a whole response, or None if it reports no usage or is still running.
         stream: Reads a streamed response.
-        background: Lets a later request correct the charge of a background response.
+        retrieval: Matches the end of a path that retrieves or cancels a background response. Its group is the ID.
     """
 
     describe: Callable[[Json], Shape]
     read: Callable[[Json], Outcome | None]
     stream: type[Stream] = Stream
-    background: Background | None = None
+    retrieval: re.Pattern[str] | None = None
 
 
 def price_variant(*objects: Json) -> dict[str, str]:

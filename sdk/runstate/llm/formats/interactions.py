@@ -17,7 +17,7 @@ _NO_FEE = ("function", "code_execution", "url_context", "computer_use", "file_se
 _SEARCH, _SEARCH_CALL = "google_search", "google_search_call"
 _STORED_CONTEXT = ("previous_interaction_id", "cached_content", "continuation_token", "agent", "environment")
 _RUNNING = ("queued", "in_progress")
-_KEPT = ("model", "agent", "status", "service_tier", "steps", "usage")
+_KEPT = ("id", "model", "agent", "service_tier", "steps", "usage")
 _MEDIA = {"image": "image", "video": "video", "audio": "audio", "document": "image"}  # a document is billed as images
 _KNOWN = re.compile(
     r"total_((input|output|thought|cached|tool_use)_)?tokens|initial_input_tokens|grounding_tool_count"
@@ -112,6 +112,8 @@ def _queries(response: Json) -> int:
 class _Events(Stream):
     """The last event may omit the model and the steps, so they are kept from earlier ones."""
 
+    counts_output = True
+
     def add(self, event: Json) -> Role:
         if self.done:
             return "pass"
@@ -120,12 +122,16 @@ class _Events(Stream):
             self._fail(event.get("error") or event)
         elif kind.startswith("step."):
             self._generating = True
-            self._add_search(object_at(event, "step"), object_at(event, "delta"))
+            delta = object_at(event, "delta")
+            self._count(delta.get("text"), delta.get("arguments"), at(delta, "content", "text"))
+            self._add_search(object_at(event, "step"), delta)
+            if running := object_at(event, "metadata", "total_usage"):
+                self._response["usage"] = running
         elif kind.startswith("interaction."):
             self.done = kind == "interaction.completed"
             changes = object_at(event, "interaction") or event  # a status update has its fields at the top
             self._response.update({key: changes[key] for key in _KEPT if changes.get(key)})
-            if changes.get("usage"):
+            if changes.get("usage") and changes.get("status") not in _RUNNING:
                 self._accept()
         return "pass"
 
@@ -136,4 +142,4 @@ class _Events(Stream):
             self._response["steps"] = [*steps, step or {**(steps[-1] if steps else {}), **delta}]
 
 
-FORMAT = Format(describe, read, _Events)
+FORMAT = Format(describe, read, _Events, re.compile(r"/interactions/([^/]+)(?:/cancel)?/?$"))

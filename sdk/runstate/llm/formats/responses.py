@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from runstate.llm.formats.base import Background, Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.openai_usage import read_outcome, read_usage
 from runstate.llm.usage import Outcome
@@ -99,4 +99,4 @@ class _Events(Stream):
         return "pass"
 
 
-FORMAT = Format(describe, read, _Events, Background(re.compile(r"/responses/([^/]+)(?:/cancel)?/?$")))
+FORMAT = Format(describe, read, _Events, re.compile(r"/responses/([^/]+)(?:/cancel)?/?$"))

@@ -28,7 +28,7 @@ export function retrievalOf(label: string, method: string, url: string): { api: 
   if (pending.size === 0 || !['GET', 'POST'].includes(method)) return undefined;
   const path = url.replace(/[?#].*/s, '');
   for (const api of Object.keys(FORMATS) as Api[]) {
-    const id = FORMATS[api].background?.path.exec(path)?.[1];
+    const id = FORMATS[api].retrieval?.exec(path)?.[1];
     const ticket = id === undefined ? undefined : pending.get(JSON.stringify([label, unescape(id)]));
     if (ticket !== undefined) return { api, ticket };
   }

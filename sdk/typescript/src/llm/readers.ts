@@ -39,8 +39,7 @@ export abstract class Reader {
 
   /** The ID by which a later request can retrieve the response, or `''` if none is known. */
   get responseId(): string {
-    const { background } = FORMATS[this.api];
-    return this.id || (background ? this.stream.field(background.idField) : '');
+    return FORMATS[this.api].retrieval ? this.id || this.stream.responseId : '';
   }
 
   /** Returns what a stream has shown if it ends early here. Without that, a call without usage is charged its reservation. */
@@ -68,8 +67,8 @@ export class JsonReader extends Reader {
   finish(): Uint8Array {
     const body = parse(this.#text);
     for (const event of objectsAt(body)) this.stream.add(event);
-    const [response, { background }] = [objectAt(body), FORMATS[this.api]];
-    if (background) this.id = textAt(response, background.idField);
+    const response = objectAt(body);
+    this.id = textAt(response, 'id');
     const failed = isSet(response.error) && ![response.choices, response.output, response.candidates].some(isSet);
     this.stream.outcome = FORMATS[this.api].read(response) ?? (failed ? failure(response.error) : this.outcome);
     return new Uint8Array();

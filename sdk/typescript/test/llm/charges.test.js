@@ -216,6 +216,16 @@ describe('a background response', () => {
     );
   });
 
+  it("is corrected if it is one of Gemini's interactions", async (t) => {
+    const { exchange, balance } = await startBackground(t);
+    const running = { id: 'v1_1', status: 'in_progress' };
+    const created = [{ event_type: 'interaction.created', interaction: running }];
+    await exchange('POST', '/v1beta/interactions', created, { ...REQUEST, stream: true });
+    const usage = { total_input_tokens: 60_000, total_output_tokens: 30_000 };
+    await exchange('GET', '/v1beta/interactions/v1_1', { ...running, status: 'completed', usage });
+    assert.deepEqual(await balance(), { spent: BILL, reserved: 0 });
+  });
+
   for (const [name, method, path, reply, corrects] of [
     ['a stream', 'GET', `${PATH}?stream=true&starting_after=7`, [{ type: 'response.completed', response: DONE }], true],
     ['a cancellation', 'POST', `${PATH}/cancel`, { ...DONE, status: 'cancelled' }, true],

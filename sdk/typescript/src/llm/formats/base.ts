@@ -33,22 +33,14 @@ export interface Shape extends Pick<
   instructed?: boolean;
 }
 
-/** How an API returns the response to a request with `background`, which the provider finishes by itself. */
-export interface Background {
-  /** Matches the end of a path that retrieves or cancels a response. Its group is the ID. */
-  path: RegExp;
-  /** The field of a response that has the ID. */
-  idField: string;
-}
-
 /** One API format. */
 export interface Format {
   describe: (body: Json) => Shape;
   /** Returns the outcome of a whole response, or `undefined` if it reports no usage or is still running. */
   read: (response: Json) => Billed | undefined;
   Stream: typeof Stream;
-  /** Lets a later request correct the charge of a background response. */
-  background?: Background;
+  /** Matches the end of a path that retrieves or cancels a background response. Its group is the ID. */
+  retrieval?: RegExp;
 }
 
 /** Rebuilds from events what `Format.read` needs of a response. */
@@ -80,9 +72,9 @@ export class Stream {
     this.done = true;
   }
 
-  /** Returns a string field of the response, or `''` if no event has shown it. */
-  field(name: string): string {
-    return textAt(this.response, name);
+  /** The ID of the response, or `''` if no event has shown it. */
+  get responseId(): string {
+    return textAt(this.response, 'id');
   }
 
   /** Returns what the stream has shown so far, or `undefined` if it is complete or its output is not counted. */

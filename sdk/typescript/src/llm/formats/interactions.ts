@@ -31,7 +31,7 @@ const NO_FEE = [
 const [SEARCH, SEARCH_CALL] = ['google_search', 'google_search_call'];
 const STORED_CONTEXT = ['previous_interaction_id', 'cached_content', 'continuation_token', 'agent', 'environment'];
 const RUNNING = ['queued', 'in_progress'];
-const KEPT = ['model', 'agent', 'status', 'service_tier', 'steps', 'usage'];
+const KEPT = ['id', 'model', 'agent', 'service_tier', 'steps', 'usage'];
 // A document is billed as images.
 const MODALITIES: [Medium, string[]][] = [
   ['image', ['image', 'document']],
@@ -125,6 +125,8 @@ function countQueries(response: Json): number {
 
 /** The last event may omit the model and the steps, so they are kept from earlier ones. */
 class Events extends Stream {
+  protected override readonly countsOutput = true;
+
   override add(event: Json): Role {
     if (this.done) return 'pass';
     const type = textAt(event, 'event_type');
@@ -132,13 +134,16 @@ class Events extends Stream {
       this.fail(isSet(event.error) ? event.error : event);
     } else if (type.startsWith('step.')) {
       this.generating = true;
-      this.#addSearch(objectAt(event, 'step'), objectAt(event, 'delta'));
+      const [delta, running] = [objectAt(event, 'delta'), objectAt(event, 'metadata', 'total_usage')];
+      this.count(delta.text, delta.arguments, at(delta, 'content', 'text'));
+      this.#addSearch(objectAt(event, 'step'), delta);
+      if (isSet(running)) this.response.usage = running;
     } else if (type.startsWith('interaction.')) {
       this.done = type === 'interaction.completed';
       // A status update has its fields at the top.
       const changes = isSet(event.interaction) ? objectAt(event, 'interaction') : event;
       Object.assign(this.response, pick(changes, KEPT));
-      if (isSet(changes.usage)) this.accept();
+      if (isSet(changes.usage) && !RUNNING.includes(textAt(changes, 'status'))) this.accept();
     }
     return 'pass';
   }
@@ -151,4 +156,9 @@ class Events extends Stream {
   }
 }
 
-export const INTERACTIONS: Format = { describe, read, Stream: Events };
+export const INTERACTIONS: Format = {
+  describe,
+  read,
+  Stream: Events,
+  retrieval: /\/interactions\/([^/]+)(?:\/cancel)?\/?$/,
+};

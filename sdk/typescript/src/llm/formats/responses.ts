@@ -100,5 +100,5 @@ export const RESPONSES: Format = {
   describe,
   read,
   Stream: Events,
-  background: { path: /\/responses\/([^/]+)(?:\/cancel)?\/?$/, idField: 'id' },
+  retrieval: /\/responses\/([^/]+)(?:\/cancel)?\/?$/,
 };
