@@ -58,6 +58,12 @@ def register(commands: "Commands") -> None:
         help="reserve a call's expected or worst-case price (default: %(default)s)",
     )
     options.add_argument(
+        "--stopped-streams",
+        choices=("estimate", "reservation"),
+        default="estimate",
+        help="what a stream that ends early is charged (default: %(default)s)",
+    )
+    options.add_argument(
         "--unmetered",
         choices=("warn", "error"),
         default="warn",

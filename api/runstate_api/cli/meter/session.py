@@ -20,6 +20,7 @@ from runstate_api.cli.meter.process import exit_status, holding_signals, run_com
 from runstate_api.cli.meter.variables import check_command, command_environment, command_line, provider_urls
 
 DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.finish()` would end the SDK's default
+_PASSED_ON = ("provider", "reserve", "stopped_streams", "unmetered", "timeout")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -71,7 +72,7 @@ def _meter_options(arguments: argparse.Namespace) -> dict[str, Any]:
     except ValueError as error:
         example = '{"my-model": {"input": 3, "output": 15}}'
         raise CommandError(f"--prices: invalid JSON ({error}); write it like '{example}'", EXIT_USAGE) from None
-    passed = {option: getattr(arguments, option) for option in ("provider", "reserve", "unmetered", "timeout")}
+    passed = {option: getattr(arguments, option) for option in _PASSED_ON}
     return {**limits, **passed, "budgets": budgets, "prices": prices}
 
 
