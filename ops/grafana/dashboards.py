@@ -286,6 +286,12 @@ WORK = Dashboard(
                 {_legend("budget") + " {{currency}}": _largest("runstate_budget_left")},
             ),
             Panel(
+                "Keys at their cap",
+                "Customers or runs that have spent their limit in a split budget, or were refused. "
+                "`runstate limits keys NAME --at-cap` lists them.",
+                {_legend("budget"): _largest("runstate_budget_keys_at_cap")},
+            ),
+            Panel(
                 "Space storage utilization",
                 "Share of each space's record or byte limit that is used. At 100%, the space rejects new work.",
                 {"{{space}}": _largest("runstate_space_full_ratio")},

@@ -3,9 +3,9 @@
 Every replica applies the same log and reaches the same state. The state machine does no I/O, reads no clock and draws
 no random numbers.
 
-A rejected operation changes nothing, except that it may fence its own delayed copies. An operation that hits a bug is
-rolled back and returns INTERNAL, identically on every replica. Any other exception stops the process before an outcome
-is returned, because other replicas might not raise it.
+A rejected operation changes nothing, except that it may fence its own delayed copies, and record its refusal
+(`ApiError.record`). An operation that hits a bug is rolled back and returns INTERNAL, identically on every replica. Any
+other exception stops the process before an outcome is returned, because other replicas might not raise it.
 """
 
 from __future__ import annotations
@@ -282,7 +282,16 @@ class Machine:
         guard = spaces.guard_if_full(context) if new_work and not exempt else None
         if guard is not None:
             self._may_need_room.add(context.space)
-        response = declared.apply(context, request)
+        try:
+            response = declared.apply(context, request)
+        except ApiError as rejection:
+            if rejection.record is None:
+                raise
+            self.store.undo(mark, event_mark)
+            context.sequence = self._sequence
+            rejection.record(context)
+            self.store.require_writable(mark)
+            return error_outcome(rejection, context.index, context.position)
         if context.error is not None:
             return error_outcome(context.error, context.index, context.position)
         status = 204 if response is None else 202 if context.waiting else 201 if context.created else 200

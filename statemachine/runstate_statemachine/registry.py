@@ -26,6 +26,7 @@ _MODULES = {
         "reservation_handlers",
         "reservations",
         "spending_handlers",
+        "spending_restore",
     ),
     "primitives.barriers": ("state", "handlers"),
     "primitives.timers": ("state", "cron_scheduling", "handlers", "schedule_handlers"),

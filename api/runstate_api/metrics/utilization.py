@@ -107,6 +107,9 @@ FAMILIES = (
     Family("pool_waiting", "pool", "waiting", "Waiters for the pool and its keys."),
     Family("pool_keys", "pool", "keys", "Keys of the pool in recent use. Its units do not include them."),
     Family("budget_waiting", "budget", "waiting", "Holds that wait for reserved money of the budget."),
+    Family(
+        "budget_keys_at_cap", "budget", "keys_at_cap", "Keys of the budget that have spent their limit or were refused."
+    ),
     Family("budget_limit", "budget", "limit", "The budget's limit, in its currency.", others=None),
     Family(
         "budget_left", "budget", "left", "The amount neither spent nor reserved, in the budget's currency.", others=None

@@ -42,6 +42,7 @@ _PATTERNS = {
     _pattern(types.EventType): "of A-Z, a-z, 0-9, _, : and -, starting with a letter; dots are for the cluster's types",
     _pattern(types.Minor): "of 0-9",
     _pattern(types.Exact): 'that is a decimal with at most 12 places, such as "0.0004"',
+    _pattern(types.SignedExact): 'that is a decimal with at most 12 places, such as "0.0004" or "-0.0004"',
     _pattern(types.Currency): "of A-Z and a-z",
     _pattern(TagName): "of A-Z, a-z, 0-9, _, . and -",
     _pattern(TagValue): "without U+0000",

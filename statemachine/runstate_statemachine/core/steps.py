@@ -38,6 +38,9 @@ def run_step(
     except ApiError as error:
         store.undo(mark, event_mark)
         context.sequence, context.unmetered_changes = sequence, unmetered
+        if error.record is not None:
+            error.record(context)
+            context.unmetered_changes += len(store.changes) - mark + len(store.events) - event_mark
         return error.with_traceback(None)  # the caller's frame would form a reference cycle with it
     if len(store.changes) - mark + len(store.events) - event_mark > context.unmetered_changes - unmetered:
         context.metered_steps += 1

@@ -14,7 +14,7 @@ from typing import Any
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.leasing import keyed, wait_queue
-from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.budgets import caps, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.amounts import PLACES
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
@@ -183,6 +183,7 @@ def _budget(view: View, budget: Budget) -> Utilization:
     permille = 1000 - 1000 * left // limit if limit else 0
     waiting = wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id) + wait_queue.length_of_keys(view, budget.id)
     amounts = {"limit": limit, "left": max(left, 0), "permille": permille, "waiting": waiting}
+    amounts["keys_at_cap"] = caps.count(view, budget)
     return Utilization(budget.space, budget.name, (permille, limit), amounts, budget.currency, budget.scale + PLACES)
 
 

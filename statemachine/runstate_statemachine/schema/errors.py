@@ -6,7 +6,7 @@ Codes are part of the wire format: add new ones, but never rename or reuse one.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
@@ -42,7 +42,10 @@ class ApiError(Exception):
         message: Text for a person. It names the offending field and limit, if any.
         retry_after_ms: How long the client should wait before it retries, if known.
         details: Machine-readable facts, such as the holder of a claim and its expiry time.
+        record: Records that the request was refused. It is called with the context after the operation is rolled back.
     """
+
+    record: Callable[[Any], None] | None = None
 
     def __init__(
         self, error: ErrorCode, message: str = "", *, retry_after_ms: int | None = None, **details: Any

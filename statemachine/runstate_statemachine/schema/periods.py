@@ -28,6 +28,13 @@ def next_start(period: str, wall_ms: int) -> int:
     return (days_before(year, month + 1) if month < 12 else days_before(year + 1, 1)) * DAY_MS
 
 
+def start(period: str, wall_ms: int) -> int:
+    """Return the start of the DAY, WEEK or MONTH that contains `wall_ms`, in Unix milliseconds."""
+    if period == MONTH:
+        return days_before(*month_of(wall_ms // DAY_MS)) * DAY_MS
+    return next_start(period, wall_ms) - (7 if period == WEEK else 1) * DAY_MS
+
+
 def days_before(year: int, month: int) -> int:
     """Return the number of days from 1970-01-01 to the first day of a month."""
     year, month_from_march = (year, month - 3) if month > 2 else (year - 1, month + 9)

@@ -42,6 +42,7 @@ Time: TypeAlias = Annotated[datetime, Meta(tz=True)]  # requires a UTC offset
 Minor: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+\Z")]  # parse with `minor`
 # An amount in major units, such as "0.0004". Parse it with `amounts.parse`.
 Exact: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A[0-9]+(\.[0-9]{1,12})?\Z")]
+SignedExact: TypeAlias = Annotated[str, Meta(min_length=1, max_length=64, pattern=r"\A-?[0-9]+(\.[0-9]{1,12})?\Z")]
 Currency: TypeAlias = Annotated[str, Meta(min_length=3, max_length=3, pattern=r"\A[A-Za-z]+\Z")]
 Incarnation: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]  # identifies a node's WAL; 0 means none
 Payload: TypeAlias = Raw  # undecoded JSON; the API layer checks the limits of the fields in PAYLOAD_FIELDS
@@ -146,6 +147,7 @@ __all__ = [
     "Request",
     "Response",
     "ShortName",
+    "SignedExact",
     "Text",
     "Time",
     "Token",

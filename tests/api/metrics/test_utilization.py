@@ -58,6 +58,7 @@ async def test_names_are_omitted_without_a_metrics_key(api: Api) -> None:
     found = await told(api)
     assert found["runstate_pool_units"] == {("", ""): 6}
     assert found["runstate_budget_used_ratio"] == {("", ""): 0}
+    assert found["runstate_budget_keys_at_cap"] == {("", ""): 0}
     assert "runstate_budget_left" not in found
     assert found["runstate_events_total"]["", "permit.created"] == 2
 

@@ -54,7 +54,8 @@ def test_quotas_pools_and_budgets_report_usage_and_waiters(driver: Driver) -> No
     told = found(driver)
     assert told["quota", "search"].amounts == {"units": 3, "used": 2, "waiting": 1, "keys": 0}
     assert told["pool", "gpus"].amounts == {"units": 4, "used": 4, "waiting": 1, "keys": 0}
-    assert told["budget", "tokens"].amounts == {"limit": 10**15, "left": 10**14, "permille": 900, "waiting": 0}
+    amounts = {"limit": 10**15, "left": 10**14, "permille": 900, "waiting": 0, "keys_at_cap": 0}
+    assert told["budget", "tokens"].amounts == amounts
     assert (told["budget", "tokens"].currency, told["budget", "tokens"].digits) == ("EUR", 14)
     assert told["space", ""].amounts["records"] == driver.first.store.usage[driver.space].records
     assert utilization.count(now(driver)) == len(told)

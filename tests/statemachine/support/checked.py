@@ -11,6 +11,7 @@ from runstate_statemachine import machine
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Machine, Outcome
+from runstate_statemachine.primitives.budgets.keys import KEYS
 from runstate_statemachine.primitives.queues import budget_keys
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.schema.errors import ApiError
@@ -63,11 +64,13 @@ class CheckedMachine(Replica):
             assert (outcome.status != 204 or self._passed_over(changes)) == offered, (
                 "the offer and the delivery disagree"
             )
+        events = [event[1] for _, event in self.store.events[told:]]
+        if outcome.code and "budget.key-refused" in events:  # it marks the key, after any reset that is due
+            changes = [] if "budget.reset" in events else [one for one in changes if one[0].table is not KEYS]
         if (outcome.code and not _leaves(command, outcome)) or outcome.replayed:
             assert not changes, f"{outcome.code} left changes: {changes}"
             if before is not None and len(self.store.changes) == mark:
                 assert not (left := differences(before, snapshot(self.store))), (outcome.body, left)
-        events = [event[1] for _, event in self.store.events[told:]]
         conforms(OPERATIONS[command.name], outcome, events)
         return outcome
 

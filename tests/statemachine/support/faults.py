@@ -11,6 +11,7 @@ from typing import Any
 from runstate_statemachine.core.declarations import OPERATIONS
 from runstate_statemachine.idempotency.late_copies import FENCES
 from runstate_statemachine.machine import Outcome
+from runstate_statemachine.schema.errors import ApiError
 from runstate_statemachine.schema.log_entry import decode_entry
 from runstate_statemachine.store.tables import DUE_KINDS
 from tests.statemachine.support.driver import Driver
@@ -50,11 +51,18 @@ def failing() -> Iterator[None]:
 @cache
 def _faulty(declared: Any, name: str) -> Any:
     """Return a copy of the declaration in which the named function raises."""
-    run = getattr(declared, name)
+    return replace(declared, **{name: _raising(getattr(declared, name))})
 
+
+def _raising(run: Any) -> Any:
     @wraps(run)
-    def fail(context: Any, thing: Any) -> Any:
-        run(context, thing)
+    def fail(*arguments: Any) -> Any:
+        try:
+            run(*arguments)
+        except ApiError as rejection:
+            if rejection.record is not None:
+                rejection.record = _raising(rejection.record)
+            raise
         raise KeyError("put in by a test")
 
-    return replace(declared, **{name: fail})
+    return fail

@@ -132,6 +132,15 @@ OWN: dict[str, dict[str, list[Any]]] = {
     "events.emit": {"payload": [{}, {"done": 3}, {"large": msgspec.Raw(b"1e999")}]},
     "spending.list": {"tag": ["customer", "plan"]},
     **{name: {"key": ["acme", "globex"]} for name in ("budgets.set-key-limit", "budgets.restore-key")},
+    "budgets.restore-spending": {
+        "current": [{"spent": "0.0004"}, {"spent": "7", "start": "2025-12-31T00:00:00Z"}],
+        "previous": [None, {"spent": "1", "start": "2025-12-01T00:00:00Z"}],
+        "end": [None, None, "2026-01-01T00:00:00Z", "2026-02-01T00:00:00Z"],
+        "rows": [
+            [{"name": "claude", "current": {"amount": "0.0004", "calls": 1}, "previous": {"amount": "1"}}],
+            [{"tag": "customer", "name": "acme", "overall": {"amount": "-1"}}, {"tag": "customer", "others": True}],
+        ],
+    },
     "budgets.list-keys": {"order": ["key", "spent"]},
     "holds.acquire": {
         "requirements": [

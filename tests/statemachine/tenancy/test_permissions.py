@@ -21,7 +21,7 @@ SETTINGS = frozenset({Permission.RESOURCE_CONFIG})
 RESOURCES = ("allowances", "permits", "budgets", "mailboxes", "work-limits")
 VERBS = ("create", "declare", "change", "resize", "delete", "pause", "resume")
 CONFIGURED = {f"{resource}.{verb}" for resource in RESOURCES for verb in VERBS}
-CONFIGURED |= {"budgets.set-key-limit", "budgets.restore-key"}
+CONFIGURED |= {"budgets.set-key-limit", "budgets.restore-key", "budgets.restore-spending"}
 TAKEN_FROM_A_QUOTA = {"allowances.consume", "allowances.wait", "allowances.cool-down"}
 BY_FORCE = {"claims.revoke"}
 

@@ -41,13 +41,13 @@ key_update kind lapses last_event last_key last_task_key latest lease lease_floo
 max_attempts max_bytes max_lapses max_outstanding max_records max_tasks message message_ids messages meter min_ended
 missed mode model name named nearly_full needs next_cursor now number observation_bytes of on_expiry once once_key
 operation operations operations_per_month orphaned output_tokens outstanding overall owner_key part partition parts path
-payload_bytes peer_address pending per_partition period permissions place plan pool pools position postponed
+payload_bytes peer_address pending per_partition period permissions place plan pool pools position postponed previous
 previous_end previous_holder previous_max_outstanding previous_units price_list price_lists priority private probed
 provisional_period purged quota quotas rate records recurrence rejected release_grant release_hold release_once released
 remaining renew_once replaces requirements resent reservations reserve reserved reset_every resets result_days
 results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
 settle_by settle_hold settle_reservation since size skipped slot soft_limit spaces spent spread status steps
-stored_state suspect suspected suspended target task task_key task_state tasks terms threshold through time_zone
+stored_state suspect suspected suspended target task task_key task_state tasks terms threshold through time_zone totals
 transient turn type uncharged undelivered under unheard units units_limit units_total unneeded update use_run used
 verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 """
@@ -65,8 +65,10 @@ _KINDS_BY_SOURCE = {
     "allowances": {"key": Kind.PUBLIC},
     "audit": {"request": Kind.JSON, "answer": Kind.JSON},
     "barrier_arrivals": {"key": Kind.PUBLIC},
-    "budget_keys": {"key": Kind.PUBLIC, "of_run": Kind.PUBLIC},
-    "budgets": {"key": Kind.PUBLIC, "per_run": Kind.PUBLIC, "by_tag": Kind.PUBLIC},
+    "budget_keys": {"key": Kind.PUBLIC, "of_run": Kind.PUBLIC, "cap": Kind.PUBLIC},
+    "budgets": dict.fromkeys(
+        ("key", "per_run", "by_tag", "at_cap", "imported", "start", "end", "rows", "others"), Kind.PUBLIC
+    ),
     "calls": {"key": Kind.PUBLIC},
     "claims": {"key": Kind.PUBLIC},
     "ended_waiters": {"result": Kind.PUBLIC},

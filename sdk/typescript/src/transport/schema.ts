@@ -204,6 +204,7 @@ export interface components {
             reserved: string;
             available: string;
             overridden: boolean;
+            atCap?: boolean;
         };
         BudgetKeys: {
             keys: components["schemas"]["BudgetKey"][];
@@ -268,6 +269,8 @@ export interface components {
             keys?: number;
             key?: string;
             overridden?: boolean;
+            keysAtCap?: number;
+            atCap?: boolean;
         };
         Budgets: {
             budgets: components["schemas"]["BudgetView"][];
@@ -315,6 +318,12 @@ export interface components {
         BudgetsRestoreKeyRequest: {
             key: string;
             spent: string;
+        };
+        BudgetsRestoreSpendingRequest: {
+            current: components["schemas"]["RestoredPeriod"];
+            end?: string | null;
+            previous?: components["schemas"]["RestoredPeriod"] | null;
+            rows?: components["schemas"]["RestoredRow"][];
         };
         BudgetsSetKeyLimitRequest: {
             key: string;
@@ -1438,6 +1447,26 @@ export interface components {
         ResponsesAcknowledged: {
             deleted: number;
         };
+        RestoredPeriod: {
+            spent: string;
+            start?: string | null;
+        };
+        RestoredRow: {
+            tag?: string | null;
+            name?: string | null;
+            others?: boolean;
+            overall?: components["schemas"]["RestoredTotals"] | null;
+            current?: components["schemas"]["RestoredTotals"] | null;
+            previous?: components["schemas"]["RestoredTotals"] | null;
+        };
+        RestoredTotals: {
+            amount: string;
+            calls?: number;
+            inputTokens?: number;
+            outputTokens?: number;
+            estimated?: string;
+            priceLists?: string[];
+        };
         Revoked: {
             id: string;
             revoked: boolean;
@@ -1587,9 +1616,22 @@ export interface components {
             records: number;
             bytes: number;
         };
+        SpendingPeriod: {
+            budgetId: string;
+            budget: string;
+            currency: string;
+            start: string | null;
+            end: string | null;
+            total?: string;
+            incomplete?: string;
+        };
         SpendingReport: {
             spending: components["schemas"]["SpendingRow"][];
             nextCursor: string | null;
+            periods: components["schemas"]["SpendingPeriod"][];
+        };
+        SpendingRestored: {
+            rows: number;
         };
         SpendingRow: {
             budgetId: string;
@@ -2075,6 +2117,7 @@ export interface components {
                     order?: "key" | "spent";
                     limit?: number;
                     cursor?: string;
+                    atCap?: boolean;
                 };
                 response: components["schemas"]["BudgetKeys"];
             };
@@ -2085,6 +2128,10 @@ export interface components {
             "POST /budgets/{budgetId}/settle": {
                 body: components["schemas"]["BudgetsSettleRequest"];
                 response: components["schemas"]["Settled"];
+            };
+            "POST /budgets/{budgetId}/spending": {
+                body: components["schemas"]["BudgetsRestoreSpendingRequest"];
+                response: components["schemas"]["SpendingRestored"];
             };
             "POST /budgets/{budgetId}/void": {
                 body: components["schemas"]["BudgetsVoidRequest"];
@@ -2489,7 +2536,7 @@ export interface components {
                     budgetId?: string;
                     scopeId?: string;
                     by?: "model" | "run" | "tag";
-                    period?: "all" | "current";
+                    period?: "all" | "current" | "previous";
                     limit?: number;
                     cursor?: string;
                     tag?: string;

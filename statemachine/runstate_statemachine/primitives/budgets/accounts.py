@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
-from runstate_statemachine.primitives.budgets import amounts, keys
+from runstate_statemachine.primitives.budgets import amounts, caps, keys
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.keys import KEYS, KeyTotal
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget, Terms
@@ -21,6 +21,7 @@ from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import RUNS, Run
 from runstate_statemachine.runs.tombstones import TOMBSTONES
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
+from runstate_statemachine.tenancy import spaces
 
 # ---------------------------------------------------------------------- lookups
 
@@ -47,7 +48,7 @@ def total_of(view: View, budget: Budget, key: str) -> KeyTotal:
     total, period = view.rows(KEYS).get((budget.id, key)), budget.resets or 0
     if total is None:
         return KeyTotal(budget.id, key, budget.space, bool(budget.per_run), period)
-    return total if total.period == period else replace(total, period=period, spent_minor=0)
+    return total if total.period == period else replace(total, period=period, spent_minor=0, cap=UNSET)
 
 
 def for_run(view: View, budget: Budget, run: Run) -> Budget:
@@ -109,14 +110,31 @@ def charge(context: Context, account: Budget, amount: int, scope_id: str) -> Bud
 
 def set_spent(context: Context, budget: Budget, key: str, spent: int) -> None:
     """Store a key's spending in the budget's current period."""
-    keys.store(context, replace(total_of(context, budget, key), **amounts.stored(spent=spent)))
+    total = replace(total_of(context, budget, key), **amounts.stored(spent=spent))
+    keys.store(context, caps.marked(context, budget, total))
     budgets.wake_waiter(context, budgets.join_id(budget.id, key))
+
+
+def record_refusal(context: Context, account: Budget, amount: int, scope_id: str) -> None:
+    """Note that the spending of an account leaves too little for a run. A key's first refusal emits an event."""
+    if context.feature_level < 4 or (key := account.key) is None:
+        return
+    account = current(context, account)
+    budget = context.rows(BUDGETS)[account.budget_id]
+    total = total_of(context, budget, key)
+    if caps.was_refused(context, budget, total):
+        return
+    if KEYS.key(total) not in context.rows(KEYS) and spaces.full_error(context) is not None:
+        return
+    keys.store(context, caps.marked(context, budget, total, refused=True))
+    facts = amounts.facts(context, budget.scale, needed=amount, spent=account.spent, limit=account.limit)
+    context.emit("budget.key-refused", ("budget", budget.id), scope_id, **account.subject, **facts)
 
 
 def set_limit(context: Context, budget: Budget, key: str, limit_minor: int | None) -> None:
     """Give a key its own limit or, with None, the budget's again. Emits `budget.key-limit-changed`."""
     before = of_key(context, budget, key)
-    keys.store(context, replace(total_of(context, budget, key), limit_minor=limit_minor))
+    keys.store(context, caps.marked(context, budget, replace(total_of(context, budget, key), limit_minor=limit_minor)))
     budgets.wake_waiter(context, before.id)
     limit = None if limit_minor is None else amounts.text(amounts.join(limit_minor), budget.scale)
     context.emit("budget.key-limit-changed", ("budget", budget.id), **before.subject, limit=limit)

@@ -68,6 +68,11 @@ def text(amount: int, scale: int) -> str:
     return f"{whole}.{places}" if places else str(whole)
 
 
+def signed_text(amount: int, scale: int) -> str:
+    """Like `text`, for an amount that can be negative."""
+    return "-" * (amount < 0) + text(abs(amount), scale)
+
+
 def exact(view: View, scale: int, **named: int) -> dict[str, Any]:
     """Return the exact fields of a response or an event. Feature level 1 has none."""
     return {name: text(amount, scale) for name, amount in named.items()} if view.feature_level >= 2 else {}

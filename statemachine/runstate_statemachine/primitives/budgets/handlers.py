@@ -16,7 +16,7 @@ from runstate_statemachine.core import settings_history
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import Permission, operation, query
 from runstate_statemachine.leasing import wait_queue
-from runstate_statemachine.primitives.budgets import accounts, amounts, keys, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, caps, keys, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.reservations import NEWEST, RESERVATIONS, Reservation
 from runstate_statemachine.primitives.budgets.state import BUDGETS, BUDGETS_MAX, IN_SPACE, Budget, Terms
@@ -368,8 +368,9 @@ class BudgetView(BudgetSettings, frozen=True, kw_only=True):
     `waiting` is the number of holds that wait for reserved money, if any.
 
     Of a split budget, `spent`, `reserved` and `waiting` are sums over all keys, `available` is what an unused key has,
-    and `keys` counts the keys that have spent or have their own limit. If one `key` was requested, all figures are its
-    own, `overridden` says that it has its own limit, and `reservations` has those of the budget's list that are its.
+    and `keys` counts the keys that `GET /budgets/{budgetId}/keys` lists. `keysAtCap` counts those at their cap, if any.
+    If one `key` was requested, all figures are its own, `overridden` and `atCap` are as in that list, and
+    `reservations` has those of the budget's list that are its.
     """
 
     spent_minor: str
@@ -385,6 +386,8 @@ class BudgetView(BudgetSettings, frozen=True, kw_only=True):
     keys: int | UnsetType = UNSET
     key: str | UnsetType = UNSET
     overridden: bool | UnsetType = UNSET
+    keys_at_cap: int | UnsetType = UNSET
+    at_cap: bool | UnsetType = UNSET
 
 
 class Budgets(Response, frozen=True):
@@ -394,16 +397,18 @@ class Budgets(Response, frozen=True):
 @query("budgets.get", "GET /budgets/{budgetId}", errors=(NOT_FOUND,))
 def get(view: View, request: GetBudget) -> BudgetView:
     """Get the spent, reserved and available amounts of a budget or of one of its keys, and the reservations."""
-    budget, key, overridden = budgets.find(view, request.budget_id), request.key, False
+    budget, key, overridden, at_cap = budgets.find(view, request.budget_id), request.key, False, False
     if key is not None:
         require_key(view, budget, key)
-        overridden = accounts.total_of(view, budget, key).limit_minor is not None
+        total = accounts.total_of(view, budget, key)
+        overridden, at_cap = total.limit_minor is not None, caps.is_at_cap(view, budget, total)
     account = accounts.of_key(view, budget, key)
     return msgspec.structs.replace(
         _view(view, account),
         reservations=_reservations(view, account),
         key=key or UNSET,
         overridden=overridden or UNSET,
+        at_cap=at_cap or UNSET,
     )
 
 
@@ -431,6 +436,7 @@ def _view(view: View, budget: Budget) -> BudgetView:
         created_at=time_text(budget.created_at_ms),
         waiting=waiting or UNSET,
         keys=keys.count(view, budget.id) if budget.is_split else UNSET,
+        keys_at_cap=caps.count(view, budget) or UNSET,
     )
 
 

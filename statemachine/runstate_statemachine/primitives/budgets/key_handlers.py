@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
+from msgspec import UNSET, UnsetType
+
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import operation, query
-from runstate_statemachine.primitives.budgets import accounts, amounts, keys, reservations
+from runstate_statemachine.primitives.budgets import accounts, amounts, caps, keys, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.handlers import CONFIGURE, require_key, require_split
 from runstate_statemachine.primitives.budgets.keys import KEYS
@@ -23,12 +25,14 @@ class ListBudgetKeys(Request, frozen=True):
 
     Attributes:
         order: By key, or with the largest spending first.
+        at_cap: List only the keys that are at their cap. `order` does not apply.
     """
 
     budget_id: Id
     order: Literal["key", "spent"] = "key"
     limit: Limit = 100
     cursor: Cursor | None = None
+    at_cap: bool = False
 
 
 class SetKeyLimit(Request, frozen=True):
@@ -56,6 +60,9 @@ class BudgetKey(Response, frozen=True):
     """One key of a split budget in the current period. Amounts are exact, in major units.
 
     `name` is for people: the tag's value, or the run's key or name. `overridden` is true if the key has its own limit.
+
+    From feature level 4, `atCap` is present if the key has spent its limit, or was refused because its spending left
+    too little. It lasts until the limit is raised or the period ends.
     """
 
     key: str
@@ -65,6 +72,7 @@ class BudgetKey(Response, frozen=True):
     reserved: str
     available: str
     overridden: bool
+    at_cap: bool | UnsetType = UNSET
 
 
 class BudgetKeys(Response, frozen=True):
@@ -74,20 +82,22 @@ class BudgetKeys(Response, frozen=True):
 
 @query("budgets.list-keys", "GET /budgets/{budgetId}/keys", errors=(NOT_FOUND,))
 def list_all(view: View, request: ListBudgetKeys) -> BudgetKeys:
-    """List the keys of a split budget that have spent or have their own limit.
+    """List the keys of a split budget that have spent, have their own limit, or were refused.
 
     With `order=spent`, a key that is charged between two pages can be missed.
     """
     budget = require_split(budgets.find(view, request.budget_id))
     largest = request.order == "spent"
+    index = keys.CAPPED if request.at_cap else keys.BY_SPENDING if largest else keys.IN_BUDGET
     found, cursor = page(
         view.rows(KEYS),
-        keys.BY_SPENDING if largest else keys.IN_BUDGET,
-        budget.id,
+        index,
+        caps.group(view, budget) if request.at_cap else budget.id,
         request.limit,
         request.cursor,
         lambda total: not (total.of_run and is_hidden(view, total.key)),
-        reverse=largest,
+        reverse=largest or request.at_cap,
+        stop=lambda total: request.at_cap and not caps.is_at_cap(view, budget, total),
     )
     return BudgetKeys([_key_view(view, budget, total.key) for total in found], cursor)
 
@@ -148,7 +158,7 @@ def _find(context: Context, budget_id: str, key: str) -> Budget:
 
 
 def _key_view(view: View, budget: Budget, key: str) -> BudgetKey:
-    account = accounts.of_key(view, budget, key)
+    account, total = accounts.of_key(view, budget, key), accounts.total_of(view, budget, key)
     run = view.rows(RUNS)[key] if budget.per_run else None
     return BudgetKey(
         key,
@@ -157,5 +167,6 @@ def _key_view(view: View, budget: Budget, key: str) -> BudgetKey:
         amounts.text(budgets.spent(view, account), budget.scale),
         amounts.text(reservations.reserved(view, account), budget.scale),
         amounts.text(reservations.available(view, account), budget.scale),
-        overridden=accounts.total_of(view, budget, key).limit_minor is not None,
+        overridden=total.limit_minor is not None,
+        at_cap=caps.is_at_cap(view, budget, total) or UNSET,
     )

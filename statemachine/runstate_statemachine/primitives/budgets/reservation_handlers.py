@@ -164,7 +164,7 @@ class Voided(Response, frozen=True):
     "budgets.reserve",
     "POST /budgets/{budgetId}/reserve",
     errors=(NOT_FOUND, SCOPE_CANCELLED, DEADLINE_EXCEEDED, INSUFFICIENT_BUDGET),
-    events=("budget.reserved", "budget.released", "budget.reset"),
+    events=("budget.reserved", "budget.released", "budget.reset", "budget.key-refused"),
     later_fields={"amount": 2, "on_expiry": 2, "message_id": 4},
 )
 def reserve(context: Context, request: Reserve) -> Reserved:
@@ -182,7 +182,7 @@ def reserve(context: Context, request: Reserve) -> Reserved:
         raise ApiError(VALIDATION_FAILED, "onExpiry: CHARGE needs settleBy, the time at which the reservation expires")
     budget, amount = _budget_and_amount(context, request)
     budget = accounts.for_run(context, budget, runs.require_active(context, request.scope_id))
-    shortage = reservations.shortage(context, budget, amount)
+    shortage = reservations.shortage(context, budget, amount, request.scope_id)
     if shortage is not None:
         raise shortage
     created = reservations.reserve(

@@ -25,6 +25,7 @@ To reserve atomically with other resources, call `shortage` and then `reserve` i
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -553,8 +554,11 @@ def available(view: View, budget: Budget) -> int:
     return max(budget.limit - budgets.spent(view, budget) - reserved(view, budget), 0)
 
 
-def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
-    """Return the error that reserving `amount` would raise now, or None if the amount is available."""
+def shortage(view: View, budget: Budget, amount: int, scope_id: str | None = None) -> ApiError | None:
+    """Return the error that reserving `amount` would raise now, or None if the amount is available.
+
+    With the run that asks, raising the error records the refusal of a key that has spent too much.
+    """
     if amount <= budget.limit - budget.spent - held(view, budget):  # saves the search for overdue reservations
         return None
     free = available(view, budget)
@@ -567,7 +571,10 @@ def shortage(view: View, budget: Budget, amount: int) -> ApiError | None:
     facts: dict[str, Any] = budget.subject | ({} if resets_at_ms is None else {"resetsAt": time_text(resets_at_ms)})
     if budget.key is not None:
         facts["exhausted"] = is_exhausted(view, budget, amount)
-    return ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
+    error = ApiError(INSUFFICIENT_BUDGET, message, **amounts.facts(view, budget.scale, available=free), **facts)
+    if facts.get("exhausted") and scope_id is not None and view.feature_level >= 4:
+        error.record = partial(accounts.record_refusal, account=budget, amount=amount, scope_id=scope_id)
+    return error
 
 
 def is_exhausted(view: View, budget: Budget, amount: int) -> bool:

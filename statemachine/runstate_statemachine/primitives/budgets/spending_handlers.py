@@ -11,12 +11,12 @@ from msgspec import UNSET, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import query
-from runstate_statemachine.primitives.budgets import amounts, spending
+from runstate_statemachine.primitives.budgets import amounts, spending, spending_periods
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_RUN, BY_TAG, NOTHING, Spending, Totals
 from runstate_statemachine.primitives.budgets.state import BUDGETS, Budget
 from runstate_statemachine.runs import state as runs
-from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, ApiError
+from runstate_statemachine.schema.errors import CONFLICT, NOT_FOUND, VALIDATION_FAILED, ApiError
 from runstate_statemachine.schema.types import Id, Limit, Name, Request, Response, Text
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
 
@@ -36,13 +36,13 @@ class ListSpending(Request, frozen=True):
     Attributes:
         scope_id: Count only this run and its descendants.
         tag: The name of the tag to group by, with `by=tag`.
-        period: Each budget's current period, or all periods.
+        period: Each budget's current period, the one before it, or all periods. `previous` needs feature level 4.
     """
 
     budget_id: Id | None = None
     scope_id: Id | None = None
     by: Literal["run", "model", "tag"] = "run"
-    period: Literal["current", "all"] = "current"
+    period: Literal["current", "previous", "all"] = "current"
     limit: Limit = 1_000
     cursor: Text | None = None  # longer than other cursors, because it can contain a path of runs
     tag: Name | None = None
@@ -60,9 +60,9 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     OTHER_MODELS: models beyond the first 256 of the budget.
     TAG: the runs whose tag has the value `name`, including purged ones.
     NO_TAG: the runs without the tag.
-    IDLE_TAGS: values that were not charged for the space's `resultDays`, nor since the last reset of the budget,
-    and those that gave way to keep 100,000 values.
-    UNTRACKED: spending of the current period from before feature level 2.
+    IDLE_TAGS: values that were not charged for the space's `resultDays`, nor in the current or previous period of a
+    budget that resets, and those that gave way to keep 100,000 values.
+    UNTRACKED: spending of the period from before feature level 2.
 
     An amount is negative if it corrects a charge of an earlier period.
 
@@ -86,17 +86,45 @@ class SpendingRow(Response, frozen=True, kw_only=True):
     price_lists: list[str] | UnsetType = UNSET
 
 
+class SpendingPeriod(Response, frozen=True, kw_only=True):
+    """The period that a budget's rows cover, from `start` until just before `end`.
+
+    `start` is null if it is unknown, because `resetEvery` was changed below feature level 4. `end` is null if the
+    budget never resets. Both are null with `period=all`, and if the budget has no previous period.
+
+    `total` is the sum of the budget's rows on all pages. It is absent with `scopeId`.
+
+    `incomplete` explains why the report lacks values of the tag, or the whole period, if it does.
+    """
+
+    budget_id: str
+    budget: str
+    currency: str
+    start: str | None
+    end: str | None
+    total: str | UnsetType = UNSET
+    incomplete: str | UnsetType = UNSET
+
+
 class SpendingReport(Response, frozen=True):
+    """A page of rows, with the period of each budget that the page covers."""
+
     spending: list[SpendingRow]
     next_cursor: str | None
+    periods: list[SpendingPeriod]
 
 
-@query("spending.list", "GET /spending", errors=(NOT_FOUND,))
+@query("spending.list", "GET /spending", errors=(NOT_FOUND, CONFLICT))
 def list_all(view: View, request: ListSpending) -> SpendingReport:
     """List the money, calls and tokens that budgets were charged, by run, model or tag.
 
     Charges are tracked from feature level 2. Rows are ordered by budget, then by run, newest first, or by name.
-    Without `scopeId`, a budget's rows for the current period add up to its `spent`.
+    Without `scopeId`, a budget's rows add up to its `spent`, or for the previous period, to that of `budget.reset`.
+
+    Each page is read at its own time. Start again if a budget's `start` differs between pages, or if the rows of the
+    previous period do not add up to its `total`, because a run was purged meanwhile.
+
+    `period=previous` fails with CONFLICT if that period ended below feature level 4, or if `budgetId` has none.
 
     With `scopeId` and `by=model`, a page sums up to `limit` runs, so add up the rows of all pages. Fails with
     VALIDATION_FAILED if the run has no totals of its own; `details.scopeId` is then the run that its charges count for.
@@ -108,14 +136,17 @@ def list_all(view: View, request: ListSpending) -> SpendingReport:
     prefix = _prefix(view, request.scope_id)
     rows: list[SpendingRow] = []
     by_model: dict[tuple[str, str], Totals] = {}
+    periods: dict[str, SpendingPeriod] = {}
     cursor, listed, examined = None, 0, 0
     for budget, position, records in _walk(view, request, prefix):
         if listed == request.limit or examined >= EXAMINED_MAX:
             cursor = encode_cursor((budget.id,) if position is None else (budget.id, position))
             break
         examined += len(records) or 1
+        if budget.id not in periods:
+            periods[budget.id] = _describe(view, budget, request)
         if position is None:
-            if not prefix and (untracked := budgets.spent(view, budget) - _sum(view, budget, records).amount):
+            if not prefix and (untracked := _untracked(view, budget, request.period)):
                 rows.append(_row(budget, "UNTRACKED", spending.totals(untracked, 0, 0, 0)))
                 listed += 1
         elif request.tag is not None:
@@ -134,7 +165,68 @@ def list_all(view: View, request: ListSpending) -> SpendingReport:
     for (budget_id, model), totals in sorted(by_model.items()):
         if totals != NOTHING:
             rows.append(_model_row(view.rows(BUDGETS)[budget_id], model, totals))
-    return SpendingReport(rows, cursor)
+    return SpendingReport(rows, cursor, list(periods.values()))
+
+
+def _describe(view: View, budget: Budget, request: ListSpending) -> SpendingPeriod:
+    if request.period == "previous":
+        period = spending_periods.previous(view, budget)
+    elif request.period == "current":
+        period = spending_periods.current(view, budget)
+    else:
+        total = _sum(view, budget, _models(view, budget), "all").amount + _untracked(view, budget, "all")
+        period = spending_periods.Period(None, None, total)
+    if period is None:
+        period, incomplete = spending_periods.Period(None, None, 0), spending_periods.describe_missing(view, budget)
+    else:
+        incomplete = "" if request.tag is None else _missing_values(view, budget, request.tag, request.period)
+    return SpendingPeriod(
+        budget_id=budget.id,
+        budget=budget.name,
+        currency=budget.currency,
+        start=period.start,
+        end=period.end,
+        total=amounts.signed_text(period.spent, budget.scale) if request.scope_id is None else UNSET,
+        incomplete=incomplete or UNSET,
+    )
+
+
+def _missing_values(view: View, budget: Budget, tag: str, period: str) -> str:
+    """Describe the spending that belongs to values of the tag which have no row for it, or return ""."""
+    idle, tagged = (
+        _sum(view, budget, [] if one is None else [one], period).amount
+        for one in (view.rows(BY_TAG).get((budget.id, tag, key)) for key in (spending.IDLE_VALUES, spending.ALL_VALUES))
+    )
+    # A budget that is split by the tag accepts no work without it.
+    untagged = _sum(view, budget, _models(view, budget), period).amount - tagged if budget.by_tag == tag else 0
+    causes = (
+        (idle, f"is under idle values, which were not charged recently or exceed {spending.VALUES_MAX:,} values"),
+        (untagged, "has no tag, because it was imported without one or charged to a purged run"),
+        (_untracked(view, budget, period), "is from before feature level 2"),
+    )
+    found = [f"{amounts.signed_text(part, budget.scale)} {budget.currency} {cause}" for part, cause in causes if part]
+    return f"budget {budget.name!r} does not list every {tag}: {'; '.join(found)}" if found else ""
+
+
+def _untracked(view: View, budget: Budget, period: str) -> int:
+    """Return the spending from before feature level 2. Of all periods, only that of the current one is known."""
+    if period != "previous":
+        return budgets.spent(view, budget) - _sum(view, budget, _models(view, budget)).amount
+    spent = amounts.join(budgets.boundaries_now(view, budget).previous_spent_minor)
+    return spent - _sum(view, budget, _models(view, budget), period).amount
+
+
+def _models(view: View, budget: Budget) -> list[Spending]:
+    return list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id))
+
+
+def _has_previous(view: View, budget: Budget, *, required: bool) -> bool:
+    """Return whether the budget has a previous period. Raises ApiError if it was not kept, or is `required`."""
+    spending_periods.require_kept(view, budget)
+    found = spending_periods.previous(view, budget) is not None
+    if required and not found:
+        raise ApiError(CONFLICT, spending_periods.describe_missing(view, budget), name=budget.name)
+    return found
 
 
 def _prefix(view: View, scope_id: str | None) -> str:
@@ -170,7 +262,11 @@ def _walk(view: View, request: ListSpending, prefix: str) -> Iterator[tuple[Budg
         found = later if first is None or first.space != view.space else chain([first], later)
     for budget in found:
         resume = start if budget.id == first_id else None
-        models = [] if prefix else list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id))
+        if request.period == "previous" and not _has_previous(view, budget, required=request.budget_id is not None):
+            if budget.terms.reset_every != budgets.NEVER:
+                yield budget, None, []
+            continue
+        models = [] if prefix else _models(view, budget)
         if resume is None:
             yield budget, None, models
         if request.tag is not None:
@@ -207,7 +303,8 @@ def _position(cursor: str | None) -> tuple[str | None, str | None]:
 
 
 def _sum(view: View, budget: Budget, records: list[Spending], period: str = "current") -> Totals:
-    parts = (one.overall if period == "all" else spending.in_period(view, budget, one) for one in records)
+    select = spending.in_previous_period if period == "previous" else spending.in_period
+    parts = (one.overall if period == "all" else select(view, budget, one) for one in records)
     return reduce(Totals.plus, parts, NOTHING)
 
 
@@ -223,7 +320,7 @@ def _tag_row(view: View, budget: Budget, value: str, records: list[Spending], pe
     """Return the row of a tag's value, unless it is empty. That of ALL_VALUES shows the rest of the budget."""
     totals = _sum(view, budget, records, period)
     if value == spending.ALL_VALUES:
-        everything = _sum(view, budget, list(view.rows(BY_MODEL).ordered(spending.MODELS, budget.id)), period)
+        everything = _sum(view, budget, _models(view, budget), period)
         totals = everything.plus(
             spending.totals(
                 -totals.amount, -totals.calls, -totals.input_tokens, -totals.output_tokens, -totals.estimated
@@ -246,15 +343,11 @@ def _row(budget: Budget, kind: Kind, totals: Totals, **subject: Any) -> Spending
         budget=budget.name,
         currency=budget.currency,
         kind=kind,
-        amount=_signed(totals.amount, budget),
+        amount=amounts.signed_text(totals.amount, budget.scale),
         calls=totals.calls,
         input_tokens=totals.input_tokens,
         output_tokens=totals.output_tokens,
-        estimated=_signed(totals.estimated, budget) if totals.estimated else UNSET,
+        estimated=amounts.signed_text(totals.estimated, budget.scale) if totals.estimated else UNSET,
         price_lists=list(totals.price_lists or ()) or UNSET,
         **subject,
     )
-
-
-def _signed(amount: int, budget: Budget) -> str:
-    return "-" * (amount < 0) + amounts.text(abs(amount), budget.scale)

@@ -25,13 +25,15 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.leasing import keyed, wait_queue
-from runstate_statemachine.primitives.budgets import amounts, keys
+from runstate_statemachine.primitives.budgets import amounts, boundaries, keys
+from runstate_statemachine.primitives.budgets.boundaries import Boundaries
 from runstate_statemachine.schema import periods
 from runstate_statemachine.schema.errors import NOT_FOUND, ApiError
 from runstate_statemachine.schema.types import MINOR_MAX, Record, time_text
 from runstate_statemachine.store.tables import Due, Ordered, Table, Unique
 
-NEVER = "NEVER"  # `reset_every` of a budget that never resets
+NEVER = boundaries.NEVER
+RESTORED_PERIOD = 1  # `resets` after `restore`
 WAIT_QUEUE_KIND = "budgets"  # stored in waiter records
 BUDGETS_MAX = 10_000  # per space, because the list is not paginated
 WOKEN_MAX = 128  # waiters of its keys that a change or reset of a budget wakes; any others wake when a reservation ends
@@ -41,6 +43,8 @@ event_types(
     budget_created="a budget was created",
     budget_changed="the settings of a budget were changed",
     budget_key_limit_changed="one key of a split budget got its own `limit`, or with null, the budget's again",
+    budget_key_refused="a `key` had too little left for the amount `needed`, for the first time in this period or "
+    "since its limit was raised",
     budget_reset="a budget's period ended and its spending was reset to zero; `spentMinor` is the period's total",
     budget_soft_limit_reached="the spending of a budget, or of its `key`, reached the soft limit",
 )
@@ -65,6 +69,8 @@ class Budget(Record, frozen=True):
         resets: The number of resets since feature level 2, which identifies the current period.
         per_run: The budget is split by the nearest run that has a key, or else by the top-level run.
         by_tag: The budget is split by the values of this tag.
+        bounds: The period of the last reset or change of `reset_every`, from feature level 4. See `boundaries_at`.
+        imported: `restore` has given it the periods of another budget.
     """
 
     id: str
@@ -79,6 +85,8 @@ class Budget(Record, frozen=True):
     resets: int | UnsetType = UNSET
     per_run: bool | UnsetType = UNSET
     by_tag: str | UnsetType = UNSET
+    bounds: Boundaries | UnsetType = UNSET
+    imported: bool | UnsetType = UNSET
 
     @property
     def is_split(self) -> bool:
@@ -164,15 +172,26 @@ def add_spending(context: Context, budget: Budget, amount: int) -> Budget:
 def change(context: Context, budget: Budget, terms: Terms) -> Budget:
     """Replace the budget's terms. Unless it is split, a lowered limit must cover `spent + reserved`."""
     before = budget = current(context, budget)
-    resets_at_ms = budget.resets_at_ms
+    resets_at_ms, bounds = budget.resets_at_ms, budget.bounds
     if terms.reset_every != budget.terms.reset_every:
         resets = budget.spent > 0 and terms.reset_every != NEVER
         resets_at_ms = periods.next_start(terms.reset_every, context.wall_now_ms) if resets else None
-    budget = msgspec.structs.replace(budget, terms=terms, resets_at_ms=resets_at_ms)
+        if context.feature_level >= 4:
+            end_ms = boundaries.end_after(terms.reset_every, context.wall_now_ms)
+            bounds = msgspec.structs.replace(boundaries_now(context, budget), end_ms=end_ms)
+    budget = msgspec.structs.replace(budget, terms=terms, resets_at_ms=resets_at_ms, bounds=bounds)
     _put(context, budget)
     context.emit("budget.changed", ("budget", budget.id), name=budget.name, **_facts(context, budget))
     emit_soft_limit(context, before, budget)
     _wake_keys(context, budget)
+    return budget
+
+
+def restore(context: Context, budget: Budget, bounds: Boundaries, spent: int) -> Budget:
+    """Put an unused budget into a period in which it has spent an amount. That period may have ended."""
+    fields = {"resets_at_ms": bounds.end_ms if spent else None, **amounts.stored(spent=spent)}
+    budget = msgspec.structs.replace(budget, bounds=bounds, imported=True, resets=RESTORED_PERIOD, **fields)
+    _put(context, budget)
     return budget
 
 
@@ -187,7 +206,8 @@ def current(context: Context, budget: Budget) -> Budget:
 def _reset(context: Context, budget: Budget) -> None:
     assert budget.resets_at_ms is not None, budget
     resets = (budget.resets or 0) + 1 if context.feature_level >= 2 else UNSET
-    _put(context, msgspec.structs.replace(budget, resets_at_ms=None, resets=resets, **amounts.stored(spent=0)))
+    bounds = boundaries_at(budget, budget.resets_at_ms) if context.feature_level >= 4 else UNSET
+    _put(context, msgspec.structs.replace(budget, resets_at_ms=None, resets=resets, bounds=bounds, spent_minor=0))
     context.emit(
         "budget.reset",
         ("budget", budget.id),
@@ -277,9 +297,26 @@ def ceiling(view: View, budget: Budget) -> int:
 
 def resets_at(view: View, budget: Budget) -> int | None:
     """Return the wall time at which the current period ends, or None if the budget never resets."""
-    if budget.terms.reset_every == NEVER:
-        return None
-    return periods.next_start(budget.terms.reset_every, view.wall_now_ms)
+    return boundaries.end_after(budget.terms.reset_every, view.wall_now_ms)
+
+
+def boundaries_at(budget: Budget, wall_ms: int) -> Boundaries:
+    """Return the budget's period at a time since its last change, including a reset that is due by then."""
+    every, created_ms = budget.terms.reset_every, budget.created_at_ms
+    known = budget.bounds or Boundaries(created_ms, boundaries.end_after(every, created_ms))
+    found = boundaries.advance(known, every, wall_ms)
+    if budget.resets_at_ms == found.start_ms:
+        return msgspec.structs.replace(found, previous_spent_minor=budget.spent_minor)
+    return found
+
+
+def boundaries_now(view: View, budget: Budget) -> Boundaries:
+    """Return the budget's current period.
+
+    A period with spending ends with a log entry. One without ends in none, so a query compares it with the actual time.
+    """
+    awaits_entry = budget.resets_at_ms is not None and budget.resets_at_ms > view.wall_now_ms
+    return boundaries_at(budget, view.wall_now_ms if awaits_entry else view.read_now_ms)
 
 
 def _facts(view: View, budget: Budget) -> dict[str, Any]:

@@ -138,7 +138,14 @@ RESOURCE_EVENTS = (
     "grant.released",
     "permit.waiter-signaled",
 )
-ACQUIRE_EVENTS = (*RESOURCE_EVENTS, "allowance.consumed", "budget.reserved", "grant.acquired", "waiter.joined")
+ACQUIRE_EVENTS = (
+    *RESOURCE_EVENTS,
+    "allowance.consumed",
+    "budget.key-refused",
+    "budget.reserved",
+    "grant.acquired",
+    "waiter.joined",
+)
 
 
 @operation(

@@ -69,7 +69,7 @@ class Shortage:
     error: ApiError
 
 
-def require_possible(view: View, need: Need) -> None:
+def require_possible(view: View, need: Need, scope_id: str) -> None:
     """Raise an error if waiting cannot help: the resource is deleted or too small, or the money is spent."""
     if need.kind == QUOTA:
         quotas.require_units(quotas.find(view, need.resource_id), need.units)
@@ -78,7 +78,7 @@ def require_possible(view: View, need: Need) -> None:
     else:
         budget = _account(view, need)
         if reservations.is_exhausted(view, budget, need.amount):
-            raise reservations.shortage(view, budget, need.amount) or ApiError(INSUFFICIENT_BUDGET)
+            raise reservations.shortage(view, budget, need.amount, scope_id) or ApiError(INSUFFICIENT_BUDGET)
 
 
 def shortage(context: Context, need: Need) -> Shortage | None:

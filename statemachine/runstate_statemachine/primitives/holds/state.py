@@ -122,7 +122,7 @@ def first_shortage(context: Context, hold: Hold) -> Shortage | None:
     """Return the first need that is short, or None. Raises ApiError if the hold cannot be granted by waiting."""
     runs.require_active(context, hold.scope_id)
     for need in hold.needs:
-        resources.require_possible(context, need)
+        resources.require_possible(context, need, hold.scope_id)
     for need in hold.needs:
         if (found := resources.shortage(context, need)) is not None:
             return found
@@ -154,7 +154,9 @@ def advance(context: Context, hold: Hold) -> Hold:
         return cancel(context, hold)
     try:
         shortage = first_shortage(context, hold)
-    except ApiError:  # the client gets this error when it asks for the hold
+    except ApiError as error:  # the client gets this error when it asks for the hold
+        if error.record is not None:
+            error.record(context)
         return cancel(context, hold)
     if shortage is None:
         return grant(context, hold, READY)

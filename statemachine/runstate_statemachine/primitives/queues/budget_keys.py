@@ -42,9 +42,11 @@ def resolve(context: Context, task: Message, wanted: ResourceRequirements) -> Re
             text = f"needs the tag '{budget.by_tag}'; send the job from a run that has it"
             _fail(context, task, budget, text, VALIDATION_FAILED)
             return None
-        if account.per_run and reservations.is_exhausted(context, account, amount):
-            _fail(context, task, account, "has too little left; raise this run's limit, and retry the job")
-            return None
+        if reservations.is_exhausted(context, account, amount):
+            accounts.record_refusal(context, account, amount, task.scope_id)
+            if account.per_run:
+                _fail(context, task, account, "has too little left; raise this run's limit, and retry the job")
+                return None
         wanted = wanted.with_account(account.id)
         if resources.shortage(context, wanted, "") is not None:
             _await_key(context, task, account)

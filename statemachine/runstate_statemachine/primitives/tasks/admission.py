@@ -51,6 +51,7 @@ ADMIT_EVENTS = (
     "grant.lapsed",
     "permit.waiter-signaled",
     "allowance.consumed",
+    "budget.key-refused",
     "budget.reserved",
     "budget.released",
     "budget.reset",
