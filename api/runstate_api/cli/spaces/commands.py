@@ -49,8 +49,8 @@ def register(commands: "Commands") -> None:
         "quotas, pools and budgets with their spending. Failed and cancelled tasks can still be retried after an "
         "import. Keys, tags, TTLs, partitions and delays are kept, and so are ended child runs that have a key, but "
         "not their contents. It omits other finished runs, expired results, earlier generations of retried tasks, "
-        "holders, waiters, unnamed task groups, barriers, reservations, spending by run, model and tag, events and "
-        "API keys.",
+        "holders, waiters, unnamed task groups, barriers, reservations, spending by run, events and API keys. "
+        "Spending by model and tag is kept only for budgets that reset, from feature level 4.",
     )
     export.add_argument("space_id", metavar="SPACE_ID", help="ID of the space, from `runstate space list`")
     export.add_argument("file", metavar="FILE", help="output file, or - for standard output")

@@ -34,7 +34,7 @@ LEVEL_3_FIELDS = {  # by type
     "budget": {"perRun", "byTag"},
 }
 LEVEL_3_TYPES = ("schedule", "group", "budgetKey")
-LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey"}
+LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey", "itemized", "rows"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]

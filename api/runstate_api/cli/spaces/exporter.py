@@ -15,6 +15,9 @@ run in which it would be retried. The run of an unfinished, unnamed group become
 of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
 its `cause`.
 
+From feature level 4, a budget that resets is `itemized`: the `spending` lines that follow it restore its current and
+previous periods, with their totals by model and tag. The importer charges the spending of any other budget as one sum.
+
 Whatever keeps work from being repeated is exported too: finished messages that have a work key, ended timers that keep
 their name, and the fingerprint of a `once` key without a result, which directs other work to its own key. So are the
 ended children of active runs that have a key, but without their contents: a repeated request finds that its run has
@@ -29,8 +32,8 @@ so the importer records it anew with the time that is left by then, or with 0. T
 - An outcome without a TTL counts as recorded at the import, for its retention and for a TTL that a caller adds later.
 
 Not exported: other finished runs, the contents of finished runs, holders, waiters, subscribers, unnamed groups,
-barriers, holds, reservations, quota usage and debt, the keys of quotas and pools, spending by run, model and tag, the
-turns of partitions, events, the audit log and API keys.
+barriers, holds, reservations, quota usage and debt, the keys of quotas and pools, spending by run, the refusals of
+budget keys, the turns of partitions, events, the audit log and API keys.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ from runstate_api.cli.client.backup_io import STDOUT, atomic_write, open_backup,
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
 from runstate_api.cli.spaces.backup_loader import load_space
-from runstate_api.cli.spaces.budget_lines import budget_key_lines
+from runstate_api.cli.spaces.budget_lines import budget_key_lines, has_periods, spending_lines
 from runstate_api.cli.spaces.export_file import Line, format_of
 from runstate_api.cli.spaces.group_lines import NamedGroups
 from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
@@ -62,6 +65,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import QUERIES
 from runstate_statemachine.machine import Machine
 from runstate_statemachine.primitives.budgets import amounts
+from runstate_statemachine.primitives.budgets.state import BUDGETS
 from runstate_statemachine.primitives.once.state import DONE, FAILED, IN_RUN, ONCE, OPEN, effective_record, has_expired
 from runstate_statemachine.runs import state as run_state
 from runstate_statemachine.runs.state import RUNS, Run
@@ -157,7 +161,11 @@ def _contents(view: View) -> Iterator[Line]:
             if type_ == "mailbox":
                 set_ = {name: row[name] for name in MAILBOX_SETTINGS if row.get(name) is not None}
                 settings.append({"type": "mailboxSettings", "mailboxId": row["id"], **set_, **earlier})
-            yield line if type_ == "mailbox" else line | earlier
+            if type_ == "budget" and has_periods(view, budget := view.rows(BUDGETS)[row["id"]]):
+                yield line | earlier | {"itemized": True}
+                yield from spending_lines(view, budget)
+            else:
+                yield line if type_ == "mailbox" else line | earlier
     yield from _run_lines(view, settings)
 
 

@@ -113,7 +113,9 @@ class LineImporter:
         return id_
 
     def _budget(self, line: Line) -> str:
-        id_ = self._limit("/budgets", _fields(line, "spentMinor", "spent"))
+        id_ = self._limit("/budgets", _fields(line, "spentMinor", "spent", "itemized"))
+        if "itemized" in line:
+            return id_
         budget, scale = self._call("GET", f"/budgets/{id_}"), line["scale"]
         left = _spent(line) - _spent(budget)
         if left > 0 and line.keys() & {"perRun", "byTag"}:  # the `budgetKey` lines assign it to keys
@@ -130,6 +132,9 @@ class LineImporter:
                 held = self._call("POST", f"/budgets/{id_}/reserve", reserve, line)["reservationId"]
             self._call("POST", f"/budgets/{id_}/settle", {"reservationId": held, **settle, "workKey": "import"})
         return id_
+
+    def _spending(self, line: Line) -> None:
+        self._call("POST", f"{self._budget_path(line['name'])}/spending", _fields(line, "name"))
 
     def _budget_key(self, line: Line) -> None:
         path, key = self._budget_path(line["name"]), {"key": line.get("scopeId") or line["key"]}
@@ -377,6 +382,7 @@ class LineImporter:
         "quota": lambda self, line: self._limit("/allowances", line),
         "pool": lambda self, line: self._limit("/permits", line),
         "budget": _budget,
+        "spending": _spending,
         "budgetKey": _budget_key,
         "mailbox": lambda self, line: self._create("/mailboxes", line, maxAttempts=ATTEMPTS),
         "run": _run,

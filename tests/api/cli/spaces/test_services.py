@@ -8,12 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import astuple
 
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.spaces.importer import Importer
 from runstate_api.testing.replica import MemoryReplica
+from runstate_statemachine.primitives.budgets.spending_handlers import ListSpending, list_all
+from runstate_statemachine.primitives.budgets.spending_restore import ROWS_MAX
 from runstate_statemachine.tenancy.spaces import SPACES
 from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted, exported
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving
@@ -164,3 +167,32 @@ async def test_split_budgets_keep_the_spending_and_limit_of_each_key(
             ("c", "initech", None, "0"),
             ("r", "open", "0.9004", None),
         ]
+
+
+@pytest.mark.parametrize("days_later", [0, 1])
+@served
+async def test_bills_move_and_stay_in_their_periods(api: Api, tmp_path: Path, days_later: int) -> None:
+    def bill(of: Api, space: str, period: Any) -> tuple[list[tuple[object, ...]], list[tuple[object, ...]]]:
+        request = ListSpending(by="tag", tag="customer", period=period)
+        report = list_all(of.replica.machine.view(space, b""), request)
+        return [astuple(row)[1:] for row in report.spending], [astuple(one)[1:] for one in report.periods]
+
+    daily = {"name": "c", "currency": "USD", "scale": 2, "limitMinor": "100", "byTag": "customer", "resetEvery": "DAY"}
+    budget = (await api.call("POST", "/budgets", daily))["id"]
+    for day, customers in enumerate((ROWS_MAX + 1, 2)):
+        api.replica.advance(day * 24 * HOUR_MS)
+        for number in range(customers):
+            run = (await api.call("POST", "/scopes", {"tags": {"customer": f"c{number}"}}))["id"]
+            charge = {"scopeId": run, "holder": "ann", "amount": f"0.{number}004", "workKey": run}
+            await api.call("POST", f"/budgets/{budget}/charge", charge)
+    file, lines = tmp_path / "space.jsonl", exported(api, api.space)
+    file.write_text("".join(json.dumps(line) + "\n" for line in lines))
+    assert lines[0]["format"] == 4
+    api.replica.advance(days_later * 24 * HOUR_MS)
+    await api.run("tick")
+    async with serving() as other:
+        other.replica.clocks.wall_ms = api.replica.clocks.wall_ms
+        space = await asyncio.to_thread(Importer(Connection((other.url,), OPERATOR_KEY), file).run)
+        assert len(bill(other, space, "previous")[0]) == (2 if days_later else ROWS_MAX + 1)
+        for period in ("previous", "current", "all"):
+            assert bill(other, space, period) == bill(api, api.space, period)
