@@ -66,6 +66,12 @@ class SpaceReader:
             if cursor is None:
                 return
 
+    def pages(self, path: str, **query: object) -> Iterator[dict[str, Any]]:
+        """Yield every page of a paginated list, for a caller that needs more than its rows."""
+        yield (page := self.get(path, limit=PAGE_ROWS, **query))
+        while page["nextCursor"] is not None:
+            yield (page := self.get(path, cursor=page["nextCursor"], limit=PAGE_ROWS, **query))
+
     def path(self, path: str) -> str:
         """Convert a path relative to the space into an absolute one."""
         return f"/v1/spaces/{self.id}{path}"

@@ -16,21 +16,25 @@ from runstate_api.cli.observe.run_lookup import choose_run
 def list_keys(arguments: argparse.Namespace, space: SpaceReader, budget: Row) -> int:
     """Print the budget's largest keys, or the one that the arguments name."""
     _require_split(budget)
-    more = ""
+    if arguments.at_cap:
+        if arguments.key is not None:
+            raise CommandError("pass either KEY or --at-cap; the row of one key says if it is at its cap", EXIT_USAGE)
+        space.require_feature_level(4, "`runstate limits keys --at-cap`")
     if arguments.key is None:
-        rows = list(space.rows(f"/budgets/{budget['id']}/keys", "keys", arguments.limit + 1, order="spent"))
-        if len(rows) > arguments.limit:
-            rows, more = rows[:-1], f"showing the largest {arguments.limit}; raise --limit to see more"
+        query = {"atCap": "true"} if arguments.at_cap else {"order": "spent"}
+        rows = list(space.rows(f"/budgets/{budget['id']}/keys", "keys", arguments.limit + 1, **query))
     else:
         rows = [_fetch_key(space, budget, arguments.key)]
-    per_run = bool(budget.get("perRun"))
-    headings = ["KEY", *["RUN"] * per_run, "LIMIT", "USED", "LEFT"]
+    per_run, any_at_cap = bool(budget.get("perRun")), any("atCap" in row for row in rows[: arguments.limit])
+    headings = ["KEY", *["RUN"] * per_run, "LIMIT", "USED", "LEFT", *["AT CAP"] * any_at_cap]
     cells = (
         [row["key"], *[row["name"]] * per_run, _describe(budget, row), format_used(row), row["available"]]
+        + ["yes" if "atCap" in row else None] * any_at_cap
         for row in rows
     )
-    empty = f"no key of budget {budget['name']!r} has spending or its own limit"
-    return show(arguments, rows, headings, cells, cut=("RUN" if per_run else "KEY",), empty=empty, more=more)
+    which, lack = ("first", "is at its cap") if arguments.at_cap else ("largest", "has spending or its own limit")
+    empty = f"no key of budget {budget['name']!r} {lack}"
+    return show(arguments, rows, headings, cells, cut=("RUN" if per_run else "KEY",), empty=empty, which=which)
 
 
 def set_key_limit(arguments: argparse.Namespace, space: SpaceWriter, budget: Row) -> int:
@@ -60,7 +64,9 @@ def _fetch_key(space: SpaceReader, budget: Row, text: str) -> Row:
     """Return the row of one key, as the list has it. The key may be unused."""
     key, name = _run_key(space, text) if budget.get("perRun") else (text, text)
     view = space.get(f"/budgets/{budget['id']}", key=key)
-    amounts = {field: view[field] for field in ("limit", "spent", "reserved", "available")}
+    amounts: Row = {
+        field: view[field] for field in ("limit", "spent", "reserved", "available", "atCap") if field in view
+    }
     return {"key": key, "name": name, **amounts, "overridden": view.get("overridden", False)}
 
 

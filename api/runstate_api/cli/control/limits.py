@@ -93,11 +93,18 @@ def register(commands: "Commands") -> None:
         "keys",
         help="list the keys of a split budget",
         description="List the keys of a budget that is split by run or tag, largest spending first. These are the keys "
-        "that have spent in the current period or have their own limit. With KEY, show that one, even if it is unused.",
+        "that have spent or were refused in the current period, or have their own limit. With KEY, show that one, even "
+        "if it is unused.",
         argument_default=argparse.SUPPRESS,
     )
     keys.add_argument("name", metavar="NAME", help="name or ID of the budget, from `runstate limits`")
     keys.add_argument("key", metavar="KEY", nargs="?", type=limit_settings.nonempty, default=None, help=key_help)
+    keys.add_argument(
+        "--at-cap",
+        action="store_true",
+        default=False,
+        help="list only the keys that have spent their limit, or were refused because too little of it is left",
+    )
     add_list_options(keys, _keys, "keys")
 
     delete = actions.add_parser(

@@ -29,9 +29,9 @@ def is_split(budget: Row) -> bool:
 
 
 def budget_name(budget: Row) -> str:
-    """Return a budget's name, with the number of its keys if it has any."""
-    keys = budget.get("keys", 0)
-    return str(budget["name"]) + (f" ({keys} key{'s' * (keys > 1)})" if keys else "")
+    """Return a budget's name, with the number of its keys and of those at their cap, if it has any."""
+    keys, at_cap = budget.get("keys", 0), f", {budget['keysAtCap']} at cap" if "keysAtCap" in budget else ""
+    return str(budget["name"]) + (f" ({keys} key{'s' * (keys > 1)}{at_cap})" if keys else "")
 
 
 def describe_budget(budget: Row) -> str:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import PAGE_ROWS, SpaceReader
 from runstate_api.cli.core.durations import age
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, notify, show
 from runstate_api.cli.observe.run_lookup import find_run
 
 if TYPE_CHECKING:
@@ -126,25 +126,20 @@ def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     filters = event_filter(arguments, space)
     if arguments.kind is None:
-        rows = latest(space, arguments.limit, filters)
+        rows = latest(space, arguments.limit + 1, filters)
     else:
         history = space.rows(
-            "/ops/history", "history", arguments.limit, kind=arguments.kind, scopeId=filters["scopeId"]
+            "/ops/history", "history", arguments.limit + 1, kind=arguments.kind, scopeId=filters["scopeId"]
         )
         rows = list(history)[::-1]
-    incomplete = len(rows) < arguments.limit and is_incomplete(space, filters["aggregate"], filters["scopeId"])
+    incomplete = len(rows) <= arguments.limit and is_incomplete(space, filters["aggregate"], filters["scopeId"])
     cells = ((age(event["createdAt"], space.now), format_type(event), subject(event), details(event)) for event in rows)
     empty = "no matching events found in the retention period"
-    return show(
-        arguments,
-        rows,
-        ("AGE", "TYPE", "OBJECT", "DETAILS"),
-        cells,
-        cut=("OBJECT", "DETAILS"),
-        empty=empty,
-        which="latest",
-        more="this history is incomplete: older events are no longer retained" if incomplete else None,
-    )
+    headings = ("AGE", "TYPE", "OBJECT", "DETAILS")
+    status = show(arguments, rows, headings, cells, cut=("OBJECT", "DETAILS"), empty=empty, which="latest")
+    if incomplete:
+        notify("this history is incomplete: older events are no longer retained")
+    return status
 
 
 def is_incomplete(space: SpaceReader, aggregate: str | None, run_id: str | None = None) -> bool:

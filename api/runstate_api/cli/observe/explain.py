@@ -19,8 +19,8 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
-from runstate_api.cli.observe.listing import Row, first_line
-from runstate_api.cli.observe.queue_details import fetch_queue, queue_tables
+from runstate_api.cli.observe.listing import Row, first_line, notify
+from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.observe.queues import blocked_by
 from runstate_api.cli.observe.run_lookup import NoSuchRunError, find_run
 from runstate_api.cli.observe.runs import format_tags
@@ -124,6 +124,8 @@ def _pool_lines(pool: Row, now: datetime) -> Iterator[str]:
     ]
     if rows:
         yield table(("HOLDER", "UNITS", "AGE", "LEASE EXPIRES"), rows, width=terminal_width(), cut=("HOLDER",))
+    if len(pool["grants"]) > len(grants):
+        yield f"… and {len(pool['grants']) - len(grants)} more; `runstate holders` lists them"
 
 
 def ordinal(number: int) -> str:
@@ -227,6 +229,10 @@ def _run(arguments: argparse.Namespace) -> int:
         print(json.dumps(response, indent=2))
     else:
         print("\n".join(lines))
+    if "moreSchedules" in response:  # only a queue has it
+        notify_omitted(response)
+    elif response.get("nextCursor") is not None:  # only a run has it
+        notify("showing only part of this run's holders and waiters; `runstate holders` and `runstate waits` list more")
     return 0
 
 

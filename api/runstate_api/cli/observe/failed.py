@@ -101,7 +101,7 @@ def _failures(space: SpaceReader, limit: int | None, filters: Row) -> list[Row]:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    rows = _failures(space, arguments.limit, failure_filter(arguments, space))
+    rows = _failures(space, arguments.limit + 1, failure_filter(arguments, space))
     cells = (
         (
             task["id"],

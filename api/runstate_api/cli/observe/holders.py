@@ -43,7 +43,7 @@ def _run(arguments: argparse.Namespace) -> int:
         for holding in worker["holds"]
         if arguments.holder in (None, worker["holder"]) and arguments.type in (None, holding["kind"])
     )
-    rows = list(islice(held, arguments.limit))
+    rows = list(islice(held, arguments.limit + 1))
     cells = (
         (
             held["holder"],

@@ -20,14 +20,19 @@ SHOWN_NAMES_MAX = 10
 Row = dict[str, Any]
 
 
-def add_list_options(parser: argparse.ArgumentParser, run: Callable[[argparse.Namespace], int], what: str) -> None:
+def add_list_options(
+    parser: argparse.ArgumentParser,
+    run: Callable[[argparse.Namespace], int],
+    what: str,
+    limit: int | None = LIMIT_DEFAULT,
+) -> None:
     """Add `--limit`, `--json` and the connection flags. `what` is the plural noun for the rows."""
     parser.add_argument(
         "--limit",
         type=positive_integer,
-        default=LIMIT_DEFAULT,
+        default=limit,
         metavar="NUMBER",
-        help=f"maximum number of {what} to show (default: %(default)s)",
+        help=f"maximum number of {what} to show (default: {limit or 'all'})",
     )
     parser.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(parser, of_space=True)
@@ -59,29 +64,34 @@ def show(
     cut: Collection[str],
     empty: str,
     which: str = "first",
-    more: str | None = None,
+    hint: str = "",
 ) -> int:
-    """Print the rows as a table or as JSON, and return the exit status.
+    """Print up to `--limit` rows as a table or as JSON, say if there are more, and return the exit status.
 
     Args:
+        rows: Pass one row beyond the limit if there is one.
         cells: The table's cells, one sequence per row.
         cut: The headings of the columns that may be truncated.
         empty: The notice to print if there are no rows.
-        which: "first" or "latest", for the notice that the limit was reached.
-        more: Replaces that notice, also for JSON, if the caller knows whether rows were left out. It is "" if not.
+        which: Names the rows that are kept. With "latest", they are the last ones.
+        hint: Continues the notice that rows were left out.
     """
+    kept = slice(-arguments.limit, None) if which == "latest" else slice(arguments.limit)
     if arguments.json:
-        print(json.dumps(rows, indent=2))
+        print(json.dumps(rows[kept], indent=2))
     elif rows:
-        print(table(headings, list(cells), width=terminal_width(), cut=cut))
-        if more is None and len(rows) == arguments.limit:
-            print(f"showing the {which} {len(rows)}; raise --limit to see more", file=sys.stderr)
+        print(table(headings, list(cells)[kept], width=terminal_width(), cut=cut))
     else:
-        print(sanitize(empty), file=sys.stderr)
-    if more:
-        sys.stdout.flush()
-        print(more, file=sys.stderr)
+        notify(empty)
+    if len(rows[kept]) < len(rows):
+        notify(f"showing the {which} {arguments.limit}; raise --limit to see more{hint}")
     return 0
+
+
+def notify(text: str) -> None:
+    """Print a notice on standard error, after the output so far."""
+    sys.stdout.flush()
+    print(sanitize(text), file=sys.stderr)
 
 
 def first_line(text: str) -> str:

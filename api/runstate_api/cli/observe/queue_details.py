@@ -6,7 +6,7 @@ from datetime import datetime
 from runstate_api.cli.client.space_reader import SpaceReader, segment
 from runstate_api.cli.core.durations import format_exact_duration, relative
 from runstate_api.cli.core.table import table, terminal_width
-from runstate_api.cli.observe.listing import LIMIT_DEFAULT, Row
+from runstate_api.cli.observe.listing import LIMIT_DEFAULT, Row, notify
 
 PARTITION_HEADINGS = ("PARTITION", "RUN", "WAITING", "RUNNING", "LIMIT")
 SCHEDULE_HEADINGS = ("SCHEDULE", "RUN", "REPEATS", "LAST", "NEXT")
@@ -38,8 +38,6 @@ def queue_tables(space: SpaceReader, queue: Row) -> Iterator[str]:
             for row in partitions
         ]
         yield from ("", table(PARTITION_HEADINGS, rows, width=terminal_width(), cut=("PARTITION", "RUN")))
-        if queue["partitionCount"] > len(partitions):
-            yield f"Showing the {len(partitions)} largest of {queue['partitionCount']:,} partitions"
     if schedules:
         rows = [
             (
@@ -52,8 +50,15 @@ def queue_tables(space: SpaceReader, queue: Row) -> Iterator[str]:
             for row in schedules
         ]
         yield from ("", table(SCHEDULE_HEADINGS, rows, width=terminal_width(), cut=("SCHEDULE", "RUN", "REPEATS")))
-        if queue["moreSchedules"]:
-            yield f"Showing the first {len(schedules)}; for more, use `runstate queues QUEUE --limit NUMBER`"
+
+
+def notify_omitted(queue: Row) -> None:
+    """Say which lists of a queue from `fetch_queue` are truncated."""
+    if queue.get("partitionCount", 0) > (shown := len(queue.get("partitions", ()))):
+        notify(f"showing the {shown} largest of {queue['partitionCount']:,} partitions")
+    if queue.get("moreSchedules"):
+        shown = len(queue["schedules"])
+        notify(f"showing the first {shown} schedules; for more, use `runstate queues QUEUE --limit NUMBER`")
 
 
 def format_recurrence(schedule: Row) -> str:

@@ -9,7 +9,7 @@ from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.durations import age, format_duration, with_relative_times
 from runstate_api.cli.core.table import table, terminal_width
 from runstate_api.cli.observe.listing import Row, add_list_options, find_queue, show
-from runstate_api.cli.observe.queue_details import fetch_queue, queue_tables
+from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -39,7 +39,7 @@ def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
     if arguments.queue is not None:
         return _show_one(arguments, space)
-    rows = list(space.rows("/ops/queues", "queues", arguments.limit))
+    rows = list(space.rows("/ops/queues", "queues", arguments.limit + 1))
     return show(
         arguments,
         rows,
@@ -57,6 +57,7 @@ def _show_one(arguments: argparse.Namespace, space: SpaceReader) -> int:
     else:
         summary = table(HEADINGS, [queue_cells(queue, space.now)], width=terminal_width(), cut=TRUNCATED)
         print(summary, *queue_tables(space, queue), sep="\n")
+    notify_omitted(queue)
     return 0
 
 

@@ -60,13 +60,10 @@ def _run(arguments: argparse.Namespace) -> int:
             space.require_feature_level(3, f"`runstate runs --{flag}`")
     state = arguments.state or ("ALL" if arguments.key else "ACTIVE")
     parent_id = find_run(space, arguments.of_run)
-    found = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
-    rows, more = found[: arguments.limit], ""
-    if len(found) > len(rows):
-        order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
-        narrow = f"{hint}; to narrow the list, use --since, --until, --tag or --key" * (space.feature_level >= 3)
-        more = f"showing the {order} {len(rows)}; raise --limit to see more{narrow}"
-    shown = [_cells(run, space.now) for run in rows]
+    rows = list(islice(_matches(space, arguments, None if state == "ALL" else state, parent_id), arguments.limit + 1))
+    order, hint = ("newest", "") if arguments.newest else ("oldest", ", or use --newest")
+    hint = f"{hint}; to narrow the list, use --since, --until, --tag or --key" * (space.feature_level >= 3)
+    shown = [_cells(run, space.now) for run in rows[: arguments.limit]]
     headings = [name for name in HEADINGS if name not in ("KEY", "TAGS") or any(cells[name] for cells in shown)]
     which = "runs" if state == "ALL" else f"{state.lower()} runs"
     filtered = "matching " * any(getattr(arguments, flag) is not None for flag in ("key", "tag", "since", "until"))
@@ -74,7 +71,7 @@ def _run(arguments: argparse.Namespace) -> int:
     if state != "ALL":
         empty += "; use --state all to include every state"
     cells = ([cells[name] for name in headings] for cells in shown)
-    return show(arguments, rows, headings, cells, cut=("NAME", "KEY", "TAGS"), empty=empty, more=more)
+    return show(arguments, rows, headings, cells, cut=("NAME", "KEY", "TAGS"), empty=empty, which=order, hint=hint)
 
 
 def _matches(

@@ -1,24 +1,21 @@
 """`runstate spending`: list what budgets were charged, by run, model or tag."""
 
 import argparse
-import sys
-from collections.abc import Iterable
-from decimal import Context, Decimal
+from decimal import Decimal
 from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.errors import EXIT_USAGE, CommandError
-from runstate_api.cli.core.table import sanitize
 from runstate_api.cli.observe.budgets import find_budget
-from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, show
+from runstate_api.cli.observe.listing import Row, add_list_options, add_run_option, notify, show
 from runstate_api.cli.observe.run_lookup import find_run
+from runstate_api.cli.observe.spending_report import COUNTS, add, price_lists, read_report
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
 
-COUNTS = ("calls", "inputTokens", "outputTokens")
 LABELS = {
     "PURGED_RUNS": "(purged runs)",
     "NO_MODEL": "(no model)",
@@ -27,7 +24,6 @@ LABELS = {
     "IDLE_TAGS": "(idle values)",
     "UNTRACKED": "(before feature level 2)",
 }
-EXACT = Context(prec=60)  # amounts have more digits than the default context keeps
 
 
 def register(commands: "Commands") -> None:
@@ -52,10 +48,11 @@ def register(commands: "Commands") -> None:
     spending.add_argument(
         "--period",
         type=str.lower,
-        choices=("current", "all"),
-        help="for budgets that reset, count the current period or all periods (default: current, or all with --run)",
+        choices=("current", "previous", "all"),
+        help="for budgets that reset, count the current period, the one before it, or all periods; previous requires "
+        "feature level 4 (default: current, or all with --run)",
     )
-    add_list_options(spending, _run, "rows")
+    add_list_options(spending, _run, "rows", limit=None)
 
 
 def _run(arguments: argparse.Namespace) -> int:
@@ -67,45 +64,57 @@ def _run(arguments: argparse.Namespace) -> int:
         if arguments.of_run is not None:
             raise CommandError("spending by tag is kept only for the whole space; omit --run", EXIT_USAGE)
     period = arguments.period or ("current" if arguments.of_run is None else "all")
+    if period == "previous":
+        space.require_feature_level(4, "`runstate spending --period previous`")
     budget_id = None if arguments.budget is None else find_budget(space, arguments.budget)["id"]
     filters = {"budgetId": budget_id, "scopeId": find_run(space, arguments.of_run)}
-    found = _merge(space.rows("/spending", "spending", None, by=by, tag=tag, period=period, **filters))
+    found, periods = read_report(space, by=by, tag=tag, period=period, **filters)
+    for row in found:
+        if (dates := periods.get(row["budgetId"], {})).get("end"):
+            row |= {"periodStart": dates["start"], "periodEnd": dates["end"]}
     found.sort(key=lambda row: (row["budget"], Decimal(row["amount"]).copy_negate(), -row["calls"]))
     rows = found[: arguments.limit]
     by_run, has_keys, subject = by == "run", any("key" in row for row in rows), (tag or by).upper()
     headings = ["BUDGET", subject, *["KEY"] * has_keys, "SPENT", "CALLS", "INPUT TOKENS", "OUTPUT TOKENS"]
-    has_estimates, lists_differ = any("estimated" in row for row in rows), len(_price_lists(found)) > 1
+    has_estimates, lists_differ = any("estimated" in row for row in rows), len(price_lists(found)) > 1
     headings += ["ID"] * by_run + ["ESTIMATED"] * has_estimates + ["PRICE LISTS"] * lists_differ
     cells = (
         [row["budget"], _subject(row), *[row.get("key")] * has_keys, f"{row['amount']} {row['currency']}"]
         + [row[name] or None for name in COUNTS]
         + [row.get("scopeId")] * by_run
         + [f"{row['estimated']} {row['currency']}" if "estimated" in row else None] * has_estimates
-        + [", ".join(_price_lists([row])) or None] * lists_differ
+        + [", ".join(price_lists([row])) or None] * lists_differ
         for row in rows
     )
     empty = "no spending found" + (" in the current period; use --period all for earlier ones" * (period == "current"))
-    status = show(arguments, rows, headings, cells, cut=("BUDGET", subject, "KEY", "PRICE LISTS"), empty=empty)
-    if not arguments.json:
-        sys.stdout.flush()
-        for _, of_budget in groupby(found, itemgetter("budget")):
-            print(sanitize(_total(list(of_budget))), file=sys.stderr)
+    cut = ("BUDGET", subject, "KEY", "PRICE LISTS")
+    status = show(arguments, found, headings, cells, cut=cut, empty=empty)
+    if not arguments.json or period == "previous":
+        _notify_totals(found, periods, with_empty=period == "previous")
+    for one in periods.values():
+        if "incomplete" in one:
+            notify(f"warning: {one['incomplete']}")
     return status
 
 
-def _total(rows: list[Row]) -> str:
-    """Format the total of one budget's rows, with its estimated part and its price lists."""
-    budget, currency = rows[0]["budget"], rows[0]["currency"]
-    text = f"total of budget {budget!r}: {_add(row['amount'] for row in rows)} {currency}"
-    if Decimal(estimated := _add(row.get("estimated", "0") for row in rows)):
+def _notify_totals(rows: list[Row], periods: dict[str, Row], *, with_empty: bool) -> None:
+    by_budget = {id_: list(of_budget) for id_, of_budget in groupby(rows, itemgetter("budgetId"))}
+    if with_empty:
+        by_budget |= {id_: [] for id_, period in periods.items() if period["end"] and id_ not in by_budget}
+    for id_, of_budget in by_budget.items():
+        notify(_total(of_budget, periods.get(id_, {})))
+
+
+def _total(rows: list[Row], period: Row) -> str:
+    """Format the total of one budget's rows, with its period, its estimated part and its price lists."""
+    budget, currency = itemgetter("budget", "currency")(period or rows[0])
+    dates = f" from {period['start'] or 'an unknown time'} to {period['end']}" if period.get("end") else ""
+    text = f"total of budget {budget!r}{dates}: {add(row['amount'] for row in rows)} {currency}"
+    if Decimal(estimated := add(row.get("estimated", "0") for row in rows)):
         text += f", of which {estimated} {currency} is estimated"
-    if price_lists := _price_lists(rows):
-        text += f"; priced with {', '.join(price_lists)}"
+    if names := price_lists(rows):
+        text += f"; priced with {', '.join(names)}"
     return text
-
-
-def _price_lists(rows: Iterable[Row]) -> list[str]:
-    return sorted({name for row in rows for name in row.get("priceLists", ())})
 
 
 def _grouping(text: str) -> tuple[str, str | None]:
@@ -114,28 +123,6 @@ def _grouping(text: str) -> tuple[str, str | None]:
     if (by.lower() in ("run", "model") and not colon) or (by.lower() == "tag" and tag):
         return by.lower(), tag or None
     raise argparse.ArgumentTypeError(f"{text!r} is not run, model or tag:NAME, such as tag:customer")
-
-
-def _merge(rows: Iterable[Row]) -> list[Row]:
-    """Add up the rows of a model that appears on several pages."""
-    merged: dict[tuple[object, ...], Row] = {}
-    for row in rows:
-        first = merged.setdefault((row["budgetId"], row["kind"], row.get("scopeId"), row.get("name")), row)
-        if first is not row:
-            first["amount"] = _add((first["amount"], row["amount"]))
-            first.update({name: first[name] + row[name] for name in COUNTS})
-            if Decimal(estimated := _add((first.pop("estimated", "0"), row.get("estimated", "0")))):
-                first["estimated"] = estimated
-            if "priceLists" in row:
-                first["priceLists"] = _price_lists((first, row))
-    return list(merged.values())
-
-
-def _add(amounts: Iterable[str]) -> str:
-    total = Decimal(0)
-    for amount in amounts:
-        total = EXACT.add(total, Decimal(amount))
-    return f"{total:f}"
 
 
 def _subject(row: Row) -> str:

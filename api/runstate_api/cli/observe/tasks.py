@@ -55,7 +55,7 @@ def _run(arguments: argparse.Namespace) -> int:
         space.require_feature_level(3, "`runstate tasks --descendants`")
     queues = space.get("/mailboxes")["mailboxes"]
     queue_id = None if arguments.queue is None else find_queue(queues, arguments.queue)
-    rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit))
+    rows = list(islice(_rows(space, arguments, find_run(space, arguments.of_run), queue_id), arguments.limit + 1))
     names = {queue["id"]: queue["name"] for queue in queues}
     cells = (
         (
@@ -81,7 +81,7 @@ def _rows(space: SpaceReader, arguments: argparse.Namespace, run_id: str | None,
     below = "true" if arguments.descendants else None
     filters = {"scopeId": run_id, "mailboxId": queue_id, "includeDescendants": below}
     for state in states:
-        yield from space.rows("/tasks", "tasks", arguments.limit, state=state, **filters)
+        yield from space.rows("/tasks", "tasks", arguments.limit + 1, state=state, **filters)
 
 
 def _details(task: Row, space: SpaceReader) -> str:

@@ -23,7 +23,7 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.screen import Line, Screen
 from runstate_api.cli.core.table import sanitize, table
 from runstate_api.cli.observe.budgets import budget_amounts, budget_name, describe_budget, is_split
-from runstate_api.cli.observe.listing import Row
+from runstate_api.cli.observe.listing import Row, notify
 from runstate_api.cli.observe.queues import HEADINGS, queue_cells
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ class Overview(msgspec.Struct, frozen=True):
     quotas: list[Row]
     budgets: list[Row]
     cluster: Row
+    more_queues: bool = False
 
 
 def fetch_overview(space: SpaceReader) -> Overview:
@@ -52,9 +53,10 @@ def fetch_overview(space: SpaceReader) -> Overview:
     cluster = fetch_cluster(space)
     pools, quotas = space.get("/permits")["permits"], space.get("/allowances")["allowances"]
     budgets = space.get("/budgets")["budgets"]
-    queues = list(space.rows("/ops/queues", "queues", QUEUES_MAX))
+    queues = list(space.rows("/ops/queues", "queues", QUEUES_MAX + 1))
     attention = space.get("/ops/attention")
-    return Overview(space.name, space.now, attention, queues, pools, quotas, budgets, cluster)
+    more = len(queues) > QUEUES_MAX
+    return Overview(space.name, space.now, attention, queues[:QUEUES_MAX], pools, quotas, budgets, cluster, more)
 
 
 def fetch_cluster(space: SpaceReader) -> Row:
@@ -223,6 +225,8 @@ def _run(arguments: argparse.Namespace) -> int:
     overview = fetch_overview(space)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         print("\n".join(text for _, text in render(overview)))
+        if omitted := _omitted(overview):
+            notify(omitted)
         return 0
     watcher = Refresher(space, max(arguments.every, 0.1), overview)
     with Screen() as screen:
@@ -236,4 +240,15 @@ def _run(arguments: argparse.Namespace) -> int:
 def _footer(watcher: Refresher) -> Line:
     if watcher.failure:
         return "bad", f"{watcher.failure}; last updated {format_duration(watcher.age_seconds)} ago. Press q to quit"
-    return "quiet", "Press q to quit"
+    omitted = _omitted(watcher.overview)
+    return "quiet", f"{omitted}. Press q to quit" if omitted else "Press q to quit"
+
+
+def _omitted(overview: Overview) -> str:
+    """Say which lists of the view are truncated, or return "" if none is."""
+    alerts, shown = sum(overview.attention["counts"].values()), len(overview.attention["attention"])
+    notices = (
+        alerts > shown and f"showing {shown} of {alerts} alerts",
+        overview.more_queues and f"showing the first {QUEUES_MAX} queues; `runstate queues --limit NUMBER` lists more",
+    )
+    return "; ".join(notice for notice in notices if notice)

@@ -39,7 +39,7 @@ def register(commands: "Commands") -> None:
 
 def _run(arguments: argparse.Namespace) -> int:
     space = SpaceReader.from_arguments(arguments)
-    rows = list(islice(_rows(space, arguments.type), arguments.limit))
+    rows = list(islice(_rows(space, arguments.type), arguments.limit + 1))
     cells = [_cells(row, space.now) for row in rows]
     headings = ("RESOURCE", "POSITION", "WAITER", "AGE", "HELD BY", "ID")
     empty = f"no {arguments.type} waiters found" if arguments.type else "no waiters or queued tasks found"

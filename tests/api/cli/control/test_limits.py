@@ -144,6 +144,14 @@ def test_a_budget_by_tag_lists_and_overrides_keys_and_their_sum_is_no_overdraft(
         "hooli 65.00 USD 70.00 0.00",
         "acme 500.00 USD (overridden) 60.0004 439.9996",
     ]
+    assert shown("limits keys llm --at-cap") == ["no key of budget 'llm' is at its cap"]
+    shown("limits set llm --key hooli --limit 70")
+    assert shown("limits keys llm --at-cap") == [
+        "KEY LIMIT USED LEFT AT CAP",
+        "hooli 70.00 USD (overridden) 70.00 0.00 yes",
+    ]
+    assert shown("limits")[1].startswith("llm (2 keys, 1 at cap) ")
+    shown("limits set llm --key hooli --limit default")
     assert shown("limits keys llm --limit 1")[2:] == ["showing the largest 1; raise --limit to see more"]
     assert shown("limits keys llm unused")[1:] == ["unused 65.00 USD 0.00 65.00"]
     listed, one = (json.loads(space.run("limits", "keys", "llm", *key, "--json").out) for key in ((), ("acme",)))

@@ -1,5 +1,7 @@
 """Behaviour shared by the list commands: name lookup and usage errors."""
 
+import json
+
 import pytest
 
 from runstate_api.cli.observe import run_lookup
@@ -74,3 +76,23 @@ def test_limit_must_be_a_positive_integer(space: Space, limit: str) -> None:
     with pytest.raises(SystemExit) as ended:
         space.run("tasks", f"--limit={limit}")
     assert ended.value.code == 64
+
+
+@pytest.mark.parametrize("form", [(), ("--json",)])
+@pytest.mark.parametrize("command", ["runs", "queues", "tasks", "failed", "holders", "waits", "events"])
+def test_only_a_truncated_list_says_so(space: Space, command: str, form: tuple[str, ...]) -> None:
+    for name in ("a", "b"):
+        run, queue = space.scope(name), space.queue(name)
+        for key in ("failed", "running", "waiting"):
+            space.submit(run, queue, key)
+        space.fail_next(run, queue)
+        space.admit(run, queue)
+    rows = json.loads(space.run(command, "--json").out)
+    assert space.run(command, *form, "--limit", str(len(rows))).err == ""
+    cut = space.run(command, *form, "--limit", "1")
+    assert " 1; raise --limit to see more" in cut.err
+    if form:
+        (row,) = json.loads(cut.out)
+        assert command != "events" or row == rows[-1]
+    else:
+        assert len(cut.out.splitlines()) == 2

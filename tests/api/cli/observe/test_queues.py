@@ -34,7 +34,8 @@ def test_one_queue_shows_its_largest_partitions(space: Space) -> None:
     lines = space.run("queues", "q").out.splitlines()
     assert lines[1].endswith("2 held back by a partition")
     assert lines[4].split() == ["acme\ufffd\ufffd[2J", "r", "2", "1", "1"]
-    assert lines[-1] == "Showing the 20 largest of 21 partitions"
+    for command in (("queues", "q"), ("queues", "q", "--json"), ("explain", "q")):
+        assert space.run(*command).err == "showing the 20 largest of 21 partitions\n"
     assert lines[4] in space.run("explain", "q").out
 
 

@@ -86,3 +86,66 @@ def test_groups_by_tag_and_shows_the_keys_of_requests(space, runs):
     ]
     assert "adhoc / research  c    30.00 USD" in space.run("spending").out
     assert "omit --run" in space.run("spending", "--by", "tag:Customer", "--run", "adhoc").err
+
+
+def bill(space, customers):
+    """Charge each customer of a daily budget 1.0004, and return their runs."""
+    settings = {"currency": "USD", "scale": 2, "limitMinor": "1000", "resetEvery": "DAY", "byTag": "customer"}
+    space.do("POST", "/budgets", {"name": "openai", **settings})
+    service = space.scope("service")
+    found = [space.child(service, str(number), customer=f"c{number}") for number in range(customers)]
+    for run in found:
+        charge(space, run, "1.0004")
+    return found
+
+
+def test_lists_all_130_customers_of_the_current_and_the_previous_period(space, monkeypatch):
+    monkeypatch.setattr(space_reader, "PAGE_ROWS", 50)
+    bill(space, 130)
+    arguments = ("spending", "--by", "tag:customer", "--budget", "openai", "--json")
+    current = space.run(*arguments)
+    rows = json.loads(current.out)
+    assert (len(rows), current.err) == (130, "")
+    assert space.run(*arguments, "--limit", "100").err == "showing the first 100; raise --limit to see more\n"
+    missing = space.run(*arguments, "--period", "previous")
+    assert (missing.status, missing.out) == (70, "")
+
+    space.server.advance(86_400)
+    previous = space.run(*arguments, "--period", "previous")
+    assert json.loads(previous.out) == rows
+    start, end = rows[0]["periodStart"], rows[0]["periodEnd"]
+    assert previous.err == f"total of budget 'openai' from {start} to {end}: 130.0520 USD\n"
+    space.server.advance(86_400)
+    assert f"from {end} to " in space.run(*arguments, "--period", "previous").err
+
+
+def test_warns_of_spending_that_belongs_to_no_listed_customer(space):
+    bill(space, 1)
+    (budget,) = space.do("GET", "/budgets")["budgets"]
+    space.do(
+        "POST", f"/budgets/{budget['id']}/charge", {"scopeId": "scp_0", "holder": "w", "amount": "2", "workKey": "k"}
+    )
+    for form in ((), ("--json",)):
+        assert (
+            "warning: budget 'openai' does not list every" in space.run("spending", "--by", "tag:customer", *form).err
+        )
+
+
+@pytest.mark.parametrize("period", ["current", "previous"])
+def test_starts_again_if_the_period_ends_or_a_run_is_purged_between_pages(space, monkeypatch, period):
+    monkeypatch.setattr(space_reader, "PAGE_ROWS", 1)
+    *_, newest = bill(space, 2)
+    space.server.advance(86_400 * (period == "previous"))
+    get, pending = space_reader.SpaceReader.get, [True]
+
+    def get_after_a_change(reader, path, **query):
+        if query.get("cursor") and pending and pending.pop():
+            space.do("POST", f"/scopes/{newest}/complete", {})
+            space.do("POST", "/purges", {"scopeId": newest})
+            for seconds in (1, 1, 86_400 * (period == "current")):
+                space.server.advance(seconds)
+        return get(reader, path, **query)
+
+    monkeypatch.setattr(space_reader.SpaceReader, "get", get_after_a_change)
+    rows = json.loads(space.run("spending", "--period", period, "--json").out)
+    assert sorted(row["name"] for row in rows) == (["research", "service"] if period == "previous" else [])
