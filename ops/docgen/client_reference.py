@@ -31,7 +31,7 @@ SECTIONS = {
     "Pools": "PoolsAPI PoolLease PoolRef Full Acquired",
     "Budgets": (
         "BudgetsAPI BudgetRef BudgetSettings ReservationStatus BudgetStatus BudgetReservation Settled Voided "
-        "report_cost"
+        "SpendingReport SpendingRow report_cost"
     ),
     "Queues": (
         "MailboxRef Sent MailboxesAPI MailboxSettings MailboxStatus UnitsRequirement BudgetRequirement TaskRequirements"

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from typing import Any, Literal, TypedDict, cast, overload
 
 from runstate._operations import resource_settings
-from runstate._operations.billing import budgets
+from runstate._operations.billing import budgets, spending
 from runstate._operations.billing.settings import BudgetPer, BudgetPeriod, budget_changes, budget_settings, limit_minor
 from runstate._operations.lookup import OMITTED, Key, Resource, get_by_name, parse_key, put_by_name, with_named
 from runstate._runtime import money, timestamps
@@ -33,6 +33,7 @@ from runstate.handles.reservations import BlockingBudgetReservation, BudgetReser
 from runstate.units import Amount, check_count
 
 KeyOrder = Literal["key", "spent"]
+ReportPeriod = Literal["current", "previous", "all"]
 
 KEYS_PAGE = 1000
 
@@ -48,8 +49,13 @@ class _OfKey(TypedDict, total=False):
     key: str
 
 
-class _KeysStatus(_OfKey, total=False):
+class _AtCap(TypedDict, total=False):
+    atCap: bool
+
+
+class _KeysStatus(_OfKey, _AtCap, total=False):
     keys: int
+    keysAtCap: int
     overridden: bool
 
 
@@ -76,7 +82,7 @@ class BudgetSettings(_Split):
     resetsAt: str | None
 
 
-class BudgetKey(TypedDict):
+class BudgetKey(_AtCap):
     """The balance of one key of a split budget.
 
     Attributes:
@@ -84,6 +90,7 @@ class BudgetKey(TypedDict):
         name: The tag's value, or the run's key or name.
         limit, spent, reserved, available: Exact amounts in major units.
         overridden: Whether the key has its own limit.
+        atCap: Present if the key has spent its limit, or was refused because too little of it is left.
     """
 
     key: str
@@ -131,7 +138,8 @@ class BudgetStatus(BudgetSettings, _KeysStatus):
         reservedMinor: The remainder of the limit, in minor units.
         reservations: The active reservations and the most recently ended ones.
         keys: The number of stored keys of a split budget.
-        key, overridden: The key that was asked for, and whether it has its own limit.
+        keysAtCap: The number of its keys that are at their cap, if any.
+        key, overridden, atCap: The key that was asked for, whether it has its own limit, and whether it is at its cap.
     """
 
     spentMinor: str
@@ -142,6 +150,62 @@ class BudgetStatus(BudgetSettings, _KeysStatus):
     reserved: str
     available: str
     reservations: list[ReservationStatus]
+
+
+class _RowDetails(TypedDict, total=False):
+    name: str
+    scopeId: str
+    key: str
+    ancestors: list[str]
+    estimated: str
+    priceLists: list[str]
+
+
+class SpendingRow(_RowDetails):
+    """Part of what a budget was charged.
+
+    Attributes:
+        kind: `TAG`, `MODEL` or `RUN`. The remainder is in `NO_TAG`, `IDLE_TAGS`, `NO_MODEL`, `OTHER_MODELS`,
+            `PURGED_RUNS` and `UNTRACKED`, which have no `name`.
+        name: The tag's value, the model, or the run's name if it has one.
+        scopeId, key, ancestors: A run's ID, its key if it has one, and the names of the runs above it.
+        amount: Exact, in major units.
+        estimated: The part of the amount that is an estimate, if any.
+        priceLists: The latest four price lists that priced it, if any.
+    """
+
+    budgetId: str
+    budget: str
+    currency: str
+    kind: str
+    amount: str
+    calls: int
+    inputTokens: int
+    outputTokens: int
+
+
+class _Incomplete(TypedDict, total=False):
+    incomplete: str
+
+
+class SpendingReport(_Incomplete):
+    """What a budget was charged in a period.
+
+    Attributes:
+        start: When the period began (RFC 3339). `None` for all periods, or if it is unknown.
+        end: When the next one begins. `None` for all periods, or if the budget never resets.
+        total: The exact sum of the rows, in major units.
+        rows: Ordered by name, or with the newest run first.
+        incomplete: Present if some values of the tag have no row. It explains why, and is also logged as a warning.
+    """
+
+    budgetId: str
+    budget: str
+    currency: str
+    start: str | None
+    end: str | None
+    total: str
+    rows: list[SpendingRow]
 
 
 async def _ensure(space: Space, name: str, settings: Mapping[str, Any]) -> BudgetSettings:
@@ -169,17 +233,19 @@ async def _set_key_limit(space: Space, name: str, key: Key, limit: Amount | None
     return cast(BudgetKey, (await space.request("POST", f"/budgets/{budget['id']}/key-limit", body)).body)
 
 
-async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None) -> list[BudgetKey]:
+async def _keys(space: Space, name: str, order: KeyOrder, limit: int | None, at_cap: bool) -> list[BudgetKey]:
     if order not in ("key", "spent"):
         raise ConfigError(f"order: must be 'key' or 'spent', not {order!r:.80}")
     wanted = math.inf if limit is None else check_count(limit, "limit")
+    if at_cap:
+        await space.require_feature_level(4, "at_cap=True")
     budget = await resource_settings.find(space, "budgets", name)
     _check_split(budget)
     rows: dict[str, BudgetKey] = {}  # a key whose spending changes can appear on two pages
-    cursor = None
+    cursor, filters = None, {"atCap": "true" if at_cap else None}
     while True:
         query = {"order": order, "limit": min(wanted - len(rows), KEYS_PAGE), "cursor": cursor}
-        page = (await space.request("GET", f"/budgets/{budget['id']}/keys", query=query)).body
+        page = (await space.request("GET", f"/budgets/{budget['id']}/keys", query=query | filters)).body
         rows |= {row["key"]: row for row in page["keys"]}
         if (cursor := page["nextCursor"]) is None or len(rows) >= wanted:
             return list(rows.values())
@@ -194,7 +260,7 @@ def _check_split(budget: Resource, key: str | None = None) -> None:
 
 
 class BudgetsAPI:
-    """Creates, updates and deletes the budgets of a space. Available as `rs.budgets`."""
+    """Creates, updates and deletes the budgets of a space, and reports their spending. Available as `rs.budgets`."""
 
     def __init__(self, space: Space) -> None:
         self._space = space
@@ -268,20 +334,38 @@ class BudgetsAPI:
         """Remove a key's own limit, so that the budget's applies again, and return its balance. Spending is kept."""
         return await run_async(_set_key_limit(self._space, name, key, None))
 
-    async def keys(self, name: str, *, order: KeyOrder = "key", limit: int | None = None) -> list[BudgetKey]:
-        """Return the keys of a split budget that have spent money or have their own limit.
+    async def keys(
+        self, name: str, *, order: KeyOrder = "key", limit: int | None = None, at_cap: bool = False
+    ) -> list[BudgetKey]:
+        """Return the keys of a split budget that have spent money, were refused, or have their own limit.
 
         Args:
             name: The budget's name.
             order: `"key"`, or `"spent"` for the largest spending first. A long list takes several requests, so in that
                 order it can miss a key that is charged meanwhile.
             limit: The most keys to return. Defaults to all.
+            at_cap: Returns only the keys that are at their cap, in no particular order. Requires feature level 4.
 
         Raises:
             ConfigError: An argument is invalid, or the budget is not split.
             NotFoundError: The budget does not exist.
         """
-        return await run_async(_keys(self._space, name, order, limit))
+        return await run_async(_keys(self._space, name, order, limit, at_cap))
+
+    async def spending(self, name: str, *, by: str = "run", period: ReportPeriod = "current") -> SpendingReport:
+        """Return every row of a budget's spending, with the period that they cover and their total.
+
+        Args:
+            name: The budget's name.
+            by: What a row is: `"run"`, `"model"`, or `"tag:customer"` for each value of the tag `customer`.
+            period: `"current"`, `"all"`, or `"previous"`, which requires feature level 4.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            ConflictError: The budget has no previous period, or it ended before the cluster used feature level 4.
+            NotFoundError: The budget does not exist.
+        """
+        return cast(SpendingReport, await run_async(spending.read_report(self._space, name, by, period)))
 
     async def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. Requires feature level 2 and the `resource_config` permission.
@@ -337,9 +421,15 @@ class BlockingBudgetsAPI:
         """Remove a key's own limit, and return its balance. See `BudgetsAPI.reset_limit`."""
         return run_sync(_set_key_limit(self._space, name, key, None))
 
-    def keys(self, name: str, *, order: KeyOrder = "key", limit: int | None = None) -> list[BudgetKey]:
+    def keys(
+        self, name: str, *, order: KeyOrder = "key", limit: int | None = None, at_cap: bool = False
+    ) -> list[BudgetKey]:
         """Return the keys of a split budget. See `BudgetsAPI.keys`."""
-        return run_sync(_keys(self._space, name, order, limit))
+        return run_sync(_keys(self._space, name, order, limit, at_cap))
+
+    def spending(self, name: str, *, by: str = "run", period: ReportPeriod = "current") -> SpendingReport:
+        """Return every row of a budget's spending. See `BudgetsAPI.spending`."""
+        return cast(SpendingReport, run_sync(spending.read_report(self._space, name, by, period)))
 
     def delete(self, name: str) -> None:
         """Delete a budget and its record of spending. See `BudgetsAPI.delete`."""

@@ -24,13 +24,14 @@ import { amountField, type Budget, type Exact, isSplit, reserve, withExact } fro
 import { checkKey, keyOption, type LimitKey } from '../operations/limit-keys.js';
 import { putByName, withBudget } from '../operations/lookup.js';
 import { remove, update } from '../operations/resource-settings.js';
+import { readReport, type SpendingOptions, type SpendingReport, type SpendingRow } from '../operations/spending.js';
 import type { Space } from '../session/space.js';
 import type { ResponseOf, Wire } from '../transport/routes.js';
 
 const KEYS_PAGE = 1000;
 const BALANCE_FIELDS = ['available', 'availableMinor', 'spentMinor', 'reservedMinor'] as const;
 
-export type { BudgetChanges, BudgetDeclaration, BudgetPeriod };
+export type { BudgetChanges, BudgetDeclaration, BudgetPeriod, SpendingOptions, SpendingReport, SpendingRow };
 export type BudgetSettings = Budget;
 /**
  * The settings and balance of a budget, or of one of its keys.
@@ -50,6 +51,8 @@ export interface BudgetKeysOptions {
   order?: 'key' | 'spent' | undefined;
   /** The most keys to return. Defaults to all. */
   limit?: number | undefined;
+  /** Returns only the keys that are at their cap, in no particular order. Needs feature level 4. */
+  atCap?: boolean | undefined;
 }
 
 export interface ReserveOptions extends Abortable {
@@ -68,7 +71,7 @@ export interface SettleOptions {
   final?: boolean | undefined;
 }
 
-/** Creates, updates and deletes the budgets of a space. Available as `rs.budgets`. */
+/** Creates, updates and deletes the budgets of a space, and reports their spending. Available as `rs.budgets`. */
 export class BudgetsAPI {
   readonly #space: Space;
 
@@ -110,21 +113,31 @@ export class BudgetsAPI {
     return this.#setKeyLimit(name, checkKey(checkOptions(options, ['key'], 'budgets.resetLimit').key), undefined);
   }
 
-  /** Returns the keys of a split budget that have spent money or have their own limit. */
+  /** Returns the keys of a split budget that have spent money, were refused, or have their own limit. */
   async keys(name: string, options: BudgetKeysOptions = {}): Promise<BudgetKey[]> {
-    const { order = 'key', limit } = checkOptions(options, ['order', 'limit'], 'budgets.keys');
+    const { order = 'key', limit, atCap } = checkOptions(options, ['order', 'limit', 'atCap'], 'budgets.keys');
     if (order !== 'key' && order !== 'spent')
       throw new ConfigError(`order: must be 'key' or 'spent', not ${show(order)}`);
     const wanted = limit === undefined ? Infinity : checkCount(limit, 'limit');
+    if (atCap) await this.#space.requireLevel(4, 'keys({ atCap: true })');
     const params = { budgetId: checkSplit(await this.#find(name)).id };
     const rows = new Map<string, BudgetKey>(); // a key whose spending changes can appear on two pages
     for (let cursor: string | undefined; ;) {
-      const query = { order, limit: Math.min(wanted - rows.size, KEYS_PAGE), cursor };
+      const query = { order, limit: Math.min(wanted - rows.size, KEYS_PAGE), cursor, atCap: atCap || undefined };
       const page = await this.#space.call('GET /budgets/{budgetId}/keys', { params, query });
       for (const row of page.keys) rows.set(row.key, row);
       if (page.nextCursor === null || rows.size >= wanted) return [...rows.values()];
       cursor = page.nextCursor;
     }
+  }
+
+  /**
+   * Returns every row of a budget's spending, with the period that they cover and their total.
+   *
+   * @throws ConflictError The budget has no previous period, or it ended before the cluster used feature level 4.
+   */
+  async spending(name: string, options: SpendingOptions = {}): Promise<SpendingReport> {
+    return readReport(this.#space, name, checkOptions(options, ['by', 'period'], 'budgets.spending'));
   }
 
   /** Deletes a budget and its record of spending. Throws `ConflictError` while it is reserved from or required. */

@@ -32,6 +32,33 @@ describe('a budget with per, by or warnAt', () => {
     }
   });
 
+  it('bills every customer of a period, and lists the refused one as at its cap', async (t) => {
+    const { rs, server, as } = await startSplit(t);
+    const ask = rs.budget('plan', (cost) => cost, {
+      reserve: 0.2,
+      cost: Number,
+      limit: 0.5,
+      per: 'day',
+      by: 'customer',
+    });
+    await as('acme', () => ask(0.35));
+    await as('globex', () => ask(0.0004));
+    await assert.rejects(
+      as('acme', () => ask(0)),
+      { name: 'BudgetExceededError' },
+    );
+    const [capped, ...others] = await rs.budgets.keys('plan', { atCap: true });
+    assert.deepEqual([capped.key, others], ['acme', []]);
+    const current = await rs.budgets.spending('plan', { by: 'tag:customer' });
+    const rows = current.rows.map(({ name, amount }) => `${name} ${amount}`);
+    assert.deepEqual([rows, current.total], [['acme 0.35', 'globex 0.0004'], '0.3504']);
+    await assert.rejects(rs.budgets.spending('plan', { period: 'previous' }), { name: 'ConflictError' });
+    await assert.rejects(rs.budgets.spending('plan', { by: 'customer' }), /tag:customer/);
+    await server.advance(86_400);
+    assert.deepEqual(await rs.budgets.spending('plan', { by: 'tag:customer', period: 'previous' }), current);
+    assert.equal((await rs.budgets.spending('plan')).total, '0.00');
+  });
+
   it('needs feature level 3 only to be split', async (t) => {
     const { rs } = await startClient(t, { featureLevel: 2 });
     await rs.setup({ budgets: { llm: { limit: 1, per: 'day', warnAt: 1 } } });

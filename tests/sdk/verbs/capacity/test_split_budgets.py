@@ -17,6 +17,7 @@ from runstate import (
     report_cost,
     use,
 )
+from runstate._operations.billing import spending
 from runstate.handles import budgets
 from runstate.testing import server
 from runstate.verbs.budget_settings import parse_budget
@@ -192,3 +193,34 @@ def test_a_job_fails_at_once_if_its_key_is_spent_or_unknown_but_not_if_it_is_res
                 step.send(1).result(timeout=10)
             failures.append((str(caught.value).partition(":")[0], caught.value.attempts))
     assert failures == [("BudgetExceededError", 1), ("ValidationError", 1), ("BudgetExceededError", 2)]
+
+
+def test_a_bill_has_every_customer_of_its_period_and_the_refused_one_is_at_its_cap(monkeypatch) -> None:
+    monkeypatch.setattr(spending, "PAGE_ROWS", 1)
+    with server() as made:
+        rs = made.client()
+        ask = rs.budget("plan", reserve=0.20, cost=float, limit=0.50, per="day", by="customer")(lambda cost: cost)
+        for customer, cost in (("acme", 0.35), ("globex", 0.0004)):
+            with use(request(rs, customer)):
+                ask(cost)
+        with use(request(rs, "acme")), pytest.raises(BudgetExceededError):
+            ask(0)
+        assert [row["key"] for row in rs.budgets.keys("plan", at_cap=True)] == ["acme"]
+        current = rs.budgets.spending("plan", by="tag:customer")
+        assert [(row["name"], row["amount"]) for row in current["rows"]] == [("acme", "0.35"), ("globex", "0.0004")]
+        assert current["total"] == "0.3504"
+        with pytest.raises(ConflictError, match="no record of a period before"):
+            rs.budgets.spending("plan", period="previous")
+        with pytest.raises(ConfigError, match="tag:customer"):
+            rs.budgets.spending("plan", by="customer")
+
+        read_pages = spending._read_pages
+
+        async def across_midnight(*arguments):
+            monkeypatch.setattr(spending, "_read_pages", read_pages)
+            rows, periods = await read_pages(*arguments)
+            return rows[:1], [periods[0], periods[1] | {"start": current["end"]}]
+
+        made.advance(86_400)
+        monkeypatch.setattr(spending, "_read_pages", across_midnight)
+        assert rs.budgets.spending("plan", by="tag:customer", period="previous") == current

@@ -1,0 +1,69 @@
+"""Read all pages of a budget's spending as one report."""
+
+from __future__ import annotations
+
+import logging
+from decimal import Context, Decimal
+from functools import reduce
+from typing import Any
+
+from runstate._operations.lookup import put_by_name
+from runstate._session.session import Space
+from runstate.errors import ConfigError, ConflictError, UnsupportedError
+from runstate.keys import check_name
+
+PAGE_ROWS = 1000
+READS_MAX = 3
+
+_EXACT = Context(prec=60)  # independent of the program's decimal context
+
+logger = logging.getLogger("runstate")
+
+
+async def read_report(space: Space, name: str, by: str, period: str) -> dict[str, Any]:
+    """Return the budget's period with its `rows`. Start again if the pages do not fit together."""
+    query = _query(by, period)
+    if period == "previous":
+        await space.require_feature_level(4, "period='previous'")
+    else:
+        await space.require_feature_level(2 if query["tag"] is None else 3, f"spending(by={by!r})")
+    check_name(name, "budget")
+    budget = await put_by_name(space, "budgets", name, {})
+    for _ in range(READS_MAX):
+        rows, periods = await _read_pages(space, query | {"budgetId": budget["id"]})
+        total = reduce(_EXACT.add, (Decimal(row["amount"]) for row in rows), Decimal(0))
+        same_period = all(one["start"] == periods[0]["start"] for one in periods)
+        if same_period and (period != "previous" or total == Decimal(periods[0]["total"])):
+            break
+    else:
+        raise ConflictError(
+            f"failed to read a consistent report of budget {name!r} in {READS_MAX} attempts, because runs were purged "
+            "or a period ended between its pages; try again, or group by model or tag, which purges do not change"
+        )
+    report = periods[-1]
+    if total != Decimal(report["total"]):  # charges arrived between the pages
+        report["total"] = f"{total:f}"
+    if "incomplete" in report:
+        logger.warning("%s", report["incomplete"])
+    return report | {"rows": rows}
+
+
+def _query(by: str, period: str) -> dict[str, Any]:
+    kind, _, tag = by.partition(":") if isinstance(by, str) else ("", "", "")
+    if by not in ("run", "model") and not (kind == "tag" and tag):
+        raise ConfigError(f"by: must be 'run', 'model' or 'tag:NAME', such as 'tag:customer', not {by!r:.80}")
+    if period not in ("current", "previous", "all"):
+        raise ConfigError(f"period: must be 'current', 'previous' or 'all', not {period!r:.80}")
+    return {"by": kind, "tag": tag or None, "period": period, "limit": PAGE_ROWS}
+
+
+async def _read_pages(space: Space, query: dict[str, Any]) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+    rows, periods, cursor = [], [], None
+    while True:
+        page = (await space.request("GET", "/spending", query=query | {"cursor": cursor})).body
+        if "periods" not in page:
+            raise UnsupportedError("this node does not say which period its spending covers; upgrade the cluster")
+        rows += page["spending"]
+        periods += page["periods"]
+        if (cursor := page["nextCursor"]) is None:
+            return rows, periods
