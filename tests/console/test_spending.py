@@ -1,5 +1,7 @@
 """Spending, holds and keys. This uses the in-memory server, whose clock the test can advance."""
 
+from contextlib import suppress
+
 from playwright.sync_api import Browser, expect
 
 import runstate.testing
@@ -104,3 +106,31 @@ def test_split_budgets_show_their_keys_and_estimates_and_a_key_gets_its_own_limi
         expect(console.main.locator(".ev", has_text="budget.key-limit-changed")).to_contain_text(
             ["customers[initech] default limit", "customers[initech] limit 500.00 USD"]
         )
+
+
+def test_shows_the_keys_at_their_cap_and_the_bill_of_the_previous_period(browser: Browser) -> None:
+    with runstate.testing.server() as server, screen(browser, server.url) as console:
+        rs = server.client()
+        ask = rs.budget("plan", reserve=0.20, cost=float, limit=0.50, per="day", by="customer")(lambda cost: cost)
+        for customer, cost in (("acme", 0.35), ("acme", 0), ("globex", 0.0004)):
+            with runstate.use(rs.child("request", tags={"customer": customer})), suppress(runstate.BudgetExceededError):
+                ask(cost)
+        console.sign_in(server.api_key)
+        expect(console.main).to_contain_text("2 keys, 1 at cap")
+        console.open("capacity")
+        console.main.locator("summary", has_text="1 at cap").click()
+        expect(console.main.locator(".budget-keys tbody tr")).to_contain_text(["acme at cap0.35", "globex0.0004"])
+        console.open("events")
+        expect(console.main.locator(".ev", has_text="budget.key-refused")).to_contain_text(
+            "needed 0.20 USD, spent 0.35"
+        )
+
+        report = rs.budgets.spending("plan")
+        console.accepted.append("status of 409")
+        console.open("spending", query=f"by=tag&tag=customer&budget={report['budgetId']}&period=previous")
+        expect(console.main.locator(".banner")).to_contain_text("has no record of a period before")
+        server.advance(86_400)
+        console.open("spending", query="by=tag&tag=customer&period=previous")
+        expect(console.main.locator("tbody tr")).to_contain_text(["acmeplan0.35 USD", "globexplan0.0004 USD"])
+        expect(console.main.locator(".period")).to_contain_text(["plan: 0.3504 USD from"])
+        expect(console.main.locator(".period")).to_contain_text([f"until {str(report['end'])[:10]} UTC"])

@@ -1,4 +1,4 @@
-// The keys of a split budget: its largest keys, the search for one key, and a run's own totals.
+// The keys of a split budget: its largest keys, those at their cap, the search for one key, and a run's own totals.
 // Each key has the budget's limit. The budget's own amounts are sums over its keys, and are never compared with it.
 import { at, find, get } from '../lib/api.js';
 import { amountOf, budgetSum, num } from '../lib/format.js';
@@ -10,6 +10,7 @@ import { filters, orRejected, textFilter } from './lists.js';
 import { emptyState, link, mut, table, to } from './widgets.js';
 
 const KEYS_SHOWN = 10;
+const AT_CAP_SHOWN = 20;
 const RUN_BUDGETS_MAX = 10; // a run's page reads no more totals than this
 
 /** The query parameter with the key that is searched in a budget. */
@@ -17,12 +18,13 @@ const searchOf = (budgetId) => `key-${budgetId}`;
 /** The URL of a budget on the capacity page, with one of its keys if that is given. */
 export const budgetUrl = (budgetId, key) => to('capacity', { find: budgetId, [searchOf(budgetId)]: key });
 
-/** Fetch a budget's largest keys. Each row also gets the budget's currency, so that it can be drawn like a budget. */
-async function largestKeys(budget, limit = KEYS_SHOWN) {
-  const page = await find(at`budgets/${budget.id}/keys`, { order: 'spent', limit });
+/** Fetch some of a budget's keys. Each row also gets the budget's currency, so that it can be drawn like a budget. */
+async function fetchKeys(budget, query) {
+  const page = await find(at`budgets/${budget.id}/keys`, query);
   const rows = (page?.keys ?? []).map((row) => ({ ...row, currency: budget.currency }));
   return { rows, more: Boolean(page?.nextCursor) };
 }
+const largestKeys = (budget, limit = KEYS_SHOWN) => fetchKeys(budget, { order: 'spent', limit });
 
 /** Prepare budgets for `gaugeSummary`. Of the split ones, it keeps those with the most keys, and adds `largest`. */
 export async function withLargestKeys(budgets) {
@@ -35,8 +37,8 @@ export async function withLargestKeys(budgets) {
 async function oneKey(budget, key, name = key) {
   const view = await find(at`budgets/${budget.id}`, { key });
   if (!view) return null;
-  const { limit, spent, reserved, available, overridden, currency } = view;
-  return { key, name, limit, spent, reserved, available, overridden, currency };
+  const { limit, spent, reserved, available, overridden, atCap, currency } = view;
+  return { key, name, limit, spent, reserved, available, overridden, atCap, currency };
 }
 
 /** The runs with this ID, key or name that have their own total: those with a key, and top-level ones. */
@@ -52,20 +54,24 @@ async function search(budget, text) {
   return { rows: (await Promise.all(keys.map((key) => oneKey(budget, ...key)))).filter(Boolean) };
 }
 
-/** Fetch what `keyList` shows, as {largest, found}. `found` is set if the query searches for a key. */
+/** Fetch what `keyList` shows, as {largest, capped, found}. `found` is set if the query searches for a key. */
 export async function loadKeys(budget, query) {
   const text = query[searchOf(budget.id)];
-  const [largest, found] = await Promise.all([largestKeys(budget), text && orRejected(search(budget, text))]);
-  return { largest, found };
+  const [largest, capped, found] = await Promise.all([
+    largestKeys(budget),
+    budget.keysAtCap ? fetchKeys(budget, { atCap: true, limit: AT_CAP_SHOWN }) : { rows: [] },
+    text && orRejected(search(budget, text)),
+  ]);
+  return { largest, capped, found };
 }
 
-const isUnused = (row) => !row.overridden && !budgetSum(row, 'spent', 'reserved');
+const isUnused = (row) => !row.overridden && !row.atCap && !budgetSum(row, 'spent', 'reserved');
 
 function keyTable(budget, rows) {
   const url = (row) => (budget.perRun ? to('runs', row.key) : to('runs', { tag: `${budget.byTag}=${row.key}` }));
   const cells = (row) => [
     h`${link(url(row), row.name)}${row.overridden && h` <span class="tag">own limit</span>`}${
-      isUnused(row) && mut(' unused')}`,
+      row.atCap && h` <span class="tag warnt">at cap</span>`}${isUnused(row) && mut(' unused')}`,
     budgetGauge(row),
     ...['spent', 'reserved', 'available', 'limit'].map((field) => amountOf(row, field)),
     keyButtons(budget.id, row),
@@ -74,16 +80,19 @@ function keyTable(budget, rows) {
   return table(columns, rows.map((row) => [row.key, cells(row)]), 'budget-keys');
 }
 
-/** A split budget's largest keys or the result of the search, with the search field. */
-export function keyList(budget, { largest, found }, query) {
-  const { rows, more, rejected } = found || largest;
+/** A split budget's keys at their cap and its largest ones, or the result of the search, with the search field. */
+export function keyList(budget, { largest, capped, found }, query) {
+  const others = largest.rows.filter((row) => !capped.rows.some(({ key }) => key === row.key));
+  const { rows, more, rejected } = found || { rows: [...capped.rows, ...others], more: largest.more };
+  const atCap = capped.more ? `${num(capped.rows.length)} of the ${num(budget.keysAtCap)} keys` : 'The keys';
+  const shown = `${capped.rows.length ? `${atCap} at their cap, and the` : 'The'} ${KEYS_SHOWN} largest keys.`;
   const none = found
     ? 'No run with this ID, key or name has its own total. Only top-level runs and runs with a key do.'
     : 'No key has spending or its own limit.';
   const hint = budget.perRun ? 'Exact key, name or ID of a run' : `Exact value of the tag ${budget.byTag}`;
   return h`<div>${filters(`Keys of ${budget.name}`, textFilter('Find a key', searchOf(budget.id), query, hint))}${
     rows.length ? keyTable(budget, rows) : emptyState(rejected ? `Invalid key: ${rejected}.` : none)}${
-    more && h`<p class="note">The ${num(rows.length)} largest keys. <code>runstate limits keys</code> lists more.</p>`
+    more && h`<p class="note">${shown} <code>runstate limits keys</code> lists more.</p>`
   }</div>`;
 }
 

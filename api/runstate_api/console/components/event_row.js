@@ -13,7 +13,7 @@ const DATA_LENGTH = 200; // characters of an application event's data
 const BEGUN = /^(claim\.acquired|once\.acquired|task\.started|message\.delivered)$/;
 const LOST = /\.(lapsed|dead|exhausted)$|^task\.(failed|expired)$|^once\.failed$|^claim\.revoked$|^hold\.expired$/;
 const CHANGED = /\.(finalized|paused|resumed|changed|resized|deleted|requeued|discarded|resubmitted|forgotten)$/;
-const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$|^budget\.key-limit-changed$/;
+const DECIDED = /^scope\.(?!created)|^barrier\.released$|^task\.cancelled$|^budget\.key-(limit-changed|refused)$/;
 export const tookOver = ({ type, payload }) =>
   BEGUN.test(type) && payload.previousHolder != null && /LAPSED|REVOKED|undefined/.test(payload.previousEnd);
 
@@ -96,7 +96,8 @@ function summary(event) {
     p.provisional && 'charged at expiry',
     p.replaced != null && `replaces ${amountIn(event, 'replaced')} charged at expiry`,
     type === 'hold.expired' && p.charged && 'its reservation was charged',
-    type === 'budget.soft-limit-reached' && `spent ${amountIn(event, 'spent')}`,
+    type === 'budget.key-refused' && `needed ${amountIn(event, 'needed')}`,
+    /^budget\.(soft-limit-reached|key-refused)$/.test(type) && `spent ${amountIn(event, 'spent')}`,
     (p.limitMinor ?? (type.startsWith('budget.') ? p.limit : null)) != null &&
       `limit ${amountIn(event, 'limit')}${p.resetEvery ? perPeriod(p) : ''}`,
     type === 'budget.key-limit-changed' && p.limit == null && 'default limit',

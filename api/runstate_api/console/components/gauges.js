@@ -1,7 +1,7 @@
 // Utilization gauges. Each resource has its own style: slots for a pool, a bar for a quota's current window, and a
 // stacked bar of spent and reserved amounts for a budget.
 import { left } from '../lib/clock.js';
-import { amountOf, budgetShare, pluralize, shorten } from '../lib/format.js';
+import { amountOf, budgetShare, num, pluralize, shorten } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { bar, emptyState, link, mut, slots, to } from './widgets.js';
 
@@ -11,6 +11,8 @@ export const inCooldown = (quota) => Boolean(quota.cooldownUntil);
 export const debtOf = (quota) => Math.max(0, quota.consumed - quota.unitsLimit);
 /** The number of keys of a pool or quota, as a clause. Their usage is not in its other fields. */
 export const keyCount = ({ keys }) => keys > 0 && `, ${pluralize(keys, 'key')}`;
+/** The number of a split budget's keys that are at their cap, as a clause. */
+export const atCapCount = ({ keysAtCap }) => keysAtCap > 0 && h`, <b class="warnt">${num(keysAtCap)} at cap</b>`;
 /** Whether a budget has a total for each run or tag value. Only its keys can then be compared with a limit. */
 export const isSplit = (budget) => Boolean(budget.perRun || budget.byTag);
 export const nearlySpent = (budget) => !isSplit(budget) && budgetShare(budget, 'spent', 'reserved') > 90;
@@ -33,7 +35,7 @@ export function budgetGauge(budget) {
   return bar(
     `${of('spent')} spent, ${of('reserved')} reserved, ${of('available')} of ${of('limit')} ${
       budget.currency} available`,
-    [Math.min(budgetShare(budget, 'spent'), 100 - reserved), nearlySpent(budget) ? 'warn' : 'acc'],
+    [Math.min(budgetShare(budget, 'spent'), 100 - reserved), nearlySpent(budget) || budget.atCap ? 'warn' : 'acc'],
     [reserved, 'res'],
   );
 }
@@ -50,7 +52,8 @@ function budgetWords(budget) {
   const { largest, scale, currency } = budget;
   if (!isSplit(budget)) return `${amountOf(budget, 'available', scale, currency)} available${
     budget.resetsAt ? ` this ${budget.resetEvery.toLowerCase()}` : ''}`;
-  return budgetLimit(budget) + largestClause(largest);
+  return h`${budgetLimit(budget)}${budget.keysAtCap > 0 && keyCount(budget)}${atCapCount(budget)}${
+    largestClause(largest)}`;
 }
 
 /** The most utilized pools, quotas and budgets, for the overview. A split budget needs `largest`, its largest key. */

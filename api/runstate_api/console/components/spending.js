@@ -1,10 +1,10 @@
 // Spending tables: money, calls and tokens by model, run or tag, for a budget or for a run.
 import { hasLevel2, hasLevel3 } from '../lib/api.js';
-import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
+import { amountOf, capitalize, joinNames, num, pluralize } from '../lib/format.js';
 import { h } from '../lib/html.js';
 import { nameAndKey } from '../lib/names.js';
 import { scan } from '../lib/scan.js';
-import { emptyState, link, mut, table, to } from './widgets.js';
+import { banner, emptyState, link, mut, table, to } from './widgets.js';
 
 const ROWS_SHOWN = 10;
 const MODEL_PAGES_MAX = 3;
@@ -84,6 +84,23 @@ export function pricingNote(rows) {
   return (estimates || lists.length > 0) && h`<p class="note">${
     estimates && 'Estimated amounts are part of the spent ones, and may differ from the provider’s bill. '}${
     lists.length > 0 && `Priced with ${joinNames(lists, Infinity)}.`}</p>`;
+}
+
+const utc = (time) => time.slice(0, 16).replace('T', ' ').replace(' 00:00', '');
+
+/** The period and total of each budget that resets, and a warning for each report that lacks something. */
+export function periodNotes(ofPages) {
+  const budgets = [...groupBy(ofPages, (period) => period.budgetId).values()];
+  const periods = budgets.map((pages) => pages.at(-1));
+  const changed = budgets.some((pages) => pages.some((page) => page.start !== pages[0].start));
+  const dated = periods.filter((period) => period.end);
+  const note = (period) => h`<p class="note period"><b>${period.budget}</b>: ${
+    period.total && `${amountOf(period, 'total', 0, period.currency)} `}from ${
+    period.start ? utc(period.start) : 'an unknown time'} until ${utc(period.end)} UTC.</p>`;
+  return h`<div class="periods">${changed && banner('A period ended while this list was read. Reload the page.')}${
+    periods.map((period) => period.incomplete && banner(`${capitalize(period.incomplete)}.`))}${
+    dated.slice(0, ROWS_SHOWN).map(note)}${
+    dated.length > ROWS_SHOWN && h`<p class="note">Choose a budget to see the period of any other.</p>`}</div>`;
 }
 export const OVERLAP = h`<p class="note">One call can be charged to several budgets, so their amounts can overlap.</p>`;
 

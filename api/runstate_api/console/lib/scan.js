@@ -14,22 +14,23 @@ export function expireScans(keep = false) {
   [kept, logs] = [kept, logs].map((results) => new Map(keep ? results : []));
 }
 
-/** Read a list from `query.cursor` until `wanted` rows are found. Returns {rows, cursor, sent, incomplete}.
+/** Read a list from `query.cursor` until `wanted` rows are found. Returns {rows, cursor, sent, incomplete, periods}.
  *  cursor: where to continue, or null at the end. sent: the number of requests, which the option `requests` bounds.
- *  incomplete: for events, whether older ones are no longer retained.
+ *  incomplete: for events, whether older ones are no longer retained. periods: for spending, those of all pages.
  *  The options `text` and `textOf(row)` filter the rows here, for a list that the node cannot filter.
  *  The option `stopped()` ends a search whose result is no longer needed. */
 async function follow(path, name, query, wanted, { requests = REQUESTS_MAX, text, textOf, stopped } = {}) {
-  const [began, rows] = [kept, []];
+  const [began, rows, periods] = [kept, [], []];
   let [cursor, sent, incomplete] = [query.cursor, 0, false];
   do {
     const page = await get(path, { ...query, cursor, limit: text ? 1000 : Math.min(1000, wanted - rows.length) });
     rows.push(...page[name].filter((row) => !text || contains(textOf(row), text)));
     cursor = name === 'events' && !page.more ? null : page.nextCursor;
     incomplete ||= page.incomplete === true;
+    periods.push(...(page.periods ?? []));
     sent += 1;
   } while (cursor && rows.length < wanted && sent < requests && began === kept && !stopped?.());
-  return { rows, cursor, sent, incomplete };
+  return { rows, cursor, sent, incomplete, periods };
 }
 
 /** Like `follow`, but a result that took several requests is reused for a while. `at` is then when it was read. */

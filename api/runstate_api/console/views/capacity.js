@@ -7,8 +7,8 @@ import { keyName, loadRuns, runName } from '../lib/names.js';
 import { contains } from '../lib/scan.js';
 import { keyList, loadKeys } from '../components/budget_keys.js';
 import {
-  budgetGauge, budgetLimit, debtOf, inCooldown, isSplit, keyCount, largestClause, largestGauge, nearlySpent, perPeriod,
-  perWindow, poolGauge, quotaGauge,
+  atCapCount, budgetGauge, budgetLimit, debtOf, inCooldown, isSplit, keyCount, largestClause, largestGauge, nearlySpent,
+  perPeriod, perWindow, poolGauge, quotaGauge,
 } from '../components/gauges.js';
 import { limitButtons } from '../components/limit_actions.js';
 import { filters, pageOf, textFilter } from '../components/lists.js';
@@ -134,7 +134,7 @@ function budget(one, { reservations: all, keys: split, spending, waits }, query)
   ])}<div>${note}${one.waiting > 0 && h`<h3>Waiters</h3>${waiterList(one, waiters)}`}</div></div>${
     keys && keyList(one, keys, query)}${budgetSpending(spending, one.id)}${limitButtons('budget', one.id)}`;
   const words = keys
-    ? h`${budgetLimit(one)}${keyCount(one)}${largestClause(keys.largest.rows[0])}`
+    ? h`${budgetLimit(one)}${keyCount(one)}${atCapCount(one)}${largestClause(keys.largest.rows[0])}`
     : `${amount('available')} available of ${amountOf(one, 'limit')}${perPeriod(one)}`;
   return part(
     one.id,
