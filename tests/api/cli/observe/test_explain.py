@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.observe.explain import ordinal
 from tests.api.support.cli_space import Space
 
@@ -101,6 +102,17 @@ def test_explains_a_run_and_a_queue_by_name_or_id(space: Space) -> None:
     of_queue = space.run("explain", "review").out
     assert of_queue.startswith("The queue 'review' has 1 ready, 1 running")
     assert space.run("explain", queue).out.startswith("The queue 'review' has 1 ready")
+
+
+def test_says_that_it_omits_some_holders_of_a_run(space, monkeypatch):
+    get, run = SpaceReader.get, space.scope("tuesday")
+    small_page = {f"/ops/runs/{run}": {"limit": 2}}
+    monkeypatch.setattr(
+        SpaceReader, "get", lambda self, path, **query: get(self, path, **query | small_page.get(path, {}))
+    )
+    for number in range(3):
+        space.claim(run, f"page-{number}", "ann")
+    assert space.run("explain", "tuesday").err.startswith("showing only part of this run's holders")
 
 
 def test_unknown_name_or_id_is_an_error(space: Space) -> None:

@@ -87,3 +87,10 @@ def test_in_a_pipe_it_prints_once(space: Space) -> None:
     assert (shown.status, shown.err) == (0, "")
     assert "\x1b" not in shown.out
     assert "\nreview " in shown.out
+
+
+def test_says_that_it_omits_queues(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("runstate_api.cli.observe.top.QUEUES_MAX", 1)
+    for name in ("crawl", "review"):
+        space.queue(name)
+    assert space.run("top").err.startswith("showing the first 1 queues; ")
