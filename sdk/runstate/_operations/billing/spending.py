@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from decimal import Context, Decimal
 from functools import reduce
 from typing import Any
 
 from runstate._operations.lookup import put_by_name
+from runstate._runtime import reporting
 from runstate._session.session import Space
 from runstate.errors import ConfigError, ConflictError, UnsupportedError
 from runstate.keys import check_name
@@ -16,8 +16,6 @@ PAGE_ROWS = 1000
 READS_MAX = 3
 
 _EXACT = Context(prec=60)  # independent of the program's decimal context
-
-logger = logging.getLogger("runstate")
 
 
 async def read_report(space: Space, name: str, by: str, period: str) -> dict[str, Any]:
@@ -44,7 +42,7 @@ async def read_report(space: Space, name: str, by: str, period: str) -> dict[str
     if total != Decimal(report["total"]):  # charges arrived between the pages
         report["total"] = f"{total:f}"
     if "incomplete" in report:
-        logger.warning("%s", report["incomplete"])
+        reporting.report(report["incomplete"])
     return report | {"rows": rows}
 
 
