@@ -22,9 +22,11 @@ _IGNORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
 def holding_signals() -> Iterator[None]:
     """Hold signals back during the block. A thread that starts in it never receives them, as `run_command` requires."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    handler = signal.signal(signal.SIGCHLD, lambda *_: None)  # some systems discard a signal that has no handler
     try:
         yield
     finally:
+        signal.signal(signal.SIGCHLD, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
@@ -35,7 +37,6 @@ def run_command(command: list[str], environment: Mapping[str, str]) -> int:
     """
     if early := signal.sigpending() & (_AWAITED - {signal.SIGCHLD}):
         return -int(min(early))
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # some systems discard a signal that has no handler
     try:
         child = os.posix_spawnp(command[0], command, environment, setsigmask=(), setsigdef=_IGNORED_BY_PYTHON)
     except OSError as error:
