@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import io
 import json
 from pathlib import Path
 from typing import Any
@@ -15,8 +16,11 @@ import pytest
 from runstate_api.cli.client.http import RetryingClient
 from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.core.errors import CommandError
+from runstate_api.cli.spaces.backup_loader import load_space
 from runstate_api.cli.spaces.exporter import lines
 from runstate_api.cli.spaces.importer import Importer
+from runstate_cluster.backup.create import back_up_machine
+from runstate_cluster.backup.format import Reader
 from tests.api.support.server import OPERATOR_KEY, Api, served, serving
 
 HOLDER = {"holder": "w", "holderSession": "w", "leaseSeconds": 3600}
@@ -87,7 +91,11 @@ async def fill(api: Api) -> None:
 
 
 def exported(api: Api, space: str) -> list[dict[str, Any]]:
-    found = lines(api.replica.machine, space, "cls_memory", "2026-01-01T00:00:00.000Z")
+    """Return the export, which must not depend on the tables that the command does not load from its backup."""
+    machine, origin = api.replica.machine, ("cls_memory", "2026-01-01T00:00:00.000Z")
+    found = list(lines(machine, space, *origin))
+    backup = Reader(io.BytesIO(b"".join(back_up_machine(machine, "n1"))))
+    assert list(lines(load_space(backup, space, io.BytesIO()), space, *origin)) == found
     return [json.loads(msgspec.json.encode(line)) for line in found]
 
 
