@@ -188,17 +188,18 @@ class Ticket:
     async def _acquire(self) -> None:
         raise_if_attempt_ended()
         space = self._run.space
-        resources = await self._declare()
+        resources, tentative = await self._declare(), True
         while True:
             try:
-                self._hold = await self._acquire_hold(resources)
+                self._hold = await self._acquire_hold(resources, tentative=tentative)
                 break
             except BudgetExceededError as error:
                 # Refused calls teach nothing, so one long output could otherwise lock every key out for good.
-                first = self._price(Estimator(), strict=self.account.strict)
-                if "key" not in error.details or first.amount >= self._reserve.amount:
+                # Only this second request counts as the key's refusal.
+                if "key" not in error.details or not tentative:
                     raise self._with_remedy(error) from None
-                self._reserve = first
+                first = self._price(Estimator(), strict=self.account.strict)
+                self._reserve, tentative = min(self._reserve, first, key=lambda bill: bill.amount), False
             except (NotFoundError, ValidationError):  # a resource may have been deleted, or its limit lowered
                 for resource in resources:
                     forget(space, resource)
@@ -257,7 +258,7 @@ class Ticket:
         forget(space, found)  # its limit may have been raised
         return await declare(space, limit.kind, limit.name, limit.settings)
 
-    async def _acquire_hold(self, resources: list[Resource]) -> Hold:
+    async def _acquire_hold(self, resources: list[Resource], *, tentative: bool) -> Hold:
         account = self.account
         self._taken = {
             limit.name: max(1, min(units(limit.option, *self._tokens), resource["unitsLimit"]))
@@ -282,6 +283,7 @@ class Ticket:
             timeout_ms=self.timeout_ms,
             charge_on_expiry=True,
             model=self.demand.model[:MODEL_CHARACTERS] or None,
+            tentative=tentative and self._level >= 4 and self._prices is not None,
         )
 
     def _of(self, kind: str) -> list[Limit]:

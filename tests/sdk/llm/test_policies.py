@@ -93,6 +93,11 @@ def test_one_long_output_does_not_lock_other_runs_out_of_their_caps(cluster, res
         with runstate.use(cluster.rs.child("request", key=key)), meter.call("local-model", input_tokens=1) as call:
             call.report_usage(input_tokens=1, output_tokens=output_tokens)
     assert cluster.money("request") == (Decimal("64.005"), 0)
+    refused = cluster.rs.child("request", key="refused")
+    cluster.rs.budgets.update("request", key=refused.run_id(), limit="0.01")
+    with runstate.use(refused), pytest.raises(runstate.BudgetExceededError), meter.call("local-model", input_tokens=1):
+        pass
+    assert {key["name"] for key in cluster.rs.budgets.keys("request", at_cap=True)} == {"long", "refused"}
 
 
 def test_a_charge_says_whether_it_is_an_estimate_and_which_list_priced_it(cluster, settlements, caplog):

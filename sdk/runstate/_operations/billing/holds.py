@@ -130,6 +130,7 @@ async def acquire_hold(
     lease_seconds: int = LEASE_SECONDS,
     charge_on_expiry: bool = False,
     model: str | None = None,
+    tentative: bool = False,
 ) -> Hold:
     """Wait until all requirements can be met, acquire them and start renewing the lease.
 
@@ -142,6 +143,7 @@ async def acquire_hold(
         lease_seconds: How long the hold outlives this process.
         charge_on_expiry: Whether the reserved money is charged, instead of released, if the lease expires.
         model: The label under which the spending is recorded.
+        tentative: The caller asks again if a key refuses, so the cluster does not record that. Needs feature level 4.
 
     Raises:
         ConfigError: The cluster is at feature level 1.
@@ -150,8 +152,9 @@ async def acquire_hold(
         NotFoundError: A resource does not exist.
     """
     await space.require_feature_level(2, label)
+    on_expiry = "CHARGE" if charge_on_expiry else None
     body = drop_none(
-        scopeId=scope_id, requirements=requirements, onExpiry="CHARGE" if charge_on_expiry else None, model=model
+        scopeId=scope_id, requirements=requirements, onExpiry=on_expiry, model=model, tentative=tentative or None
     )
     request = AcquireRequest(
         label,

@@ -76,7 +76,7 @@ export class Accountant {
         bills.push(quote.worst(tokens ?? { inputTokens, outputTokens }));
         if (cached && tokens === undefined) bills.push(quote.bill(typical));
       }
-      return bills.reduce((least, bill) => (bill.amount < least.amount ? bill : least));
+      return cheapest(bills);
     };
     return run.monitor(async () => {
       const { id: scopeId } = await run.join(signal);
@@ -85,9 +85,10 @@ export class Accountant {
       const quotas = resources.quotas.map((quota) => ({ ...quota, units: unitsOf(quota, expected) }));
       const model = [...demand.model].slice(0, MODEL_CHARACTERS).join('') || undefined;
       const featureLevel = await space.featureLevel(signal);
-      const acquire = async (reserved: Bill): Promise<Ticket> => {
+      const acquire = async (reserved: Bill, isFirst: boolean): Promise<Ticket> => {
         const budgets = resources.budgets.map((budget) => ({ ...budget, reserve: reserved.amount }));
-        const options = { label, scopeId, model, chargeOnExpiry: true, timeoutMs, signal };
+        const tentative = (isFirst && featureLevel >= 4 && quote !== undefined) || undefined;
+        const options = { label, scopeId, model, chargeOnExpiry: true, tentative, timeoutMs, signal };
         try {
           const hold = await holdDeclared(space, { quotas, pools: resources.pools, budgets }, options);
           const warnOnce = this.warnOnce.bind(this);
@@ -106,14 +107,18 @@ export class Accountant {
         } catch (error) {
           if (!(error instanceof BudgetExceededError)) throw error;
           // Refused calls teach nothing, so one long output could otherwise lock every key out for good.
-          const first = price(new Estimator());
-          if ('key' in error.details && first.amount < reserved.amount) return acquire(first);
+          // Only this second request counts as the key's refusal.
+          if ('key' in error.details && isFirst) return acquire(cheapest([reserved, price(new Estimator())]), false);
           throw withRemedy(error, price(estimator, 'estimate').amount, reserved.amount);
         }
       };
-      return acquire(price(estimator));
+      return acquire(price(estimator), true);
     });
   }
+}
+
+function cheapest(bills: readonly Bill[]): Bill {
+  return bills.reduce((least, bill) => (bill.amount < least.amount ? bill : least));
 }
 
 /** Names `reserve: 'estimate'` as a remedy, if the budget that refused a call would have covered its expected price. */

@@ -44,6 +44,8 @@ export interface HoldRequest {
   chargeOnExpiry?: boolean;
   /** The label under which the spending is recorded. */
   model?: string | undefined;
+  /** The caller asks again if a key refuses, so the cluster does not record that. Needs feature level 4. */
+  tentative?: true | undefined;
   /** Without it, the request does not wait, and a shortage is a `ConflictError`. */
   timeoutMs: number | undefined;
   signal: AbortSignal | undefined;
@@ -137,12 +139,14 @@ export async function acquireHold(unpinned: Space, request: HoldRequest): Promis
 }
 
 /** Describes a hold for `acquire`. */
-export function holdResource({ label, scopeId, requirements, model, chargeOnExpiry }: HoldRequest): Resource<Granted> {
+export function holdResource(request: HoldRequest): Resource<Granted> {
+  const { label, scopeId, requirements, model, chargeOnExpiry, tentative } = request;
   const onExpiry = chargeOnExpiry ? 'CHARGE' : undefined;
   return {
     label,
     busyCode: 'CAPACITY_UNAVAILABLE',
-    acquire: (fields) => operation('POST /holds', { body: { ...fields, scopeId, requirements, onExpiry, model } }),
+    acquire: (fields) =>
+      operation('POST /holds', { body: { ...fields, scopeId, requirements, onExpiry, model, tentative } }),
     renew: ({ holdId, token }) => operation('POST /holds/{holdId}/renew', { params: { holdId }, body: { token } }),
     release: ({ holdId, token }) => operation('POST /holds/{holdId}/release', { params: { holdId }, body: { token } }),
     identity: ({ holdId }) => holdId,

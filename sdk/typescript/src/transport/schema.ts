@@ -809,6 +809,7 @@ export interface components {
             ttlSeconds?: number | null;
             onExpiry?: "CHARGE" | "RELEASE";
             model?: string;
+            tentative?: boolean;
         };
         HoldsReleaseRequest: {
             token: string;

@@ -163,6 +163,10 @@ describe('meter.fetch', { concurrency: true }, () => {
     }
     const spent = (await rs.budgets.keys('request')).map((row) => row.spent);
     assert.deepEqual(spent, ['0.128', '0.00001']);
+    const large = () => meter.call('small', assert.fail, { inputTokens: 60_000 });
+    await assert.rejects(use(rs.child('request', { key: 'refused' }), large), { name: 'BudgetExceededError' });
+    const capped = await rs.budgets.keys('request', { atCap: true });
+    assert.deepEqual(capped.map(({ name }) => name).sort(), ['64000', 'refused']);
   });
 
   it('reports the price list, and whether a charge is an estimate', async (t) => {

@@ -71,6 +71,8 @@ class AcquireHold(Request, frozen=True):
     Attributes:
         on_expiry: Whether an expired lease releases or charges the reserved money.
         model: The model that the money is spent on, for the spending report.
+        tentative: If the key of a budget refuses this request, the client will ask again, perhaps for less. The refusal
+            emits no `budget.key-refused`, and does not put the key at its cap.
     """
 
     scope_id: Id
@@ -82,6 +84,7 @@ class AcquireHold(Request, frozen=True):
     ttl_seconds: WaitTtlSeconds | None = None
     on_expiry: OnExpiry = "RELEASE"
     model: Name | UnsetType = UNSET
+    tentative: bool = False
 
 
 class TakeHold(Request, frozen=True):
@@ -155,7 +158,7 @@ ACQUIRE_EVENTS = (
     events=ACQUIRE_EVENTS,
     wait=Wait(take="holds.take", topic=_topic, resume=_resume),
     since=2,
-    later_fields={f"requirements.{THIRD_BUDGET}": 3},
+    later_fields={f"requirements.{THIRD_BUDGET}": 3, "tentative": 4},
 )
 def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaiting:
     """Acquire quota units, pool slots and money together, or none of them.
@@ -178,6 +181,7 @@ def acquire(context: Context, request: AcquireHold) -> HoldAcquired | HoldWaitin
         since_ms=context.wall_now_ms,
         due_ms=0,
         model=request.model,
+        tentative=request.tentative or UNSET,
     )
     shortage = holds.first_shortage(context, hold)
     if shortage is None:

@@ -69,8 +69,11 @@ class Shortage:
     error: ApiError
 
 
-def require_possible(view: View, need: Need, scope_id: str) -> None:
-    """Raise an error if waiting cannot help: the resource is deleted or too small, or the money is spent."""
+def require_possible(view: View, need: Need, scope_id: str | None) -> None:
+    """Raise an error if waiting cannot help: the resource is deleted or too small, or the money is spent.
+
+    `scope_id` is the run for which a key's refusal is recorded, if it is.
+    """
     if need.kind == QUOTA:
         quotas.require_units(quotas.find(view, need.resource_id), need.units)
     elif need.kind == POOL:

@@ -75,6 +75,7 @@ class Hold(Record, frozen=True):
         lease: Set from READY on. Its `since_ms` is when the resources were taken.
         returned: The digest of the settlement, used to recognize a retry.
         run_purged: The hold has outlived its run.
+        tentative: A refusal by a budget's key is not recorded.
     """
 
     id: str
@@ -96,6 +97,7 @@ class Hold(Record, frozen=True):
     lease: Lease | None = None
     returned: bytes = b""
     run_purged: bool | UnsetType = UNSET
+    tentative: bool | UnsetType = UNSET
 
     def taken(self, kind: str) -> tuple[str, ...]:
         """Return the IDs of the grants (POOL) or reservations (BUDGET)."""
@@ -122,7 +124,7 @@ def first_shortage(context: Context, hold: Hold) -> Shortage | None:
     """Return the first need that is short, or None. Raises ApiError if the hold cannot be granted by waiting."""
     runs.require_active(context, hold.scope_id)
     for need in hold.needs:
-        resources.require_possible(context, need, hold.scope_id)
+        resources.require_possible(context, need, None if hold.tentative else hold.scope_id)
     for need in hold.needs:
         if (found := resources.shortage(context, need)) is not None:
             return found

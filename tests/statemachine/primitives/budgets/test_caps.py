@@ -85,6 +85,15 @@ def test_a_waiting_hold_is_refused_once_the_reserved_money_is_spent(plan):
     assert len(plan.refusals()) == 1
 
 
+def test_the_refusal_of_a_tentative_hold_is_not_recorded(plan):
+    held, request = plan.held(35), {"scope_id": plan.run, "requirements": NEEDS, "tentative": True, **WHO}
+    waiting = plan.driver.do("holds.acquire", wait_ms=30_000, **request)
+    plan.settle(held, 35)
+    plan.driver.settle_due()
+    assert plan.driver.resume(waiting).code == plan.driver.do("holds.acquire", **request).code == "INSUFFICIENT_BUDGET"
+    assert (plan.refusals(), plan.at_cap()) == ([], [])
+
+
 def test_a_parked_task_is_refused_once_the_reserved_money_is_spent(plan):
     held, admit = plan.held(35), admit_task(plan)
     assert (admit().status, plan.refusals()) == (204, [])
