@@ -5,10 +5,10 @@ The names go into `Bill.unpriced`, beside those of tools and quantities. Most ha
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
 
-PLACEHOLDERS = '{"input": ..., "output": ..., "cache_read": ...}'
 OPTIONS = ("inference_geo", "service_tier", "speed")
 
 _STANDARD = ("default", "auto", "standard", "standard_only", "on_demand", "unspecified", "global", "not_available")
@@ -44,13 +44,19 @@ def surcharges(url: str, provider: str, model: str, *, audio: bool) -> list[str]
     return ["platform=vertex"] if model == "gemini-2.5-pro" or (audio and model == "gemini-2.5-flash") else []
 
 
+def own_prices(entry: str) -> str:
+    """Return the words that ask for an entry in `prices=`. With its rates filled in, it is both Python and JSON."""
+    rates = '{"input": ..., "output": ..., "cache_read": ...}'
+    return f"prices={{{json.dumps(entry, ensure_ascii=False)}: {rates}}} to the meter, in dollars per million tokens"
+
+
 def remedy_for(name: str, model: str) -> str | None:
     """Return the sentence that says how to price `name` in a call of `model`, or None if no option can."""
     what, _, value = name.partition("=")
     if what in ("cache_read", "cache_write", "cache_write_1h"):
         return f'Add "{what}" to the model\'s entry in prices='
     entry = value if what == "model" else f"{model} {name}" if what in OPTIONS else model
-    own = f"prices={{{entry!r}: {PLACEHOLDERS}}} to the meter, in dollars per million tokens"
+    own = own_prices(entry)
     if what == "host":
         return f"If the call is billed at a listed provider's prices, name it with provider=. Otherwise pass {own}"
     return f"Pass {own}" if value else None

@@ -189,16 +189,17 @@ class Prices:
             return partial(_bundled_cost, listing, demand.url), False
         if listing := self._listed(demand, requested):
             return partial(_bundled_cost, listing, demand.url), renamed
-        raise _unknown_price(demand)
+        raise _unknown_price(demand, self._provider)
 
 
-def _unknown_price(demand: Demand) -> ConfigError:
-    own = f"Pass prices={{{demand.model!r}: {guesses.PLACEHOLDERS}}} to the meter, in dollars per million tokens"
+def _unknown_price(demand: Demand, provider: str | None) -> ConfigError:
+    own = f"Pass {guesses.own_prices(demand.model)}"
     if demand.model == deployment_of(demand.url or ""):
         return ConfigError(
             f"{demand.model!r} is the name of a deployment and has no known price, so the call was not sent. {own}."
         )
-    remedy = _INSTALL if _bundled() is None else "upgrade genai-prices, or name the provider with provider="
+    other = "name the provider with provider=" if provider is None else f"check that provider={provider!r} offers it"
+    remedy = _INSTALL if _bundled() is None else f"upgrade genai-prices, or {other}"
     return ConfigError(f"model {demand.model!r} has no known price, so the call was not sent. {own}, or {remedy}.")
 
 

@@ -1,6 +1,6 @@
 """Prices are exact, reservations are upper bounds, and bad options are rejected before any request."""
 
-import ast
+import json
 import re
 import subprocess
 import sys
@@ -57,7 +57,7 @@ def test_the_price_of_the_requested_name_precedes_that_of_the_billed_models_fami
 def test_missing_price_error_identifies_a_deployment():
     request = demand("prod", url="http://127.0.0.1/openai/deployments/prod/chat/completions")
     with pytest.raises(
-        ConfigError, match=r"'prod' is the name of a deployment .* prices=\{'prod': .*cache_read.: \.\.\.\}"
+        ConfigError, match=r"'prod' is the name of a deployment .* prices=\{.prod.: .*cache_read.: \.\.\.\}"
     ):
         Prices(None, None).worst(request, 1, 1)
 
@@ -105,7 +105,7 @@ def test_the_prices_that_a_warning_asks_for_make_the_charge_exact(host, usage):
     request = demand("gpt-4o", url=f"https://{host}/v1/chat/completions")
     (name,) = Prices(None, None).bill(request, usage).unpriced
     pasted = re.search(r"prices=(\{.*\})", remedy_for(name, request.model))[1]
-    assert Prices(ast.literal_eval(pasted.replace("...", "3")), None).bill(request, usage).unpriced == ()
+    assert Prices(json.loads(pasted.replace("...", "3")), None).bill(request, usage).unpriced == ()
 
 
 def test_the_reservation_covers_the_own_price_of_a_tier():

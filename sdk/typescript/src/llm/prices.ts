@@ -73,7 +73,7 @@ export class Prices {
     if (requested === undefined && provider !== undefined && catalog?.hasProvider(provider) === false) {
       throw new ConfigError(`provider: genai-prices has no '${provider}'; use one of its IDs, such as 'groq'`);
     }
-    if (requested === undefined) throw unknownPrice(demand, catalog !== undefined);
+    if (requested === undefined) throw unknownPrice(demand, catalog !== undefined, this.#provider);
     const reportsCost = REPORTS_COST.includes(provider ?? '') || REPORTS_COST_URL.test(demand.url ?? '');
     return new Quote(demand, requested, find, reportsCost);
   }
@@ -184,12 +184,13 @@ export class Quote {
   }
 }
 
-function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean): ConfigError {
+function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean, provider: string | undefined): ConfigError {
   const failure =
     `has no known price, so the call was not sent. Pass prices: { ${show(model)}: ` +
     `${PLACEHOLDERS} } to the meter, in dollars per million tokens`;
   if (model === deploymentOf(url)) return new ConfigError(`${show(model)} is the name of a deployment and ${failure}.`);
-  const remedy = hasCatalog ? 'upgrade @pydantic/genai-prices, or set provider' : 'install @pydantic/genai-prices';
+  const other = provider === undefined ? 'set provider' : `check that provider ${show(provider)} offers it`;
+  const remedy = hasCatalog ? `upgrade @pydantic/genai-prices, or ${other}` : 'install @pydantic/genai-prices';
   return new ConfigError(`model ${show(model)} ${failure}, or ${remedy}.`);
 }
 
