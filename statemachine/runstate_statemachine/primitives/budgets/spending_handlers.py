@@ -180,6 +180,9 @@ def _describe(view: View, budget: Budget, request: ListSpending) -> SpendingPeri
         period, incomplete = spending_periods.Period(None, None, 0), spending_periods.describe_missing(view, budget)
     else:
         incomplete = "" if request.tag is None else _missing_values(view, budget, request.tag, request.period)
+        unknown_tag = request.tag and (budget.id, request.tag, spending.ALL_VALUES) not in view.rows(BY_TAG)
+        if unknown_tag and request.budget_id and period.spent and not incomplete:
+            incomplete = f"no charge to budget {budget.name!r} has the tag {request.tag!r}; check the tag's name"
     return SpendingPeriod(
         budget_id=budget.id,
         budget=budget.name,

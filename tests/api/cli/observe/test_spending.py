@@ -131,6 +131,11 @@ def test_warns_of_spending_that_belongs_to_no_listed_customer(space):
         )
 
 
+def test_warns_of_a_misspelt_tag(space):
+    bill(space, 1)
+    assert "has the tag 'custmer'" in space.run("spending", "--by", "tag:custmer", "--budget", "openai", "--json").err
+
+
 @pytest.mark.parametrize("period", ["current", "previous"])
 def test_starts_again_if_the_period_ends_or_a_run_is_purged_between_pages(space, monkeypatch, period):
     monkeypatch.setattr(space_reader, "PAGE_ROWS", 1)
