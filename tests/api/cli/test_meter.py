@@ -91,12 +91,11 @@ def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):
 
 @pytest.mark.slow
 def test_commands_of_one_name_share_their_limits(rs, provider):
-    shared = ("--name", "team", "--budget", "0.05", "--rpm", "3", "--timeout", "0")
-    assert meter(*shared, calls=2).returncode == 0
-    second = meter(*shared, calls=2)
+    assert meter("--name", "team", "--budget", "0.05", "--rpm", "3", calls=2).returncode == 0
+    second = meter("--name", "team", calls=2)
     assert (second.returncode, "limits set team" in second.stderr, provider.stats()["calls"]) == (70, True, 3)
     rs.budgets.update("team", limit=5)
-    third = meter(*shared)
+    third = meter("--name", "team", "--timeout", "0")
     assert (third.returncode, "team:rpm" in third.stderr, provider.stats()["calls"]) == (70, True, 3)
 
 
@@ -137,13 +136,14 @@ def test_ctrl_c_reaches_the_command_once(rs):
         ("--budget 5 --base-url https://host -- true", 64, "must be VARIABLE=URL"),
         ("--budget 5 --base-url GROQ_BASE_URL=host -- true", 64, "GROQ_BASE_URL: must be a provider's base URL"),
         ("--budget 5 -- codex exec", 64, "codex ignores OPENAI_BASE_URL"),
+        ("--charge plan -- true", 64, "add --tag customer=VALUE"),
         ("--charge missing -- true", 70, "'missing'"),
         ("--name team --budget 6 -- true", 70, "runstate limits set team --limit 6"),
         ("--budget 5 -- /no/such/agent", 127, "failed to start"),
     ],
 )
 def test_mistake_is_reported_before_the_command_starts(rs, capsys, arguments, status, message):
-    rs.setup(budgets={"team": 5})
+    rs.setup(budgets={"team": 5, "plan": {"limit": 5, "by": "customer"}})
     assert main(["meter", *arguments.split()]) == status
     assert message in capsys.readouterr().err
 

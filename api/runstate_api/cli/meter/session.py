@@ -1,7 +1,6 @@
 """Set up the meter and the run of `runstate meter`, run the command, and report what it spent."""
 
 import argparse
-import json
 import os
 import secrets
 import shlex
@@ -15,21 +14,21 @@ from runstate.llm import Meter
 from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize_lines
-from runstate_api.cli.meter import RATE_LIMITS
+from runstate_api.cli.meter.options import meter_options, own_budget
 from runstate_api.cli.meter.process import exit_status, holding_signals, run_command
 from runstate_api.cli.meter.variables import check_command, command_environment, command_line, provider_urls
 
 DEFAULT_NAME = "meter"  # of the parent run too, because any script's `runstate.finish()` would end the SDK's default
-_PASSED_ON = ("provider", "reserve", "stopped_streams", "unmetered", "timeout")
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the command, and return its exit status."""
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     check_command(command)
-    options, providers = _meter_options(arguments), provider_urls(os.environ, arguments.base_url)
+    providers = provider_urls(os.environ, arguments.base_url)
     space = SpaceReader.from_arguments(arguments)
     space.require_feature_level(3, "`runstate meter`")
+    options = meter_options(arguments, space)
     try:
         with holding_signals(), _connect(space, arguments) as client:
             label = sanitize_lines(os.path.basename(command[0]))
@@ -53,33 +52,6 @@ def run(arguments: argparse.Namespace) -> int:
     return exit_status(code)
 
 
-def _meter_options(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the arguments of `Meter`. Raises CommandError."""
-    limits = {option: value for option in RATE_LIMITS if (value := getattr(arguments, option)) is not None}
-    if limits and arguments.name is None:
-        flag = "--" + next(iter(limits)).replace("_", "-")
-        raise CommandError(f"{flag} is shared by name; add --name, such as --name anthropic", EXIT_USAGE)
-    if "" in (arguments.name, arguments.parent):  # probably an unset shell variable
-        raise CommandError("--name and --run must not be empty", EXIT_USAGE)
-    budgets: dict[str, Any] = {name: {} for name in arguments.charge}
-    if (limit := arguments.budget) is not None:
-        # The limit of a budget per run applies to each run, so one budget serves all commands with this limit.
-        budgets |= {arguments.name: limit} if arguments.name else {_own_budget(limit): {"limit": limit, "per": "run"}}
-    if not (budgets or limits):
-        raise CommandError("nothing to limit; pass --budget, --charge or a rate limit such as --rpm", EXIT_USAGE)
-    try:
-        prices = None if arguments.prices is None else json.loads(arguments.prices, parse_float=str)
-    except ValueError as error:
-        example = '{"my-model": {"input": 3, "output": 15}}'
-        raise CommandError(f"--prices: invalid JSON ({error}); write it like '{example}'", EXIT_USAGE) from None
-    passed = {option: getattr(arguments, option) for option in _PASSED_ON}
-    return {**limits, **passed, "budgets": budgets, "prices": prices}
-
-
-def _own_budget(limit: str) -> str:
-    return f"{DEFAULT_NAME}:{limit}"
-
-
 def _connect(space: SpaceReader, arguments: argparse.Namespace) -> runstate.Runstate:
     parent = arguments.parent or os.environ.get("RUNSTATE_RUN", "").strip() or DEFAULT_NAME
     return runstate.Runstate(
@@ -91,7 +63,7 @@ def _explain(refusal: runstate.RunstateError, arguments: argparse.Namespace) -> 
     """Return the refusal's message, with a remedy that still applies when the command's run has ended."""
     if not isinstance(refusal, runstate.BudgetExceededError) or refusal.budget is None:
         return str(refusal)
-    if refusal.budget == _own_budget(arguments.budget):
+    if refusal.budget == own_budget(arguments.budget):
         return f"too little is left of --budget {arguments.budget}. Resume the agent with a new --budget."
     selection = shlex.join([refusal.budget, *(["--key", refusal.key] if refusal.key else [])])
     return f"{str(refusal).removesuffix('.')}. To raise it, run `runstate limits set {selection} --limit AMOUNT`."
