@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -12,8 +13,10 @@ import pytest
 
 import runstate.testing
 from chaos.testbed.llm_provider import Provider
+from ops.docgen.pages import DOCS
 from runstate_api.cli import main
 from runstate_api.cli.meter.variables import command_environment, command_line, provider_urls
+from tests.integration.support.doc_examples import blocks
 
 METER = [sys.executable, "-m", "runstate_api.cli", "meter"]
 OFFICIAL_CLIENTS = """
@@ -79,6 +82,20 @@ def test_official_clients_are_charged_their_bill(rs, provider):
     assert (done.returncode, done.stdout) == (0, "the Nile\n" * 2), done.stderr
     (key,) = rs.budgets.keys("per-customer")
     assert (key["key"], Decimal(key["spent"]), spent(done)) == ("acme", provider.bill, provider.bill)
+
+
+@pytest.mark.slow
+def test_commands_of_the_manual_meter_their_agents(rs, provider, tmp_path):
+    """Each agent is a stand-in that takes its URL from where the real one does."""
+    (block,) = (block for block in blocks(DOCS / "endpoint.md") if block.language == "sh")
+    for name in ("claude", "codex", "opencode", "python"):
+        url = "${2#openai_base_url=}" if name == "codex" else "$OPENAI_BASE_URL"
+        (tmp_path / name).write_text(f"#!/bin/sh\nOPENAI_BASE_URL={url} exec {sys.executable} {tmp_path}/agent.py 1")
+        (tmp_path / name).chmod(0o700)
+    (tmp_path / "agent.py").write_text(CARELESS_AGENT)
+    script = f"PATH={tmp_path}\n" + block.text.replace("runstate meter", shlex.join(METER))
+    done = subprocess.run(["sh", "-ec", script], capture_output=True, text=True)
+    assert (done.returncode, done.stderr.count(" in 1 call"), provider.stats()["calls"]) == (0, 4, 4), done.stderr
 
 
 def test_each_command_has_its_own_budget_and_fails_at_it(rs, provider):

@@ -4,8 +4,10 @@ import json
 
 import pytest
 
+from ops.docgen.pages import DOCS
 from runstate_api.cli.client import space_reader
 from tests.api.support.cli_space import Space
+from tests.integration.support.doc_examples import blocks
 
 
 def charge(space, run, amount, model=None, budget="openai", **usage):
@@ -117,6 +119,14 @@ def test_lists_all_130_customers_of_the_current_and_the_previous_period(space, m
     assert previous.err == f"total of budget 'openai' from {start} to {end}: 130.0520 USD\n"
     space.server.advance(86_400)
     assert f"from {end} to " in space.run(*arguments, "--period", "previous").err
+
+
+def test_the_manuals_command_prints_the_bill(space):
+    (block,) = (block for block in blocks(DOCS / "budgets.md") if block.note and "test_spending.py" in block.note)
+    bill(space, 2)
+    space.server.advance(86_400)
+    _, *arguments = block.text.replace("per-customer", "openai").partition(">")[0].split()
+    assert [row["amount"] for row in json.loads(space.run(*arguments).out)] == ["1.0004"] * 2
 
 
 def test_warns_of_spending_that_belongs_to_no_listed_customer(space):
