@@ -21,7 +21,7 @@ _KNOWN = re.compile(
 # Google's older clients ask for enums as numbers. A document is billed as images.
 _MEDIA = {"IMAGE": "image", "VIDEO": "video", "AUDIO": "audio", "DOCUMENT": "image"}
 _MEDIA |= {"2": "image", "3": "video", "4": "audio", "5": "image"}
-FEE_PER_PROMPT = re.compile(r"gemini-[12]\b")  # later models have a fee per query
+_FEE_PER_PROMPT = re.compile(r"gemini-[12]\b")  # later models have a fee per query
 
 
 def _fields(value: Any) -> dict[str, Any]:
@@ -70,24 +70,32 @@ def read(response: Json) -> Outcome | None:
         return None
     model = text_at(response, "modelVersion").removeprefix("models/")
     tier = text_at(reported, "serviceTier") or text_at(reported, "trafficType").removeprefix("ON_DEMAND_")
-    queries = len(_queries(response))
     given = _by_medium(reported, "promptTokensDetails", "promptTokenDetails", "toolUsePromptTokensDetails")
     cached, made = _by_medium(reported, "cacheTokensDetails"), _by_medium(reported, "candidatesTokensDetails")
-    counts: dict[str, Any] = {f"input_{medium}_tokens": count for medium, count in (given | cached).items()}
-    counts |= {f"cache_{medium}_read_tokens": count for medium, count in cached.items()}
-    counts |= {f"output_{medium}_tokens": count for medium, count in made.items()}
     return Outcome(
         Usage(
             input_tokens=inputs,
             output_tokens=max(outputs, count_at(reported, "totalTokenCount") - inputs),
             cache_read_tokens=min(inputs, count_at(reported, "cachedContentTokenCount")),
-            web_searches=min(queries, 1) if FEE_PER_PROMPT.match(model) else queries,
+            web_searches=billed_searches(model, len(_queries(response))),
             model=model or None,
             variant=price_variant({"service_tier": tier}),
             unpriced=tuple(unknown_quantities(reported, _KNOWN)),
-            **counts,
+            **media_counts(given, cached, made),
         )
     )
+
+
+def billed_searches(model: str, queries: int) -> int:
+    """Return the number of fees for a call's search queries."""
+    return min(queries, 1) if _FEE_PER_PROMPT.match(model) else queries
+
+
+def media_counts(given: Counter[str], cached: Counter[str], made: Counter[str]) -> dict[str, Any]:
+    """Return the fields of `Usage` for the input, cached and output tokens of each medium."""
+    counts = {f"input_{medium}_tokens": count for medium, count in (given | cached).items()}
+    counts |= {f"cache_{medium}_read_tokens": count for medium, count in cached.items()}
+    return counts | {f"output_{medium}_tokens": count for medium, count in made.items()}
 
 
 def _by_medium(usage: Json, *names: str) -> Counter[str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
-from runstate.llm.formats.gemini import FEE_PER_PROMPT
+from runstate.llm.formats.gemini import billed_searches, media_counts
 from runstate.llm.usage import Outcome, Usage
 
 # The caller runs these tools, or they cost only their tokens.
@@ -73,19 +73,16 @@ def read(response: Json) -> Outcome | None:
     queries = sum(count_at(each, "count") for each in grounding if each.get("type") == _SEARCH) or _queries(response)
     tools = filter(_has_unknown_fee, (text_at(each, "type") for each in grounding))
     given, cached = _by_medium(reported, "input", "tool_use"), _by_medium(reported, "cached")
-    counts: dict[str, Any] = {f"input_{medium}_tokens": count for medium, count in (given | cached).items()}
-    counts |= {f"cache_{medium}_read_tokens": count for medium, count in cached.items()}
-    counts |= {f"output_{medium}_tokens": count for medium, count in _by_medium(reported, "output").items()}
     return Outcome(
         Usage(
             input_tokens=inputs,
             output_tokens=max(outputs, count_at(reported, "total_tokens") - inputs),
             cache_read_tokens=min(inputs, count_at(reported, "total_cached_tokens")),
-            web_searches=min(queries, 1) if FEE_PER_PROMPT.match(model) else queries,
+            web_searches=billed_searches(model, queries),
             model=model or None,
             variant=price_variant(response),
             unpriced=(*tools, *unknown_quantities(reported, _KNOWN)),
-            **counts,
+            **media_counts(given, cached, _by_medium(reported, "output")),
         )
     )
 

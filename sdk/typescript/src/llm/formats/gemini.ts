@@ -29,7 +29,7 @@ const MODALITIES: [Medium, unknown[]][] = [
   ['video', ['VIDEO', 3]],
   ['audio', ['AUDIO', 4]],
 ];
-export const FEE_PER_PROMPT = /^gemini-[12]\b/; // later models have a fee per query
+const FEE_PER_PROMPT = /^gemini-[12]\b/; // later models have a fee per query
 
 /** Returns the fields of an object by their names in camel case. Requests may also use snake case. */
 function fieldsOf(value: unknown): Json {
@@ -71,6 +71,18 @@ function describe(request: Json): Shape {
   };
 }
 
+/** Returns the number of fees for a call's search queries. */
+export function billedSearches(model: string, queries: number): number {
+  return FEE_PER_PROMPT.test(model) ? Math.min(queries, 1) : queries;
+}
+
+/** Sets the input, cached and output tokens of one medium. */
+export function setMedium(counts: Counts, medium: Medium, given: number, cached: number, made: number): void {
+  counts[`input_${medium}_tokens`] = Math.max(given, cached);
+  counts[`cache_${medium}_read_tokens`] = cached;
+  counts[`output_${medium}_tokens`] = made;
+}
+
 /** Thoughts are output, and the results of the provider's tools are input. */
 function read(response: Json): Billed | undefined {
   const reported = objectAt(response, 'usageMetadata');
@@ -79,12 +91,11 @@ function read(response: Json): Billed | undefined {
   if (inputs + outputs === 0) return undefined;
   const model = textAt(response, 'modelVersion').replace(/^models\//, '');
   const tier = textAt(reported, 'serviceTier') || textAt(reported, 'trafficType').replace(/^ON_DEMAND_/, '');
-  const queries = countQueries(response);
   const counts: Counts = {
     input_tokens: inputs,
     output_tokens: Math.max(outputs, countAt(reported, 'totalTokenCount') - inputs),
     cache_read_tokens: Math.min(inputs, countAt(reported, 'cachedContentTokenCount')),
-    web_searches: FEE_PER_PROMPT.test(model) ? Math.min(queries, 1) : queries,
+    web_searches: billedSearches(model, countQueries(response)),
   };
   for (const [medium, modalities] of MODALITIES) {
     const tokensIn = (...names: string[]): number => {
@@ -92,10 +103,7 @@ function read(response: Json): Billed | undefined {
       return sum(details.map((each) => (modalities.includes(each.modality) ? countAt(each, 'tokenCount') : 0)));
     };
     const given = tokensIn('promptTokensDetails', 'promptTokenDetails', 'toolUsePromptTokensDetails');
-    const cached = tokensIn('cacheTokensDetails');
-    counts[`input_${medium}_tokens`] = Math.max(given, cached);
-    counts[`cache_${medium}_read_tokens`] = cached;
-    counts[`output_${medium}_tokens`] = tokensIn('candidatesTokensDetails');
+    setMedium(counts, medium, given, tokensIn('cacheTokensDetails'), tokensIn('candidatesTokensDetails'));
   }
   const [variant, unpriced] = [priceVariant({ service_tier: tier }), unknownQuantities(reported, KNOWN)];
   return { kind: 'billed', usage: { counts, model: model || undefined, variant, unpriced } };

@@ -16,7 +16,7 @@ import {
   textAt,
   unknownQuantities,
 } from './fields.js';
-import { FEE_PER_PROMPT } from './gemini.js';
+import { billedSearches, setMedium } from './gemini.js';
 
 // The caller runs these tools, or they cost only their tokens.
 const NO_FEE = [
@@ -92,17 +92,14 @@ function read(response: Json): Billed | undefined {
     input_tokens: inputs,
     output_tokens: Math.max(outputs, countAt(reported, 'total_tokens') - inputs),
     cache_read_tokens: Math.min(inputs, countAt(reported, 'total_cached_tokens')),
-    web_searches: FEE_PER_PROMPT.test(model) ? Math.min(queries, 1) : queries,
+    web_searches: billedSearches(model, queries),
   };
   for (const [medium, modalities] of MODALITIES) {
     const tokensIn = (...kinds: string[]): number => {
       const details = kinds.flatMap((kind) => objectsAt(reported, `${kind}_tokens_by_modality`));
       return sum(details.map((each) => (modalities.includes(textAt(each, 'modality')) ? countAt(each, 'tokens') : 0)));
     };
-    const cached = tokensIn('cached');
-    counts[`input_${medium}_tokens`] = Math.max(tokensIn('input', 'tool_use'), cached);
-    counts[`cache_${medium}_read_tokens`] = cached;
-    counts[`output_${medium}_tokens`] = tokensIn('output');
+    setMedium(counts, medium, tokensIn('input', 'tool_use'), tokensIn('cached'), tokensIn('output'));
   }
   const tools = grounding.map((each) => textAt(each, 'type')).filter(hasUnknownFee);
   const unpriced = [...tools, ...unknownQuantities(reported, KNOWN)];
