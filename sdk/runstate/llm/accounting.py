@@ -334,7 +334,8 @@ class Ticket:
         )
         fields: Fields = {}  # these charge everything that was acquired
         try:
-            fields = terms.settlement(outcome, self._stopped_at(), self.pause_until - time.monotonic())
+            progress = self._stopped_at() if outcome.usage is None else None
+            fields = terms.settlement(outcome, progress, self.pause_until - time.monotonic())
         finally:
             await self._hold.settle(fields)
 

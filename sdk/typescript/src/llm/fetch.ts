@@ -212,8 +212,10 @@ class Attempt {
     if (response.body === null) return ticket.settle(UNKNOWN).then(() => response);
     const reader = readerFor(api, response.headers.get('content-type') ?? '', streams, changed !== undefined);
     const settle = (complete: boolean): Promise<void> => {
-      if (complete && reader.outcome === UNKNOWN) ticket.warnOfMissingUsage(reader.progress());
-      return ticket.settle(reader.outcome, reader.progress());
+      if (reader.outcome !== UNKNOWN) return ticket.settle(reader.outcome);
+      const progress = reader.progress();
+      if (complete) ticket.warnOfMissingUsage(progress);
+      return ticket.settle(UNKNOWN, progress);
     };
     let awaitsId = ticket.background;
     // This does not wait for the end of a stream, which a retrieval can overtake.
