@@ -146,7 +146,7 @@ def list_all(view: View, request: ListSpending) -> SpendingReport:
         if budget.id not in periods:
             periods[budget.id] = _describe(view, budget, request)
         if position is None:
-            if not prefix and (untracked := _untracked(view, budget, request.period)):
+            if not prefix and (untracked := _untracked(view, budget, records, request.period)):
                 rows.append(_row(budget, "UNTRACKED", spending.totals(untracked, 0, 0, 0)))
                 listed += 1
         elif request.tag is not None:
@@ -169,17 +169,18 @@ def list_all(view: View, request: ListSpending) -> SpendingReport:
 
 
 def _describe(view: View, budget: Budget, request: ListSpending) -> SpendingPeriod:
+    models = _models(view, budget) if request.period == "all" or request.tag is not None else []
     if request.period == "previous":
         period = spending_periods.previous(view, budget)
     elif request.period == "current":
         period = spending_periods.current(view, budget)
     else:
-        total = _sum(view, budget, _models(view, budget), "all").amount + _untracked(view, budget, "all")
+        total = _sum(view, budget, models, "all").amount + _untracked(view, budget, models, "all")
         period = spending_periods.Period(None, None, total)
     if period is None:
         period, incomplete = spending_periods.Period(None, None, 0), spending_periods.describe_missing(view, budget)
     else:
-        incomplete = "" if request.tag is None else _missing_values(view, budget, request.tag, request.period)
+        incomplete = "" if request.tag is None else _missing_values(view, budget, models, request.tag, request.period)
         unknown_tag = request.tag and (budget.id, request.tag, spending.ALL_VALUES) not in view.rows(BY_TAG)
         if unknown_tag and request.budget_id and period.spent and not incomplete:
             incomplete = f"no charge to budget {budget.name!r} has the tag {request.tag!r}; check the tag's name"
@@ -194,29 +195,29 @@ def _describe(view: View, budget: Budget, request: ListSpending) -> SpendingPeri
     )
 
 
-def _missing_values(view: View, budget: Budget, tag: str, period: str) -> str:
+def _missing_values(view: View, budget: Budget, models: list[Spending], tag: str, period: str) -> str:
     """Describe the spending that belongs to values of the tag which have no row for it, or return ""."""
     idle, tagged = (
         _sum(view, budget, [] if one is None else [one], period).amount
         for one in (view.rows(BY_TAG).get((budget.id, tag, key)) for key in (spending.IDLE_VALUES, spending.ALL_VALUES))
     )
     # A budget that is split by the tag accepts no work without it.
-    untagged = _sum(view, budget, _models(view, budget), period).amount - tagged if budget.by_tag == tag else 0
+    untagged = _sum(view, budget, models, period).amount - tagged if budget.by_tag == tag else 0
     causes = (
         (idle, f"is under idle values, which were not charged recently or exceed {spending.VALUES_MAX:,} values"),
         (untagged, "has no tag, because it was imported without one or charged to a purged run"),
-        (_untracked(view, budget, period), "is from before feature level 2"),
+        (_untracked(view, budget, models, period), "is from before feature level 2"),
     )
     found = [f"{amounts.signed_text(part, budget.scale)} {budget.currency} {cause}" for part, cause in causes if part]
     return f"budget {budget.name!r} does not list every {tag}: {'; '.join(found)}" if found else ""
 
 
-def _untracked(view: View, budget: Budget, period: str) -> int:
+def _untracked(view: View, budget: Budget, models: list[Spending], period: str) -> int:
     """Return the spending from before feature level 2. Of all periods, only that of the current one is known."""
     if period != "previous":
-        return budgets.spent(view, budget) - _sum(view, budget, _models(view, budget)).amount
+        return budgets.spent(view, budget) - _sum(view, budget, models).amount
     spent = amounts.join(budgets.boundaries_now(view, budget).previous_spent_minor)
-    return spent - _sum(view, budget, _models(view, budget), period).amount
+    return spent - _sum(view, budget, models, period).amount
 
 
 def _models(view: View, budget: Budget) -> list[Spending]:
