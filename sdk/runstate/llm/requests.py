@@ -9,11 +9,10 @@ from typing import Any
 from urllib.parse import unquote
 
 from runstate.llm.formats import FORMATS, interactions
-from runstate.llm.formats.base import price_variant
+from runstate.llm.formats.base import BYTES_PER_TOKEN, price_variant
 from runstate.llm.formats.fields import Json, at, text_at
 from runstate.llm.usage import Api, Demand
 
-BYTES_PER_TOKEN = 4  # typical; a token is never shorter than one byte
 TEMPLATE_TOKENS = 256  # the most that a chat template adds, beyond what the JSON syntax of each message covers
 TOOL_PROMPT_TOKENS = 1024  # the most that a provider's instructions for tools or structured output add
 

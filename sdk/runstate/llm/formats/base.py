@@ -14,7 +14,7 @@ from runstate.llm.usage import UNKNOWN, Outcome, Progress
 # What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it.
 Role = Literal["pass", "wait", "usage"]
 
-OUTPUT_BYTES_PER_TOKEN = 4
+BYTES_PER_TOKEN = 4  # typical; a token is never shorter than one byte
 
 _MEDIA = ("image", "image_url", "input_image", "input_audio", "file", "input_file", "document", "computer_screenshot")
 _STORED = ("item_reference", "reasoning", "compaction")
@@ -77,7 +77,7 @@ class Stream:
         if not self.counts_output or (self.done and not self._interrupted):
             return None
         reported = self._read(self._response)
-        return Progress(reported.usage if reported else None, -(-self._output_bytes // OUTPUT_BYTES_PER_TOKEN))
+        return Progress(reported.usage if reported else None, -(-self._output_bytes // BYTES_PER_TOKEN))
 
     def _count(self, *texts: Any) -> None:
         for text in texts:

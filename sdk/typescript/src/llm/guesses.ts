@@ -7,7 +7,6 @@
 import { show } from '../arguments.js';
 import type { Variant } from './usage.js';
 
-export const PLACEHOLDERS = '{ input: ..., output: ..., cacheRead: ... }';
 export const OPTIONS = ['inference_geo', 'service_tier', 'speed'];
 
 const STANDARD = [
@@ -55,13 +54,18 @@ export function surcharges(url: string, provider: string, model: string, audio: 
   return model === 'gemini-2.5-pro' || (audio && model === 'gemini-2.5-flash') ? ['platform=vertex'] : [];
 }
 
+/** Returns the words that ask for an entry in `prices`. */
+export function ownPrices(entry: string): string {
+  return `prices: { ${show(entry)}: { input: ..., output: ..., cacheRead: ... } } to the meter, in dollars per million tokens`;
+}
+
 /** Returns the sentence that says how to price `name` in a call of `model`, or `undefined` if no option can. */
 export function remedyFor(name: string, model: string): string | undefined {
   if (CACHE_FIELDS.has(name)) return `Add ${CACHE_FIELDS.get(name)} to the model's entry in prices`;
   const [, what, value] = /^(\w+)=(.+)$/.exec(name) ?? [];
   if (what === undefined) return undefined;
-  const entry = what === 'model' ? value : OPTIONS.includes(what) ? `${model} ${name}` : model;
-  const own = `prices: { ${show(entry)}: ${PLACEHOLDERS} } to the meter, in dollars per million tokens`;
+  const entry = what === 'model' ? value! : OPTIONS.includes(what) ? `${model} ${name}` : model;
+  const own = ownPrices(entry);
   if (what !== 'host') return `Pass ${own}`;
   return `If the call is billed at a listed provider's prices, name it with the provider option. Otherwise pass ${own}`;
 }

@@ -6,7 +6,7 @@ import { isPlainObject } from '../json.js';
 import { type Amount, parseAmount } from '../money.js';
 import { type Catalog, FEES, type Itemize, type Listing, openCatalog } from './catalog.js';
 import type { TokenEstimate } from './estimates.js';
-import { OPTIONS, optionsOf, PLACEHOLDERS } from './guesses.js';
+import { OPTIONS, optionsOf, ownPrices } from './guesses.js';
 import { findEntry, undated } from './model-names.js';
 import { deploymentOf } from './requests.js';
 import { type Counts, type Demand, NO_TOKENS, totalCounts, type Usage } from './usage.js';
@@ -185,9 +185,7 @@ export class Quote {
 }
 
 function unknownPrice({ model, url = '' }: Demand, hasCatalog: boolean, provider: string | undefined): ConfigError {
-  const failure =
-    `has no known price, so the call was not sent. Pass prices: { ${show(model)}: ` +
-    `${PLACEHOLDERS} } to the meter, in dollars per million tokens`;
+  const failure = `has no known price, so the call was not sent. Pass ${ownPrices(model)}`;
   if (model === deploymentOf(url)) return new ConfigError(`${show(model)} is the name of a deployment and ${failure}.`);
   const other = provider === undefined ? 'set provider' : `check that provider ${show(provider)} offers it`;
   const remedy = hasCatalog ? `upgrade @pydantic/genai-prices, or ${other}` : 'install @pydantic/genai-prices';

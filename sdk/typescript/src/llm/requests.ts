@@ -1,13 +1,12 @@
 /** Recognizes a provider request, and measures it without a tokenizer. */
 
 import { unescape } from 'node:querystring';
-import { priceVariant } from './formats/base.js';
+import { BYTES_PER_TOKEN, priceVariant } from './formats/base.js';
 import { at, isObject, type Json, sum, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { modelOf } from './formats/interactions.js';
 import type { Api, Demand } from './usage.js';
 
-const BYTES_PER_TOKEN = 4; // typical; a token is never shorter than one byte
 const TEMPLATE_TOKENS = 256; // the most that a chat template adds, beyond what the JSON syntax of each message covers
 const TOOL_PROMPT_TOKENS = 1024; // the most that a provider's instructions for tools or structured output add
 

@@ -2,14 +2,13 @@
 
 import { checkName, show } from '../arguments.js';
 import { ConfigError, ConflictError, UnsupportedError } from '../errors.js';
-import { minorToDecimal, parseAmount } from '../money.js';
+import { formatAmount, parseAmount } from '../money.js';
 import type { Space } from '../session/space.js';
 import type { Wire } from '../transport/routes.js';
 import { putByName } from './lookup.js';
 
 const PAGE_ROWS = 1000;
 const READS_MAX = 3;
-const PLACES = 12; // of `parseAmount`
 
 export interface SpendingOptions {
   /** What a row is. `'tag:customer'` gives a row for each value of the tag `customer`. Defaults to `'run'`. */
@@ -80,7 +79,7 @@ function signed(amount: string): bigint {
 
 /** Formats an amount as the cluster does, with at least `scale` decimal places. */
 function format(amount: bigint, scale: number): string {
-  const [whole = '', fraction = ''] = minorToDecimal(amount, PLACES).split('.');
-  const places = fraction.replace(/0+$/, '').padEnd(scale, '0');
+  const [whole = '', fraction = ''] = formatAmount(amount).split('.');
+  const places = fraction.padEnd(scale, '0');
   return places === '' ? whole : `${whole}.${places}`;
 }

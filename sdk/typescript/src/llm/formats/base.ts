@@ -7,7 +7,7 @@ import { failure } from './rate-limits.js';
 /** What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it. */
 export type Role = 'pass' | 'wait' | 'usage';
 
-const OUTPUT_BYTES_PER_TOKEN = 4;
+export const BYTES_PER_TOKEN = 4; // typical; a token is never shorter than one byte
 
 const MEDIA = [
   'image',
@@ -80,7 +80,7 @@ export class Stream {
   /** Returns what the stream has shown so far, or `undefined` if it is complete or its output is not counted. */
   progress(): Progress | undefined {
     if (!this.countsOutput || (this.done && !this.#interrupted)) return undefined;
-    const outputTokens = Math.ceil(this.#outputBytes / OUTPUT_BYTES_PER_TOKEN);
+    const outputTokens = Math.ceil(this.#outputBytes / BYTES_PER_TOKEN);
     return { reported: this.#read(this.response)?.usage, outputTokens };
   }
 
