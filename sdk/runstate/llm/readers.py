@@ -13,6 +13,8 @@ from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import Api, Outcome, Progress
 
 _EVENT_END = re.compile(rb"(?:\r\n|\n|\r(?!\n)){2}")
+_JSON_MARK = re.compile(rb'\\.?|["{}]', re.DOTALL)
+_ARRAY_START = re.compile(rb"\s*\[")
 _PRELUDE_BYTES, _CHECKSUM_BYTES, _LARGEST_FRAME_BYTES = 12, 4, 2**25
 _HEADER_VALUE_BYTES = {0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16}  # by type; the others start with their length
 
@@ -28,13 +30,22 @@ def reader_for(api: Api, content_type: str, *, streams: bool, hide_usage: bool) 
 
 
 class BodyReader:
-    """Reads a JSON response, or a JSON array of events, as Gemini streams them."""
+    """Reads a JSON response, or a JSON array of events, as Gemini streams them.
+
+    Attributes:
+        streams: The body consists of server-sent events or frames.
+    """
+
+    streams = False
 
     def __init__(self, api: Api) -> None:
         self._format = FORMATS[api]
         self._stream = self._format.stream(self._format.read)
         self._buffer = bytearray()
         self._id = ""
+        # An array is charged only when it is whole, so its end is found with a stream of its own.
+        self._ending = self._stream if self.streams else self._format.stream(self._format.read)
+        self._elements = _ArraySplitter()
 
     @property
     def outcome(self) -> Outcome:
@@ -45,6 +56,16 @@ class BodyReader:
     def done(self) -> bool:
         """Whether nothing that follows can change `outcome`."""
         return self._stream.done
+
+    @property
+    def finished(self) -> bool:
+        """Whether a caller may take the reply as whole and stop reading. One JSON object is whole after `finish`."""
+        return self._ending.finished
+
+    @property
+    def failed(self) -> bool:
+        """Whether an event or the body has reported an error."""
+        return self._ending.failed
 
     @property
     def response_id(self) -> str:
@@ -58,6 +79,9 @@ class BodyReader:
     def feed(self, chunk: bytes) -> bytes:
         """Read a decompressed part of the body, and return the bytes to pass on."""
         self._buffer += chunk
+        if _ARRAY_START.match(self._buffer):
+            for element in self._elements.split(self._buffer):
+                self._ending.add(object_at(parse(element)))
         return chunk
 
     def finish(self) -> bytes:
@@ -67,6 +91,9 @@ class BodyReader:
             self._stream.add(event)
         response = object_at(body)
         self._id = text_at(response, "id")
+        if isinstance(body, dict):
+            self._ending.failed = _reports_error(body)
+            self._ending.finished = not self.failed
         if outcome := self._format.read(response):
             self._stream.outcome = outcome
         elif response.get("error") and not any(map(response.get, ("choices", "output", "candidates"))):
@@ -79,16 +106,48 @@ class BodyReader:
         return taken
 
 
+def _reports_error(response: dict[str, Any]) -> bool:
+    reasons = [choice.get("finish_reason") for choice in objects_at(response, "choices")]
+    return bool(response.get("error")) or response.get("status") == "failed" or "error" in reasons
+
+
+class _ArraySplitter:
+    """Finds the objects of a JSON array while it arrives, and reads each byte once."""
+
+    _at = _start = _depth = 0
+    _in_string = False
+
+    def split(self, body: bytearray) -> list[bytes]:
+        """Return the objects that have ended since the last call. `body` is all that has arrived."""
+        elements = []
+        start, self._at = self._at, len(body)
+        for found in _JSON_MARK.finditer(body, start):
+            mark = found[0]
+            if mark == b"\\":  # the escaped character has not arrived
+                self._at = found.start()
+            elif mark == b'"':
+                self._in_string = not self._in_string
+            elif mark == b"{" and not self._in_string:
+                self._start = self._start if self._depth else found.start()
+                self._depth += 1
+            elif mark == b"}" and not self._in_string:
+                self._depth -= 1
+                if not self._depth:
+                    elements.append(bytes(body[self._start : found.end()]))
+        return elements
+
+
 class _StreamReader(BodyReader):
     """Passes on whole events, unchanged."""
 
+    streams = True
     _hide_usage = False
     _waiting = b""
-    _has_events = _finished = False
+    _has_events = _ended = False
 
     def progress(self) -> Progress | None:
         # A whole body without events may be an answer in another form.
-        return None if self._finished and not self._has_events else self._stream.progress()
+        return None if self._ended and not self._has_events else self._stream.progress()
 
     def _pass(self, raw: bytes, event: dict[str, Any]) -> bytes:
         self._has_events |= bool(event)
@@ -115,7 +174,7 @@ class EventReader(_StreamReader):
         return b"".join(passed)
 
     def finish(self) -> bytes:
-        self._finished = True
+        self._ended = True
         return self._read_event(self._take(len(self._buffer))) + self._pass(b"", {})
 
     def _read_event(self, raw: bytes) -> bytes:
@@ -143,7 +202,7 @@ class FrameReader(_StreamReader):
         return b"".join(passed) + (self.finish() if self._malformed else b"")
 
     def finish(self) -> bytes:
-        self._finished = True
+        self._ended = True
         return self._pass(self._take(len(self._buffer)), {})
 
 

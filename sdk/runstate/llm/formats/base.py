@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from runstate.llm.formats.fields import Json, at, text_at
+from runstate.llm.formats.fields import Json, at, count_at, text_at
 from runstate.llm.formats.rate_limits import failure
 from runstate.llm.usage import UNKNOWN, Outcome, Progress
 
@@ -40,12 +40,29 @@ class Shape:
     unreported: Sequence[str] = ()
 
 
+@dataclass(frozen=True)
+class Conversation:
+    """What identifies a request's turn, even after its instructions, tool results or settings have changed.
+
+    Attributes:
+        said: The user's and the assistant's messages, and the IDs of stored ones. Without any, the whole body.
+        tools: The sorted names of the tools that are offered. A hosted tool without a name counts by its type.
+        structured: The request has an output schema, or asks for JSON.
+    """
+
+    said: Json
+    tools: tuple[str, ...] = ()
+    structured: bool = False
+
+
 class Stream:
     """Rebuilds from events what `Format.read` needs of a response.
 
     Attributes:
         outcome: What the call is charged if the stream ends here.
         done: Nothing that follows can change `outcome`.
+        finished: A caller may take the reply as whole and stop reading. Its usage may still follow.
+        failed: An event has reported an error.
         counts_output: `add` passes all generated text to `_count`. If not, an early end is charged the reservation.
     """
 
@@ -53,11 +70,12 @@ class Stream:
 
     def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
         self.outcome = UNKNOWN
-        self.done = False
+        self.done = self.finished = self.failed = False
         self._read = read
         self._response: dict[str, Any] = {}
         self._generating = self._interrupted = False
         self._output_bytes = 0
+        self._choices: dict[int, bool] = {}  # by index, whether it has finished
 
     def add(self, event: Json) -> Role:
         """Read one event."""
@@ -66,6 +84,7 @@ class Stream:
     def end(self) -> None:
         """Read the `[DONE]` that ends a chat stream."""
         self.done = True
+        self._finish()
 
     @property
     def response_id(self) -> str:
@@ -87,9 +106,19 @@ class Stream:
     def _accept(self) -> None:
         self.outcome = self._read(self._response) or self.outcome
 
+    def _finish(self) -> None:
+        self.finished |= not self.failed
+
+    def _choices_finished(self, choices: Sequence[Json], reason: str) -> bool:
+        """Read an event's choices, and return whether all that the stream has shown have their field `reason`."""
+        for choice in choices:
+            index = count_at(choice, "index")
+            self._choices[index] = self._choices.get(index) or bool(choice.get(reason))
+        return bool(self._choices) and all(self._choices.values())
+
     def _fail(self, error: Any) -> None:
         """End the stream with an error. After output, that is an early end."""
-        self.done = self._interrupted = True
+        self.done = self.failed = self._interrupted = True
         if not self._generating:
             self.outcome = failure(error)
             self._accept()
@@ -101,12 +130,14 @@ class Format:
 
     Attributes:
         describe: Reads a request's body.
+        converse: Returns a request's conversation. It accepts any JSON.
         read: Returns the outcome of a whole response, or None if it reports no usage or is still running.
         stream: Reads a streamed response.
         retrieval: Matches the end of a path that retrieves or cancels a background response. Its group is the ID.
     """
 
     describe: Callable[[Json], Shape]
+    converse: Callable[[Json], Conversation]
     read: Callable[[Json], Outcome | None]
     stream: type[Stream] = Stream
     retrieval: re.Pattern[str] | None = None

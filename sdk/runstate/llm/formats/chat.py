@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.conversations import call_part, conversation, listed, parts_of, text_part, tool_name
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome
@@ -35,6 +36,25 @@ def _prompts(prompt: Any) -> int:
     return len(prompt) if isinstance(prompt, list) and prompt and not isinstance(prompt[0], int) else 1
 
 
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation."""
+    return conversation(
+        body,
+        ((text_at(message, "role"), _parts(message)) for message in objects_at(body, "messages")),
+        tools=map(tool_name, objects_at(body, "tools") + objects_at(body, "functions")),
+        structured=text_at(body, "response_format", "type") not in ("", "text"),
+    )
+
+
+def _parts(message: Json) -> list[Json]:
+    parts = parts_of(message.get("content")) + text_part(message.get("refusal")) + parts_of(message.get("audio"))
+    for call in listed(message.get("tool_calls")) + listed(message.get("function_call")):
+        called = object_at(call, "function") or object_at(call, "custom") or object_at(call)
+        name = called.get("name")
+        parts += call_part(name, called.get("arguments", called.get("input"))) if name else [{"block": call}]
+    return parts
+
+
 def read(response: Json) -> Outcome | None:
     """Read a response. Groq's compound systems list several models, and bill their tools too."""
     return read_outcome(
@@ -44,17 +64,20 @@ def read(response: Json) -> Outcome | None:
 
 class _Chunks(Stream):
     counts_output = True
-    _finished = False
+    _any_finished = False
 
     def add(self, event: Json) -> Role:
         choices = objects_at(event, "choices")
         finishes = any(choice.get("finish_reason") for choice in choices)
-        self._finished |= finishes
+        self._any_finished |= finishes
         kept = ("model", "service_tier", "usage", "usage_breakdown")
         self._response.update({key: event[key] for key in kept if event.get(key)})
         if event.get("error"):
             self._fail(event["error"])
             return "pass"
+        self.failed |= any(choice.get("finish_reason") == "error" for choice in choices)
+        if self._choices_finished(choices, "finish_reason"):
+            self._finish()
         self._generating |= bool(choices)
         for choice in choices:
             delta = object_at(choice, "delta")
@@ -65,7 +88,7 @@ class _Chunks(Stream):
                 self._count(at(call, "function", "arguments"))
         if not event.get("usage"):
             return "wait" if finishes else "pass"
-        if self._finished:  # some servers send running totals
+        if self._any_finished:  # some servers send running totals
             self._accept()
             self.done |= not choices
         return "pass" if choices else "usage"
@@ -73,7 +96,7 @@ class _Chunks(Stream):
     def end(self) -> None:
         if not self.done:
             self._accept()
-        self.done = True
+        super().end()
 
 
-FORMAT = Format(describe, read, _Chunks)
+FORMAT = Format(describe, converse, read, _Chunks)

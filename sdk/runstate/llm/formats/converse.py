@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.conversations import call_part, conversation, text_part
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
@@ -38,6 +39,30 @@ def _media(blocks: list[dict[str, Any]]) -> Iterator[Any]:
 def _variant(body: Json) -> dict[str, str]:
     tier, speed = at(body, "serviceTier", "type"), at(body, "performanceConfig", "latency")
     return price_variant({"service_tier": tier, "speed": speed})
+
+
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation. The variables of a stored prompt can hold the user's words."""
+    tools = objects_at(body, "toolConfig", "tools")
+    messages = (
+        (text_at(message, "role"), [part for block in objects_at(message, "content") for part in _parts(block)])
+        for message in objects_at(body, "messages")
+    )
+    return conversation(
+        body,
+        messages,
+        tools=(text_at(tool, "toolSpec", "name") or text_at(tool, "systemTool", "name") for tool in tools),
+        structured=bool(object_at(body, "outputConfig", "textFormat")),
+        stored=("promptVariables",),
+    )
+
+
+def _parts(block: Json) -> list[Json]:
+    if "toolResult" in block or "reasoningContent" in block or "cachePoint" in block:
+        return []
+    if "toolUse" in block:
+        return call_part(at(block, "toolUse", "name"), at(block, "toolUse", "input"))
+    return text_part(block["text"]) if "text" in block else [{"block": block}]
 
 
 def read(response: Json) -> Outcome | None:
@@ -72,8 +97,10 @@ class _Events(Stream):
             self._response = dict(event)
             self._accept()
             self.done = True
+        elif kind == "messageStop":
+            self._finish()
         self._generating |= kind != "messageStart"
         return "wait" if kind == "messageStop" and not self.done else "pass"
 
 
-FORMAT = Format(describe, read, _Events)
+FORMAT = Format(describe, converse, read, _Events)

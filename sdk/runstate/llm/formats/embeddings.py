@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from runstate.llm.formats import gemini
-from runstate.llm.formats.base import Format, Shape, opaque_blocks
+from runstate.llm.formats.base import Conversation, Format, Shape, opaque_blocks
 from runstate.llm.formats.fields import Json, count_at, object_at, objects_at
 from runstate.llm.formats.openai_usage import read_outcome
 from runstate.llm.usage import Outcome, Usage
@@ -32,5 +32,5 @@ def _read_gemini(response: Json) -> Outcome | None:
     return Outcome(Usage(tokens)) if tokens else gemini.read(response)
 
 
-OPENAI = Format(_describe_openai, _read_openai)
-GEMINI = Format(_describe_gemini, _read_gemini)
+OPENAI = Format(_describe_openai, Conversation, _read_openai)
+GEMINI = Format(_describe_gemini, Conversation, _read_gemini)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.conversations import call_part, conversation, text_part
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
@@ -59,6 +60,35 @@ def describe(body: Json) -> Shape:
         tools=["web_searches" for name in tools if name in _SEARCH_TOOLS],
         unreported=[name for name in tools if name not in _SEARCH_TOOLS + _NO_FEE],
     )
+
+
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation."""
+    body = _fields(body) or body
+    config, tools = _fields(at(body, "generationConfig")), _each(at(body, "tools"))
+    functions = [text_at(each, "name") for tool in tools for each in _each(tool.get("functionDeclarations"))]
+    messages = (
+        (text_at(content, "role") or "user", [said for part in _each(content.get("parts")) for said in _parts(part)])
+        for content in _each(at(body, "contents"))
+    )
+    return conversation(
+        body,
+        messages,
+        tools=functions + [name for tool in tools for name in tool if name != "functionDeclarations"],
+        structured=any(name in config for name in _SCHEMAS) or config.get("responseMimeType") == "application/json",
+        stored=("cachedContent",),
+    )
+
+
+def _parts(part: Json) -> list[Json]:
+    if part.get("thought") is True or "functionResponse" in part or "codeExecutionResult" in part:
+        return []
+    if "functionCall" in part:
+        return call_part(at(part, "functionCall", "name"), at(part, "functionCall", "args"))
+    if "text" in part:
+        return text_part(part["text"])
+    block = {name: value for name, value in part.items() if name != "thoughtSignature"}
+    return [{"block": block}] if block else []
 
 
 def read(response: Json) -> Outcome | None:
@@ -120,26 +150,22 @@ class _Chunks(Stream):
 
     counts_output = True
 
-    def __init__(self, read: Callable[[Json], Outcome | None]) -> None:
-        super().__init__(read)
-        self._finished: dict[int, bool] = {}  # by candidate
-
     def add(self, event: Json) -> Role:
         if event.get("error"):
             self._fail(event["error"])
             return "pass"
         self._response.update({key: event[key] for key in ("modelVersion", "usageMetadata") if event.get(key)})
-        for candidate in objects_at(event, "candidates"):
+        candidates = objects_at(event, "candidates")
+        for candidate in candidates:
             self._generating = True
             for part in objects_at(candidate, "content", "parts"):
                 self._count(part.get("text"))
-            index = count_at(candidate, "index")
-            self._finished[index] = self._finished.get(index) or bool(candidate.get("finishReason"))
             if candidate.get("groundingMetadata"):
                 self._response.setdefault("candidates", []).append(candidate)
-        if (self._finished and all(self._finished.values())) or at(event, "promptFeedback", "blockReason"):
+        if self._choices_finished(candidates, "finishReason") or at(event, "promptFeedback", "blockReason"):
             self._accept()
+            self._finish()
         return "pass"
 
 
-FORMAT = Format(describe, read, _Chunks)
+FORMAT = Format(describe, converse, read, _Chunks)

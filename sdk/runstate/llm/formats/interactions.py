@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, price_variant
+from runstate.llm.formats.conversations import conversation, listed, parts_of, tool_name
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.gemini import billed_searches, media_counts
 from runstate.llm.usage import Outcome, Usage
@@ -17,6 +18,7 @@ _NO_FEE = ("function", "code_execution", "url_context", "computer_use", "file_se
 _SEARCH, _SEARCH_CALL = "google_search", "google_search_call"
 _STORED_CONTEXT = ("previous_interaction_id", "cached_content", "continuation_token", "agent", "environment")
 _RUNNING = ("queued", "in_progress")
+_ROLES = {"user_input": "user", "model_output": "model"}
 _KEPT = ("id", "model", "agent", "service_tier", "steps", "usage")
 _MEDIA = {"image": "image", "video": "video", "audio": "audio", "document": "image"}  # a document is billed as images
 _KNOWN = re.compile(
@@ -59,6 +61,26 @@ def _blocks(value: Any) -> Iterator[Json]:
     for block in objects_at(value if isinstance(value, list) else [value]):
         yield block
         yield from _blocks(block.get("content") or block.get("result"))
+
+
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation."""
+    return conversation(
+        body,
+        map(_message, listed(at(body, "input"))),
+        tools=map(tool_name, objects_at(body, "tools")),
+        structured=bool(objects_at(listed(at(body, "response_format")))),
+        previous="previous_interaction_id",
+        stored=("cached_content", "continuation_token"),
+    )
+
+
+def _message(item: Any) -> tuple[str, list[Json]]:
+    """Return the role and parts of a turn, a step or a content block."""
+    kind = text_at(item, "type")
+    if role := text_at(item, "role") or _ROLES.get(kind):
+        return role, parts_of(item.get("content"))
+    return "model" if kind.endswith("_call") else "user", parts_of(item)
 
 
 def read(response: Json) -> Outcome | None:
@@ -128,6 +150,9 @@ class _Events(Stream):
             self.done = kind == "interaction.completed"
             changes = object_at(event, "interaction") or event  # a status update has its fields at the top
             self._response.update({key: changes[key] for key in _KEPT if changes.get(key)})
+            self.failed |= changes.get("status") == "failed"
+            if self.done:
+                self._finish()
             if changes.get("usage") and changes.get("status") not in _RUNNING:
                 self._accept()
         return "pass"
@@ -139,4 +164,4 @@ class _Events(Stream):
             self._response["steps"] = [*steps, step or {**(steps[-1] if steps else {}), **delta}]
 
 
-FORMAT = Format(describe, read, _Events, re.compile(r"/interactions/([^/]+)(?:/cancel)?/?$"))
+FORMAT = Format(describe, converse, read, _Events, re.compile(r"/interactions/([^/]+)(?:/cancel)?/?$"))

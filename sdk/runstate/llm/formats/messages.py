@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
-from runstate.llm.formats.fields import Json, count_at, object_at, objects_at, text_at, unknown_quantities
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.conversations import conversation, parts_of, tool_name
+from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.openai_usage import reported_cost
 from runstate.llm.usage import Outcome, Usage
 
@@ -42,6 +43,16 @@ def describe(body: Json) -> Shape:
 
 def _fee(tool: str) -> str | None:
     return "web_searches" if tool.startswith("web_search") else None if _NO_FEE.fullmatch(tool) else tool
+
+
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation."""
+    return conversation(
+        body,
+        ((text_at(message, "role"), parts_of(message.get("content"))) for message in objects_at(body, "messages")),
+        tools=map(tool_name, objects_at(body, "tools")),
+        structured=bool(object_at(body, "output_config", "format") or object_at(body, "output_format")),
+    )
 
 
 def read(response: Json) -> Outcome | None:
@@ -108,9 +119,11 @@ class _Events(Stream):
                 self._accept()
         elif kind == "error" or event.get("error"):
             self._fail(event.get("error") or event)
+        if kind == "message_stop" or (kind == "message_delta" and at(event, "delta", "stop_reason")):
+            self._finish()
         self.done |= kind == "message_stop"
         self._generating |= kind not in ("message_start", "ping")
         return "pass"
 
 
-FORMAT = Format(describe, read, _Events)
+FORMAT = Format(describe, converse, read, _Events)

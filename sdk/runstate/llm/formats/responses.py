@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
-from runstate.llm.formats.base import Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, opaque_blocks, price_variant
+from runstate.llm.formats.conversations import conversation, listed, parts_of, tool_name
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.formats.openai_usage import read_outcome, read_usage
 from runstate.llm.usage import Outcome
@@ -57,6 +59,28 @@ def _image_model(body: Json) -> str:
     return next(named, "") or "image_generation"
 
 
+def converse(body: Json) -> Conversation:
+    """Read a request's conversation. The variables of a stored prompt can hold the user's words."""
+    tools = objects_at(body, "tools")
+    grouped = [f"{tool_name(group)}.{tool_name(tool)}" for group in tools for tool in objects_at(group, "tools")]
+    return conversation(
+        body,
+        map(_message, listed(at(body, "input"))),
+        tools=[*map(tool_name, tools), *grouped],
+        structured=text_at(body, "text", "format", "type") not in ("", "text"),
+        previous="previous_response_id",
+        stored=("conversation", "prompt"),
+    )
+
+
+def _message(item: Any) -> tuple[str, list[Json]]:
+    """Return the role and parts of an input item. Calls and references are items of their own, without a role."""
+    role = text_at(item, "role")
+    if role and text_at(item, "type") in ("", "message"):
+        return role, parts_of(item.get("content"))
+    return role or ("user" if isinstance(item, str) else "assistant"), parts_of(item)
+
+
 def read(response: Json) -> Outcome | None:
     """Read a response that has ended."""
     if response.get("background") and response.get("status") in _RUNNING:
@@ -94,9 +118,11 @@ class _Events(Stream):
             self._accept()
         if kind in ("error", "response.failed") or event.get("error"):
             self._fail(event.get("error") or self._response.get("error") or event)
+        if kind in _LAST_EVENTS:
+            self._finish()
         self.done |= kind in _LAST_EVENTS
         self._generating |= kind not in _PREAMBLE
         return "pass"
 
 
-FORMAT = Format(describe, read, _Events, re.compile(r"/responses/([^/]+)(?:/cancel)?/?$"))
+FORMAT = Format(describe, converse, read, _Events, re.compile(r"/responses/([^/]+)(?:/cancel)?/?$"))
