@@ -339,3 +339,26 @@ async def test_retry_of_a_finished_large_delivery_returns_at_once_and_takes_noth
     again = await box.receive(WAIT_MS, **keyed)
     assert (again.status, again.headers["Idempotency-Replayed"]) == (204, "true")
     assert payloads([await box.receive()]) == ["next"]
+
+
+@served
+async def test_task_with_a_history_wakes_only_a_worker_that_has_its_format(api: Api) -> None:
+    box = await Box.made(api)
+    await box.submit("t")
+    task = await box.admit(historyFormat=1)
+    delivery, token = f"/messages/{task['messageId']}", {"token": task["token"]}
+    wait = {"number": 1, "kind": "wait", "name": "approval", "body": "", "until": "2030-01-01T00:00:00Z"}
+    assert (await api.call("POST", f"{delivery}/steps", {**token, "format": 1, "records": [wait]}))["lastRecord"] == 1
+    await api.call("POST", f"{delivery}/postpone", {**token, "delayMs": 3_600_000})
+    plain = asyncio.create_task(box.admit(WAIT_MS))
+    await eventually(lambda: box.parked == 1)
+    durable = asyncio.create_task(box.admit(WAIT_MS, historyFormat=1))
+    await eventually(lambda: box.parked == 2)
+
+    await api.call("POST", f"/tasks/{task['taskId']}/send", {"topic": "approval", "data": {"amount": 12}})
+    steps = await api.call("GET", f"/tasks/{task['taskId']}/steps?bodies=true&token={(await durable)['token']}")
+    assert steps["messages"][0]["data"] == {"amount": 12}
+    await settled(api)
+    assert (box.parked, box.written("tasks.admit")) == (1, 2)
+    await box.submit("u")
+    assert (await plain)["taskKey"] == "u"

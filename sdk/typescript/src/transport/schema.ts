@@ -981,6 +981,12 @@ export interface components {
             endedAt?: string;
             traceback?: string;
         };
+        MessagesAppendStepsRequest: {
+            token: string;
+            format: number;
+            records?: components["schemas"]["NewRecord"][];
+            discard?: number[];
+        };
         MessagesCancellationsRequest: {
             messageIds: string[];
         };
@@ -1021,6 +1027,7 @@ export interface components {
             leaseSeconds?: number | null;
             waitMs?: number;
             includeDescendants?: boolean;
+            historyFormat?: number | null;
         };
         MessagesRenewRequest: {
             token: string;
@@ -1067,6 +1074,22 @@ export interface components {
         NeededUnits: {
             name: string;
             units?: number;
+        };
+        NewRecord: {
+            number: number;
+            kind: "model" | "note" | "outcome" | "part" | "step" | "wait";
+            body: string;
+            name?: string | null;
+            parent?: number | null;
+            ends?: number | null;
+            receives?: number | null;
+            failed?: boolean;
+            until?: string | null;
+            durationMs?: number | null;
+            inputTokens?: number | null;
+            outputTokens?: number | null;
+            cost?: string | null;
+            estimated?: boolean;
         };
         NewRunTask: {
             taskKey: string;
@@ -1572,6 +1595,17 @@ export interface components {
                 [key: string]: string;
             } | null;
         };
+        SentToTask: {
+            number: number;
+            duplicate: boolean;
+        };
+        SentView: {
+            number: number;
+            topic: string;
+            at: string;
+            state: "discarded" | "pending" | "received";
+            data?: unknown;
+        };
         Settle: {
             budgetId: string;
             reservationId: string;
@@ -1649,6 +1683,44 @@ export interface components {
             outputTokens: number;
             estimated?: string;
             priceLists?: string[];
+        };
+        StepView: {
+            number: number;
+            kind: "model" | "note" | "outcome" | "part" | "step" | "wait";
+            at: string;
+            attempt: number;
+            generation: number;
+            delivery: number;
+            holder: string;
+            state?: "failed" | "started" | "succeeded" | "timed_out";
+            name?: string;
+            parent?: number;
+            body?: string;
+            ends?: number;
+            receives?: number;
+            failed?: boolean;
+            until?: string;
+            durationMs?: number;
+            inputTokens?: number;
+            outputTokens?: number;
+            cost?: string;
+            estimated?: boolean;
+            discarded?: boolean;
+        };
+        Steps: {
+            historyId: string;
+            format?: number;
+            lastRecord: number;
+            recordCount: number;
+            bytes: number;
+            records: components["schemas"]["StepView"][];
+            messages: components["schemas"]["SentView"][];
+            nextRecord: number;
+            nextMessage: number;
+            more: boolean;
+        };
+        StepsAppended: {
+            lastRecord: number;
         };
         Storage: {
             now: string;
@@ -1749,6 +1821,7 @@ export interface components {
             retriedAt?: string;
             resent?: boolean;
             cause?: components["schemas"]["FailureCauseView"];
+            steps?: number;
         };
         Tasks: {
             tasks: components["schemas"]["TaskView"][];
@@ -1762,6 +1835,7 @@ export interface components {
             leaseSeconds?: number | null;
             waitMs?: number;
             includeDescendants?: boolean;
+            historyFormat?: number | null;
             maxTasks: number;
         };
         TasksAdmitRequest: {
@@ -1772,6 +1846,7 @@ export interface components {
             leaseSeconds?: number | null;
             waitMs?: number;
             includeDescendants?: boolean;
+            historyFormat?: number | null;
         };
         TasksAdmitted: {
             tasks: components["schemas"]["TaskAdmitted"][];
@@ -1799,6 +1874,14 @@ export interface components {
             limit?: number;
             cursor?: string | null;
             tag?: string | null;
+        };
+        TasksRetryRequest: {
+            fromStep?: number | null;
+        };
+        TasksSendRequest: {
+            topic: string;
+            data?: unknown;
+            key?: string | null;
         };
         TasksSubmitManyRequest: {
             scopeId: string;
@@ -2342,6 +2425,10 @@ export interface components {
             "POST /messages/{messageId}/requeue": {
                 response: components["schemas"]["DeadMessageState"];
             };
+            "POST /messages/{messageId}/steps": {
+                body: components["schemas"]["MessagesAppendStepsRequest"];
+                response: components["schemas"]["StepsAppended"];
+            };
             "POST /messages/{messageId}/take-back": {
                 body: components["schemas"]["MessagesTakeBackRequest"];
                 response: components["schemas"]["TakenBack"];
@@ -2630,7 +2717,21 @@ export interface components {
                 response: components["schemas"]["TaskRetried"];
             };
             "POST /tasks/{taskId}/retry": {
+                body: components["schemas"]["TasksRetryRequest"];
                 response: components["schemas"]["TaskRetried"];
+            };
+            "POST /tasks/{taskId}/send": {
+                body: components["schemas"]["TasksSendRequest"];
+                response: components["schemas"]["SentToTask"];
+            };
+            "GET /tasks/{taskId}/steps": {
+                query: {
+                    afterRecord?: number;
+                    afterMessage?: number;
+                    bodies?: boolean;
+                    token?: string;
+                };
+                response: components["schemas"]["Steps"];
             };
             "POST /tasks/{taskId}/wake": {
                 response: components["schemas"]["TaskView"];

@@ -7,6 +7,7 @@ ignores requirements. A paused queue delivers nothing. Of a partition, only the 
 Selection does not scan messages. The dispatch index groups them into buckets with equal requirements, so one check
 covers a whole bucket. The number of buckets per queue and run tree is limited to BUCKETS_MAX.
 Suspects have buckets of their own, at most as many again, which a worker skips while it runs a suspect.
+So do the tasks of each history format, which a worker skips unless it supports that format.
 Each awaited budget key has a bucket too (see `budget_keys`), but a selection considers only the first of those.
 
 Messages that have ended but are not yet swept are skipped. After SKIPPED_MAX of them, a selection examines only the
@@ -31,7 +32,7 @@ from runstate_statemachine.primitives.queues.records import (
     PLAIN,
     READY,
     Message,
-    SuspectBucket,
+    RestrictedBucket,
     effective_status,
     run_place,
     subtree_place,
@@ -75,7 +76,14 @@ def require_run(view: View, scope_id: str) -> Run:
 
 
 def next_message(
-    view: View, queue: Queue, scope_id: str, worker: Worker, *, descendants: bool, admission: bool
+    view: View,
+    queue: Queue,
+    scope_id: str,
+    worker: Worker,
+    *,
+    descendants: bool,
+    admission: bool,
+    history_format: int = 0,
 ) -> Message | None:
     """Return the next message for a worker, or None. With `admission`, consider only tasks that can start now."""
     if queue.paused:
@@ -88,7 +96,10 @@ def next_message(
     for order, bucket in _candidates(view, index, at, admission):
         if best is not None and order >= best[0]:
             break
-        if isinstance(bucket, SuspectBucket) and suspects.blocking(view, rows, worker) is not None:
+        if isinstance(bucket, RestrictedBucket) and (
+            bucket.history_format > history_format
+            or (bucket.suspect and suspects.blocking(view, rows, worker) is not None)
+        ):
             view.search()
             continue
         wants = wants_of(bucket)
@@ -111,7 +122,16 @@ def next_message(
     return None if best is None else best[1]
 
 
-def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendants: bool, admission: bool) -> Offer:
+def offer(
+    view: View,
+    queue: Queue,
+    scope_id: str,
+    worker: Worker,
+    *,
+    descendants: bool,
+    admission: bool,
+    history_format: int = 0,
+) -> Offer:
     """Return how many long polls could be served now, starting with that of `worker`, and when to check again."""
     rows = view.rows(MESSAGES)
     index, at = rows.dispatch_index(DISPATCH), place(queue, scope_id, descendants)
@@ -129,7 +149,10 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
         wants = wants_of(bucket)
         if admission and wants == PLAIN:
             continue
-        if isinstance(bucket, SuspectBucket) and (blocking := suspects.blocking(view, rows, worker)) is not None:
+        restricted = isinstance(bucket, RestrictedBucket)
+        if restricted and bucket.history_format > history_format:
+            continue
+        if restricted and bucket.suspect and (blocking := suspects.blocking(view, rows, worker)) is not None:
             continue
         shortage = _shortage_for_selection(view, queue, wants, known) if admission else None
         if shortage is not None:
@@ -138,7 +161,7 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
                 again_at_ms, opening = shortage.again_at_ms, ((shortage.topics[0], 1),)
             continue
         times = queue_resources.admission_capacity(view, *bucket_requirements(queue, wants)) if admission else {}
-        if isinstance(bucket, SuspectBucket):
+        if restricted and bucket.suspect:
             available = 1  # the next worker in the node's queue may be running one
         else:
             available = index.lane_count(at, bucket) if queue.mode == INBOX else index.count(at, bucket)
@@ -151,7 +174,9 @@ def offer(view: View, queue: Queue, scope_id: str, worker: Worker, *, descendant
         shared = times
         if count >= OFFERED_MAX:
             break
-    if count and next_message(view, queue, scope_id, worker, descendants=descendants, admission=admission) is None:
+    if count and not next_message(
+        view, queue, scope_id, worker, descendants=descendants, admission=admission, history_format=history_format
+    ):
         count = 0  # all counted messages have ended; the sweep will notify the topics
     if blocking is not None:
         topics[topic(blocking.id)] = None

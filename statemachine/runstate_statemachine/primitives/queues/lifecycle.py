@@ -25,6 +25,7 @@ from runstate_statemachine.core import cleanup_hooks
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.core.declarations import event_types
 from runstate_statemachine.primitives.budgets import reservations
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import partitions, suspects
 from runstate_statemachine.primitives.queues import resources as queue_resources
@@ -248,6 +249,8 @@ def finish(
     if ended.task:
         if message.state == LEASED:
             runs.note_result(context, ended.scope_id)
+        if ended.history_id is not UNSET and state == SUCCEEDED:
+            histories.succeed(context, ended.history_id)
         for name in TASK_ENDED_ORDER:
             _TASK_ENDED_HOOKS[name](context, ended)
     return ended
@@ -342,6 +345,8 @@ def _delete(context: Context, message: Message) -> None:
     """Delete an ended message from a run that continues, in which its key can be used again."""
     if message.task and not message.key_released and context.feature_level >= 3:
         runs.raise_generation_floor(context, message.scope_id, message.last_lease_generation)
+    if message.history_id is not UNSET:
+        histories.delete_with(context, message.history_id, message.id)
     context.rows(MESSAGES).delete(message.id)
 
 

@@ -16,7 +16,7 @@ a key may retry, possibly on another node, so it must withdraw the request expli
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
@@ -45,6 +45,7 @@ from runstate_statemachine.primitives.queues.resources import NOTHING_ACQUIRED
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.schema.errors import CONCURRENCY_LIMITED, NOT_FOUND, SCOPE_CANCELLED, STALE_CLAIM
 from runstate_statemachine.schema.types import (
+    COUNT_MAX,
     LEASE_SECONDS_DEFAULT,
     Id,
     LeaseSeconds,
@@ -56,6 +57,10 @@ from runstate_statemachine.schema.types import (
     time_text,
 )
 from runstate_statemachine.tenancy import agent_limit
+
+HistoryFormat: TypeAlias = Annotated[
+    int, Meta(ge=1, le=COUNT_MAX, description="The highest format of a task's history that the worker can replay.")
+]
 
 
 class RollBackDelivery(Request, frozen=True):
@@ -188,6 +193,7 @@ class Receive(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     wait_ms: WaitMs = 0
     include_descendants: bool = False
+    history_format: HistoryFormat | None = None
 
 
 class ReceivedMessage(Response, frozen=True):
@@ -219,14 +225,22 @@ def _offer(view: View, request: Receive) -> Offer:
     run = dispatch.require_run(view, request.scope_id)
     queue = queues.find(view, request.mailbox_id)
     worker = request.holder, request.holder_session
-    offer = dispatch.offer(view, queue, run.id, worker, descendants=request.include_descendants, admission=False)
+    offer = dispatch.offer(
+        view,
+        queue,
+        run.id,
+        worker,
+        descendants=request.include_descendants,
+        admission=False,
+        history_format=request.history_format or 0,
+    )
     if offer.count:
         agent_limit.require_capacity(view, *worker)
     return offer
 
 
 def _waiter_group_key(request: Receive) -> Hashable:
-    return request.mailbox_id, request.scope_id, request.include_descendants
+    return request.mailbox_id, request.scope_id, request.include_descendants, request.history_format
 
 
 def _undo(received: Received) -> list[RollBackDelivery]:
@@ -239,17 +253,27 @@ def _undo(received: Received) -> list[RollBackDelivery]:
     errors=(NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED),
     events=("message.delivered", "task.started"),
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
+    later_fields={"history_format": 4},
 )
 def receive(context: Context, request: Receive) -> Received | None:
     """Receive the next message or task of a run.
 
     Waits up to `waitMs`, and returns 204 if there is none. `includeDescendants` also receives from descendant runs.
     Task requirements are neither checked nor acquired. Fails with SCOPE_CANCELLED if the run has ended for any reason.
+    A task with recorded steps is skipped unless `historyFormat` covers them.
     """
     run = dispatch.require_run(context, request.scope_id)
     queue = queues.find(context, request.mailbox_id)
     worker, descendants = (request.holder, request.holder_session), request.include_descendants
-    message = dispatch.next_message(context, queue, run.id, worker, descendants=descendants, admission=False)
+    message = dispatch.next_message(
+        context,
+        queue,
+        run.id,
+        worker,
+        descendants=descendants,
+        admission=False,
+        history_format=request.history_format or 0,
+    )
     if message is None:
         return None
     leased = deliveries.deliver(

@@ -124,6 +124,8 @@ class Message(Record, frozen=True):
         resent: Whether the task is a successor that serves only a group, and so does not have its key.
         unneeded: Whether its group no longer needs the running task, which is therefore cancelled unless it completes.
         cause: The refusal that failed the last attempt.
+        history_id: The ID of the task's history, if it has one.
+        history_format: The format that a worker needs for the records of that history.
     """
 
     id: str
@@ -182,6 +184,8 @@ class Message(Record, frozen=True):
     resent: bool | UnsetType = UNSET
     unneeded: bool | UnsetType = UNSET
     cause: StoredCause | UnsetType = UNSET
+    history_id: str | UnsetType = UNSET
+    history_format: int | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -221,10 +225,15 @@ def message_id_of(task_id: str) -> str:
 # ---------------------------------------------------------------------- indexes
 
 
-class SuspectBucket(Record, frozen=True):
-    """The key of a dispatch bucket of suspects. `wants` is their `bucket_key`."""
+class RestrictedBucket(Record, frozen=True):
+    """The key of a dispatch bucket that only some workers get: of suspects, or of tasks with recorded steps.
+
+    `wants` is their `bucket_key`.
+    """
 
     wants: Any
+    suspect: bool
+    history_format: int
 
 
 class KeySection(Record, frozen=True):
@@ -233,6 +242,7 @@ class KeySection(Record, frozen=True):
     wants: Any
     suspect: bool
     parked: bool
+    history_format: int
 
 
 def without_key(wants: Any) -> Any:
@@ -242,7 +252,7 @@ def without_key(wants: Any) -> Any:
 
 def wants_of(bucket: Any) -> Any:
     """Return the `bucket_key` of the messages in a dispatch bucket."""
-    return bucket.wants if isinstance(bucket, SuspectBucket) else bucket
+    return bucket.wants if isinstance(bucket, RestrictedBucket) else bucket
 
 
 def subtree_place(mailbox_id: str, scope_id: str) -> tuple[str, str]:
@@ -292,13 +302,16 @@ def _bucket(message: Message) -> Placement | None:
 
 
 def _dispatch_bucket(message: Message) -> Hashable:
-    return SuspectBucket(bucket_key(message)) if message.suspect else bucket_key(message)
+    if message.suspect or message.history_format:
+        return RestrictedBucket(bucket_key(message), bool(message.suspect), message.history_format or 0)
+    return bucket_key(message)
 
 
 def _section(message: Message) -> KeySection | None:
     if message.awaits is UNSET:
         return None
-    return KeySection(without_key(bucket_key(message)), bool(message.suspect), bool(message.parked))
+    wants = without_key(bucket_key(message))
+    return KeySection(wants, bool(message.suspect), bool(message.parked), message.history_format or 0)
 
 
 @lru_cache(maxsize=1_024)

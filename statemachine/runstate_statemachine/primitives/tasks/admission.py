@@ -20,7 +20,7 @@ from runstate_statemachine.core.declarations import Offer, Park, operation
 from runstate_statemachine.primitives.queues import budget_keys, deliveries, dispatch, lifecycle, requirements
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
-from runstate_statemachine.primitives.queues.receive_handlers import RollBackDelivery
+from runstate_statemachine.primitives.queues.receive_handlers import HistoryFormat, RollBackDelivery
 from runstate_statemachine.primitives.queues.records import Message, task_id_of
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
@@ -68,6 +68,7 @@ class AdmitTask(Request, frozen=True):
     lease_seconds: LeaseSeconds | None = None
     wait_ms: WaitMs = 0
     include_descendants: bool = False
+    history_format: HistoryFormat | None = None
 
 
 class AdmitTasks(AdmitTask, frozen=True, kw_only=True):
@@ -131,14 +132,22 @@ def _offer(view: View, request: AdmitTask) -> Offer:
     run = dispatch.require_run(view, request.scope_id)
     queue = queues.find(view, request.mailbox_id)
     worker = request.holder, request.holder_session
-    offer = dispatch.offer(view, queue, run.id, worker, descendants=request.include_descendants, admission=True)
+    offer = dispatch.offer(
+        view,
+        queue,
+        run.id,
+        worker,
+        descendants=request.include_descendants,
+        admission=True,
+        history_format=request.history_format or 0,
+    )
     if offer.count:
         agent_limit.require_capacity(view, *worker)
     return offer
 
 
 def _waiter_group_key(request: AdmitTask) -> Hashable:
-    return request.scope_id, request.mailbox_id, request.include_descendants
+    return request.scope_id, request.mailbox_id, request.include_descendants, request.history_format
 
 
 def _undo(admitted: TaskAdmitted) -> list[RollBackDelivery]:
@@ -155,12 +164,14 @@ def _undo_many(admitted: TasksAdmitted) -> list[RollBackDelivery]:
     errors=ADMIT_ERRORS,
     events=ADMIT_EVENTS,
     park=Park(offer=_offer, group=_waiter_group_key, rollback="messages.take-back", undo=_undo),
+    later_fields={"history_format": 4},
 )
 def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     """Lease the first task that can start now, together with the resources that it requires.
 
     Waits up to `waitMs`, and returns 204 if no task can start. `includeDescendants` also admits tasks of descendant
-    runs. Fails with SCOPE_CANCELLED if the run has ended for any reason.
+    runs. A task with recorded steps is skipped unless `historyFormat` covers them. Fails with SCOPE_CANCELLED if the
+    run has ended for any reason.
 
     A split budget reserves from the key of the task's run. A task fails here, without an attempt, if its run lacks the
     budget's tag or has spent its budget per run.
@@ -179,6 +190,7 @@ def admit(context: Context, request: AdmitTask) -> TaskAdmitted | None:
     ),
     items_field="tasks",
     since=2,
+    later_fields={"history_format": 4},
 )
 def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
     """Lease up to `maxTasks` tasks that can start now, each as `POST /tasks/admit` does.
@@ -207,7 +219,15 @@ def admit_many(context: Context, request: AdmitTasks) -> TasksAdmitted | None:
 
 def _next_task(view: View, queue: Queue, request: AdmitTask) -> Message | None:
     worker, descendants = (request.holder, request.holder_session), request.include_descendants
-    return dispatch.next_message(view, queue, request.scope_id, worker, descendants=descendants, admission=True)
+    return dispatch.next_message(
+        view,
+        queue,
+        request.scope_id,
+        worker,
+        descendants=descendants,
+        admission=True,
+        history_format=request.history_format or 0,
+    )
 
 
 def _select(context: Context, queue: Queue, request: AdmitTask) -> tuple[Message, ResourceRequirements] | None:

@@ -25,7 +25,8 @@ from runstate_statemachine.primitives.queues.records import (
     Message,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import retries
+from runstate_statemachine.primitives.tasks import retries, task_histories
+from runstate_statemachine.primitives.tasks.history_handlers import Count
 from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
 from runstate_statemachine.primitives.tasks.views import State, failure_text, state_of
 from runstate_statemachine.runs import state as runs
@@ -64,6 +65,7 @@ RETRY_EVENTS = tuple(dict.fromkeys(("task.resubmitted", "task.submitted", *backl
 
 class RetryTask(Request, frozen=True):
     task_id: Id
+    from_step: Count | None = None
 
 
 class ReopenTask(Request, frozen=True):
@@ -211,6 +213,7 @@ def _failed_task_view(view: View, task: Message) -> FailedTask:
     idempotent=True,
     errors=(NOT_FOUND, CONFLICT, SCOPE_CANCELLED, DEADLINE_EXCEEDED, BACKLOG_FULL, RESOURCE_EXHAUSTED),
     events=RETRY_EVENTS,
+    later_fields={"from_step": 4},
 )
 def retry(context: Context, request: RetryTask) -> TaskRetried:
     """Retry a failed task as a new task with the same key, input, label, priority, deadline and requirements.
@@ -224,8 +227,15 @@ def retry(context: Context, request: RetryTask) -> TaskRetried:
 
     From feature level 3, a task that a client cancelled can be retried too. Fails with CONFLICT if the task is in any
     other state, the run has ended, the task's deadline has passed, or its input was not kept, as at feature level 1.
+
+    The new task inherits the history. `fromStep` discards its records from that number on, and its pending messages.
+    It fails with CONFLICT if there is no such record, or if another task has taken this one's place.
     """
-    return _retried(context, *retries.retry(context, lifecycle.find_task(context, request.task_id)))
+    task = lifecycle.find_task(context, request.task_id)
+    successor, created = retries.retry(context, task)
+    if request.from_step is not None:
+        task_histories.rewind(context, task, successor, request.from_step, created=created)
+    return _retried(context, successor, created)
 
 
 @operation(

@@ -12,7 +12,7 @@ group keeps its member and its outcome. That ancestor may already use the key, a
 - A task that ended in any other way is replaced as well.
 - A task whose TTL has passed gives up the key.
 
-Subscriptions stay with the generation that was subscribed to.
+Subscriptions stay with the generation that was subscribed to. A new task inherits the history of the one it retries.
 
 From feature level 4, a retry also reaches the work that its task waits for. The cluster does not know what that is, so
 the new task carries the time of the retry, and its handler *reopens* each older failure that it meets. Reopened tasks
@@ -44,7 +44,7 @@ from runstate_statemachine.primitives.queues.records import (
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import submission
+from runstate_statemachine.primitives.tasks import submission, task_histories
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as runs
@@ -162,7 +162,7 @@ def _create(
         _link(context, old, successor.id, run, generation)
     successor = lifecycle.add(context, successor, generation=generation, retryOf=task.task_id)
     dispatch.check_bucket_limit(context, queue, successor.path[0])
-    return successor
+    return task_histories.inherit(context, task, successor)
 
 
 def _link(context: Context, old: Message, successor_id: str, run: Run, generation: int) -> None:

@@ -8,6 +8,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.events import cursor_of
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.queues import budget_keys, requirements
 from runstate_statemachine.primitives.queues.causes import FailureCauseView, cause_view
 from runstate_statemachine.primitives.queues.records import (
@@ -70,7 +71,7 @@ class TaskView(Response, frozen=True):
     From feature level 4:
     `originId` is the first generation, if that is another task. `retriedAt` is the time of the retry for which the task
     works. `resent` is true for a successor that serves only its group. `cause` is the refusal that failed the last
-    attempt.
+    attempt. `steps` is present if the task has a history, and is the number of records that were appended to it.
     """
 
     id: str
@@ -111,6 +112,7 @@ class TaskView(Response, frozen=True):
     retried_at: str | UnsetType = UNSET
     resent: bool | UnsetType = UNSET
     cause: FailureCauseView | UnsetType = UNSET
+    steps: int | UnsetType = UNSET
 
 
 class TaskAwaited(TaskView, frozen=True):
@@ -145,6 +147,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
     limit = view.rows(work_limits.LIMITS).get(task.limit_id)
     ended = status.state in TASK_FINAL_STATES
     succeeded = NULL if task.outcome is None else Raw(task.outcome)
+    history = None if task.history_id is UNSET else histories.find(view, task.history_id)
     return into(
         id=task.task_id,
         task_key=task.key,
@@ -184,6 +187,7 @@ def task_view(view: View, task: Message, into: type[TaskView] = TaskView, *, det
         retried_at=UNSET if task.retried_at_ms is UNSET else time_text(task.retried_at_ms),
         resent=task.resent,
         cause=cause_view(task.cause),
+        steps=UNSET if history is None else history.last_record,
     )
 
 

@@ -141,7 +141,7 @@ export class Job<R = unknown> {
     const params = { taskId: task.id };
     const retried = await retryWhileBusy(
       space,
-      (options) => space.call('POST /tasks/{taskId}/retry', { params, ...options }),
+      (options) => space.call('POST /tasks/{taskId}/retry', { params, body: {}, ...options }),
       signal,
     );
     this.id = retried.taskId;

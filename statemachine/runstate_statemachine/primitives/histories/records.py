@@ -1,0 +1,202 @@
+"""The stored form of a history: its head, its records and its messages. The attribute names are persisted.
+
+Stored records and messages can lag behind their head, because a sweep changes them in bounded steps. Readers use
+`effective_record` and `effective_message`, which do not depend on the sweep's progress.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from typing import Literal, TypeAlias
+
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
+from runstate_statemachine.schema.types import Record
+from runstate_statemachine.store.tables import Breakdown, Table, Unique
+
+Kind: TypeAlias = Literal["model", "step", "wait", "outcome", "part", "note"]
+Ending: TypeAlias = Literal["succeeded", "failed", "timed_out"]
+MessageState: TypeAlias = Literal["pending", "received", "discarded"]
+
+STARTS = ("step", "wait")  # kinds that an outcome ends
+LISTED = ("model", *STARTS)  # the other kinds serve only the replay
+
+OPEN, SUCCEEDED, DELETED = "OPEN", "SUCCEEDED", "DELETED"
+
+
+class History(Record, frozen=True):
+    """The head of a history.
+
+    Attributes:
+        id: An internal ID. The API's `historyId` is that of the first task, which an import can repeat.
+        root_id: The top-level run. With `mailbox_id`, it is the same for all generations.
+        message_id: The task that owns the history, which is the newest generation that inherited it.
+        scope_id: That task's run.
+        format: The format that a worker needs, or 0 if any worker may run the task.
+        counts: For each block of numbers, its records that are not discarded.
+        sizes: For each block, their `HistoryRecord.size`.
+        pending: The number of pending messages.
+        appender: The lease generation of the last append, and the first number that this lease appended.
+        rewound: The message ID of the last task that was retried from a step, and that step.
+        cuts: Sorted pairs of bounds, as for `range`, of discarded records that the sweep may not have reached.
+        messages_cut: Messages up to this number are no longer pending.
+        swept: The number up to which the sweep has updated records and messages.
+        sweep_at_ms: The lease time of the sweep's next step, or None if nothing is left to do.
+    """
+
+    id: str
+    space: str
+    root_id: str
+    mailbox_id: str
+    message_id: str
+    scope_id: str
+    state: str = OPEN
+    format: int = 0
+    last_record: int = 0
+    last_message: int = 0
+    counts: tuple[int, ...] = ()
+    sizes: tuple[int, ...] = ()
+    pending: int = 0
+    appender: tuple[int, int] = (0, 0)
+    rewound: tuple[str, int] | None = None
+    cuts: tuple[int, ...] = ()
+    messages_cut: int = 0
+    swept: int = 0
+    sweep_at_ms: int | None = None
+
+    def is_cut(self, number: int) -> bool:
+        return bisect_right(self.cuts, number) % 2 == 1
+
+
+class HistoryRecord(Record, frozen=True):
+    """A record that a worker appended. `POST /messages/{messageId}/steps` describes most fields.
+
+    Attributes:
+        at_ms: The wall time of the append.
+        delivery: The lease generation of the append.
+        size: What it counts against the history's limit: its body, and the data of the message that it receives.
+        ended_by: For a start, the number of its outcome. `ending` and `duration_ms` then come from that.
+    """
+
+    history_id: str
+    number: int
+    space: str
+    root_id: str
+    mailbox_id: str
+    kind: Kind
+    at_ms: int
+    attempt: int
+    generation: int
+    delivery: int
+    holder: str
+    size: int
+    body: str | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+    parent: int | UnsetType = UNSET
+    ends: int | UnsetType = UNSET
+    receives: int | UnsetType = UNSET
+    failed: bool | UnsetType = UNSET
+    until_ms: int | UnsetType = UNSET
+    duration_ms: int | UnsetType = UNSET
+    input_tokens: int | UnsetType = UNSET
+    output_tokens: int | UnsetType = UNSET
+    cost: str | UnsetType = UNSET
+    estimated: bool | UnsetType = UNSET
+    discarded: bool | UnsetType = UNSET
+    ended_by: int | UnsetType = UNSET
+    ending: Ending | UnsetType = UNSET
+
+
+class HistoryMessage(Record, frozen=True):
+    """A message for a task's handler. `data` is JSON, or empty once dropped. `received_by` is an outcome's number."""
+
+    history_id: str
+    number: int
+    space: str
+    root_id: str
+    mailbox_id: str
+    topic: str
+    key: str
+    at_ms: int
+    data: bytes
+    state: MessageState = "pending"
+    received_by: int = 0
+
+
+def discarded_record(record: HistoryRecord) -> HistoryRecord:
+    return replace(record, discarded=True, body=UNSET)
+
+
+def discarded_message(message: HistoryMessage) -> HistoryMessage:
+    return replace(message, state="discarded", data=b"", received_by=0)
+
+
+def without_outcome(start: HistoryRecord) -> HistoryRecord:
+    return replace(start, ended_by=UNSET, ending=UNSET, duration_ms=UNSET)
+
+
+def effective_record(history: History, record: HistoryRecord) -> HistoryRecord | None:
+    """Return a record as the sweep will leave it, or None if the sweep deletes it."""
+    if history.state == DELETED or (history.state == SUCCEEDED and record.kind not in LISTED):
+        return None
+    if history.is_cut(record.number):
+        record = discarded_record(record)
+    if record.ended_by is not UNSET and history.is_cut(record.ended_by):
+        record = without_outcome(record)
+    return replace(record, body=UNSET) if history.state == SUCCEEDED else record
+
+
+def effective_message(history: History, message: HistoryMessage) -> HistoryMessage | None:
+    """Return a message as the sweep will leave it, or None if the sweep deletes it."""
+    if history.state == DELETED:
+        return None
+    if history.is_cut(message.received_by) or (message.state == "pending" and message.number <= history.messages_cut):
+        return discarded_message(message)
+    return replace(message, data=b"") if history.state == SUCCEEDED else message
+
+
+# ---------------------------------------------------------------------- tables
+
+
+def _record_weight(record: HistoryRecord) -> int:
+    return 256 + len(record.body or "") + len(record.name or "") + len(record.holder)
+
+
+def _message_weight(message: HistoryMessage) -> int:
+    return 256 + len(message.data) + len(message.topic) + len(message.key)
+
+
+RECORD_USAGE: Breakdown[HistoryRecord] = Breakdown(
+    group=lambda r: r.space, part=lambda r: (r.root_id, r.mailbox_id), weight=_record_weight
+)
+MESSAGE_USAGE: Breakdown[HistoryMessage] = Breakdown(
+    group=lambda m: m.space, part=lambda m: (m.root_id, m.mailbox_id), weight=_message_weight
+)
+BY_KEY: Unique[HistoryMessage] = Unique(by=lambda m: (m.history_id, m.topic, m.key) if m.key else None, fixed=True)
+
+# Numbers are consecutive, so neither table needs an ordered index, which would cost memory for every row.
+RECORDS = Table(
+    "history_records",
+    HistoryRecord,
+    key=lambda r: (r.history_id, r.number),
+    space=lambda r: r.space,
+    weight=_record_weight,
+    size=lambda r: len(r.body or ""),
+    watchable=False,
+    indexes=(RECORD_USAGE,),
+    settled=lambda _: True,
+    segments_since=4,
+)
+SENT = Table(
+    "history_messages",
+    HistoryMessage,
+    key=lambda m: (m.history_id, m.number),
+    space=lambda m: m.space,
+    weight=_message_weight,
+    size=lambda m: len(m.data),
+    watchable=False,
+    indexes=(BY_KEY, MESSAGE_USAGE),
+    settled=lambda _: True,
+    segments_since=4,
+)

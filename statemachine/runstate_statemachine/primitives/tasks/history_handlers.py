@@ -1,0 +1,216 @@
+"""API operations that append to a task's history, and that send a message to it."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, TypeAlias
+
+from msgspec import UNSET, Meta
+from msgspec.structs import replace
+
+from runstate_statemachine.core.context import Context
+from runstate_statemachine.core.declarations import operation
+from runstate_statemachine.core.steps import ITEMS_MAX
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import (
+    BY_KEY,
+    SENT,
+    STARTS,
+    History,
+    HistoryMessage,
+    HistoryRecord,
+    Kind,
+)
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.queues.records import UNSETTLED
+from runstate_statemachine.primitives.tasks import retries, task_histories
+from runstate_statemachine.primitives.tasks.submission import ENDED_EVENTS
+from runstate_statemachine.primitives.tasks.views import state_of
+from runstate_statemachine.schema.errors import (
+    CONFLICT,
+    NOT_FOUND,
+    RESOURCE_EXHAUSTED,
+    STALE_CLAIM,
+    VALIDATION_FAILED,
+    ApiError,
+)
+from runstate_statemachine.schema.types import (
+    COUNT_MAX,
+    Exact,
+    Id,
+    Key,
+    Name,
+    Payload,
+    Request,
+    Response,
+    Time,
+    Token,
+    time_ms,
+)
+from runstate_statemachine.tenancy import spaces
+
+APPENDED_MAX = 64
+BODY_LENGTH_MAX = 60_000
+FORMAT_MAX = 16  # each format has its own dispatch buckets
+
+Number: TypeAlias = Annotated[int, Meta(ge=1, le=COUNT_MAX)]
+Count: TypeAlias = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
+Format: TypeAlias = Annotated[int, Meta(ge=1, le=FORMAT_MAX)]
+
+
+class NewRecord(Request, frozen=True, kw_only=True):
+    """A record to append. `body` is opaque ASCII text, which can continue in records of the kind `part`.
+
+    `name` is the model, the step's name or the topic. `parent` is the step in which the call was made. An `outcome`
+    `ends` a step or wait. That of a wait `receives` a pending message, or else the wait timed out. `failed` marks an
+    error. `until` is the deadline of a wait. `durationMs`, the tokens and the `cost` in USD describe a model call.
+    """
+
+    number: Number
+    kind: Kind
+    body: Annotated[str, Meta(max_length=BODY_LENGTH_MAX)]
+    name: Annotated[str, Meta(max_length=256)] | None = None
+    parent: Number | None = None
+    ends: Number | None = None
+    receives: Number | None = None
+    failed: bool = False
+    until: Time | None = None
+    duration_ms: Count | None = None
+    input_tokens: Count | None = None
+    output_tokens: Count | None = None
+    cost: Exact | None = None
+    estimated: bool = False
+
+
+class AppendSteps(Request, frozen=True):
+    message_id: Id
+    token: Token
+    format: Format
+    records: Annotated[tuple[NewRecord, ...], Meta(max_length=APPENDED_MAX)] = ()
+    discard: Annotated[tuple[Number, ...], Meta(max_length=ITEMS_MAX)] = ()
+
+
+class StepsAppended(Response, frozen=True):
+    last_record: int
+
+
+class SendToTask(Request, frozen=True):
+    task_id: Id
+    topic: Name
+    data: Payload
+    key: Key | None = None
+
+
+class SentToTask(Response, frozen=True):
+    """A message in a task's history. `duplicate` is true if the topic already had a message with this key."""
+
+    number: int
+    duplicate: bool
+
+
+@operation(
+    "messages.append-steps",
+    "POST /messages/{messageId}/steps",
+    idempotent=True,
+    urgent=True,
+    errors=(STALE_CLAIM, CONFLICT, RESOURCE_EXHAUSTED),
+    since=4,
+)
+def append(context: Context, request: AppendSteps) -> StepsAppended:
+    """Discard records of a running task's history, and then append others, all or nothing.
+
+    Numbers are consecutive, from the history's `lastRecord` + 1. A record that this delivery has already appended is
+    skipped, and any other number is a CONFLICT. From then on, the task is delivered only to workers whose
+    `historyFormat` is at least `format`.
+
+    A history holds 10,000 records and 16 MiB. Beyond that, the error is RESOURCE_EXHAUSTED with `historyFull`. A full
+    space rejects only a request with a `step` or `wait`, because the other records store work that is already done.
+    """
+    task = find_leased(context, request.message_id, request.token)
+    if not task.task:
+        raise ApiError(CONFLICT, f"failed to append to {task.id}: a plain message has no history; submit a task")
+    assert task.lease is not None
+    history, delivery = task_histories.find_or_new(context, task), task.lease.generation
+    first_own = history.appender[1] if history.appender[0] == delivery else history.last_record + 1
+    new = [record for record in request.records if not first_own <= record.number <= history.last_record]
+    if any(record.kind in STARTS for record in new) and (full := spaces.full_error(context)) is not None:
+        raise full
+    context.search(len(request.discard) + len(new))
+    for number in request.discard:
+        history = histories.discard(context, history, number)
+    added = {"attempt": task.attempt, "generation": task.generation or 1, "holder": task.lease.holder}
+    for record in new:
+        if record.number != history.last_record + 1:
+            raise ApiError(
+                CONFLICT,
+                f"failed to append record {record.number}: the next number is {history.last_record + 1}; read the "
+                "history again",
+            )
+        stored = stored_record(history, record, at_ms=context.wall_now_ms, delivery=delivery, **added)
+        history = histories.append(context, history, stored)
+    if new:
+        history = replace(history, format=max(history.format, request.format), appender=(delivery, first_own))
+    if history.last_record:
+        task_histories.store(context, task, history)
+    return StepsAppended(history.last_record)
+
+
+def stored_record(history: History, new: NewRecord, **added: Any) -> HistoryRecord:
+    """Return the stored form of a record, with the fields that the server adds. Raises VALIDATION_FAILED."""
+    if not new.body.isascii():
+        raise ApiError(VALIDATION_FAILED, f"records: the body of record {new.number} is not ASCII; encode it")
+    if (new.kind == "outcome") != (new.ends is not None) or (new.receives is not None and new.ends is None):
+        text = f"records: an outcome needs `ends`, and no other kind has `ends` or `receives`; correct {new.number}"
+        raise ApiError(VALIDATION_FAILED, text)
+    optional = ("name", "parent", "ends", "receives", "duration_ms", "input_tokens", "output_tokens", "cost")
+    return HistoryRecord(
+        history.id,
+        new.number,
+        history.space,
+        history.root_id,
+        history.mailbox_id,
+        new.kind,
+        size=len(new.body),
+        body=new.body,
+        failed=new.failed or UNSET,
+        estimated=new.estimated or UNSET,
+        until_ms=UNSET if new.until is None else time_ms(new.until),
+        **{name: value for name in optional if (value := getattr(new, name)) is not None},
+        **added,
+    )
+
+
+@operation(
+    "tasks.send",
+    "POST /tasks/{taskId}/send",
+    errors=(NOT_FOUND, CONFLICT, RESOURCE_EXHAUSTED),
+    events=("task.woken", *ENDED_EVENTS),
+    since=4,
+)
+def send(context: Context, request: SendToTask) -> SentToTask:
+    """Add a message to the history of a task's newest generation, and wake that task.
+
+    If the topic has had a message with this `key`, the response is that message, even after the task has ended. A task
+    that can be retried keeps the message for its retry. Fails with CONFLICT for any other task that has ended, and with
+    RESOURCE_EXHAUSTED if 1,000 messages are pending.
+    """
+    *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
+    if (known := histories.find(context, task.history_id)) is not None and request.key is not None:
+        found = context.rows(SENT).find_key(BY_KEY, (known.id, request.topic, request.key))
+        if found is not None:
+            return SentToTask(found[1], duplicate=True)
+    task = lifecycle.catch_up(context, task)
+    if task.state not in UNSETTLED and (task.retried_as is not UNSET or retries.obstacle(context, task) is not None):
+        state = state_of(context, task)
+        text = f"failed to send to task {task.task_id}: it is {state} and will not run again; submit a new task"
+        raise ApiError(CONFLICT, text, state=state)
+    history = task_histories.find_or_new(context, task)
+    message = stored_message(history, request.topic, request.key, context.wall_now_ms, bytes(request.data))
+    lifecycle.wake(context, task_histories.store(context, task, histories.add_message(context, history, message)))
+    return SentToTask(message.number, duplicate=False)
+
+
+def stored_message(history: History, topic: str, key: str | None, at_ms: int, data: bytes) -> HistoryMessage:
+    """Return the stored form of a history's next message."""
+    owner = history.space, history.root_id, history.mailbox_id
+    return HistoryMessage(history.id, history.last_message + 1, *owner, topic, key or "", at_ms, data)

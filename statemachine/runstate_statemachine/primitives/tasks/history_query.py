@@ -1,0 +1,195 @@
+"""The API query that reads a task's history. Only the task's worker and an administrator get its content."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import UNSET, Raw, UnsetType
+
+from runstate_statemachine.core.context import View
+from runstate_statemachine.core.declarations import ADMIN, WORK, WORK_OR_READ, query
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import (
+    LISTED,
+    RECORDS,
+    SENT,
+    STARTS,
+    HistoryMessage,
+    HistoryRecord,
+    Kind,
+    MessageState,
+    effective_message,
+    effective_record,
+)
+from runstate_statemachine.primitives.queues import lifecycle
+from runstate_statemachine.primitives.queues.message_handlers import find_leased
+from runstate_statemachine.primitives.tasks import task_histories
+from runstate_statemachine.primitives.tasks.history_handlers import Count
+from runstate_statemachine.schema.errors import CONFLICT, FORBIDDEN, NOT_FOUND, STALE_CLAIM, ApiError
+from runstate_statemachine.schema.types import Id, Request, Response, Token, time_text
+from runstate_statemachine.tenancy.api_keys import BY_HASH, KEYS
+
+PAGE_ROWS = 1_000  # numbers that a page examines, of records and of messages
+PAGE_BYTES = 1 << 20  # of the bodies and data that it decodes, whether or not it returns them
+
+
+class GetSteps(Request, frozen=True):
+    task_id: Id
+    after_record: Count = 0
+    after_message: Count = 0
+    bodies: bool = False
+    token: Token | None = None
+
+
+class StepView(Response, frozen=True, kw_only=True):
+    """A record of a history, with the fields that were appended.
+
+    `at`, `attempt`, `generation` and `holder` describe the append. `delivery` is its lease generation, so a change
+    between two records marks a restart. A `discarded` record has no body. A model call, step or wait has a `state`. A
+    step or wait gets it from its outcome, and `durationMs` is the time until that.
+    """
+
+    number: int
+    kind: Kind
+    at: str
+    attempt: int
+    generation: int
+    delivery: int
+    holder: str
+    state: Literal["started", "succeeded", "failed", "timed_out"] | UnsetType = UNSET
+    name: str | UnsetType = UNSET
+    parent: int | UnsetType = UNSET
+    body: str | UnsetType = UNSET
+    ends: int | UnsetType = UNSET
+    receives: int | UnsetType = UNSET
+    failed: bool | UnsetType = UNSET
+    until: str | UnsetType = UNSET
+    duration_ms: int | UnsetType = UNSET
+    input_tokens: int | UnsetType = UNSET
+    output_tokens: int | UnsetType = UNSET
+    cost: str | UnsetType = UNSET
+    estimated: bool | UnsetType = UNSET
+    discarded: bool | UnsetType = UNSET
+
+
+class SentView(Response, frozen=True):
+    """A message in a history. It is `discarded` if its receipt was, or if it can no longer be received."""
+
+    number: int
+    topic: str
+    at: str
+    state: MessageState
+    data: Raw | UnsetType = UNSET
+
+
+class Steps(Response, frozen=True, kw_only=True):
+    """A page of a history.
+
+    `historyId` is the same for all generations, and after an import. `recordCount` and `bytes` are what counts against
+    the limits. While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
+    """
+
+    history_id: str
+    format: int | UnsetType = UNSET
+    last_record: int
+    record_count: int
+    bytes: int
+    records: list[StepView]
+    messages: list[SentView]
+    next_record: int
+    next_message: int
+    more: bool
+
+
+@query(
+    "tasks.steps",
+    "GET /tasks/{taskId}/steps",
+    permissions=WORK_OR_READ | ADMIN,
+    errors=(NOT_FOUND, CONFLICT, STALE_CLAIM),
+)
+def get(view: View, request: GetSteps) -> Steps:
+    """List the model calls, steps, waits and messages of a task and its other generations.
+
+    `bodies` adds the other kinds of records, all bodies and the data of messages. It needs the permission `work` and
+    the `token` of the task's current delivery, or the permission `admin`. Success deletes all that `bodies` adds.
+    """
+    for task in task_histories.generations(view, lifecycle.find_task(view, request.task_id)):
+        if (history := histories.find(view, task.history_id)) is not None:
+            break
+    if request.bodies:
+        _require_access(view, task.id if history is None else history.message_id, request.token)
+    last_record, last_message = (0, 0) if history is None else (history.last_record, history.last_message)
+    records, messages, size = list[StepView](), list[SentView](), 0
+    at_record, at_message = min(request.after_record, last_record), min(request.after_message, last_message)
+    while history and at_record < min(last_record, request.after_record + PAGE_ROWS) and size < PAGE_BYTES:
+        at_record += 1
+        if (stored := view.rows(RECORDS).get((history.id, at_record))) is not None:
+            size += RECORDS.size(stored)
+            if (record := effective_record(history, stored)) and (request.bodies or record.kind in LISTED):
+                records.append(step_view(record, bodies=request.bodies))
+    while history and at_message < min(last_message, request.after_message + PAGE_ROWS) and size < PAGE_BYTES:
+        at_message += 1
+        sent = view.rows(SENT)[history.id, at_message]
+        size += SENT.size(sent)
+        if message := effective_message(history, sent):
+            messages.append(_sent_view(message, bodies=request.bodies))
+    return Steps(
+        history_id=task.origin_id or task.task_id,
+        format=history.format if history and history.format else UNSET,
+        last_record=last_record,
+        record_count=sum(history.counts) if history else 0,
+        bytes=sum(history.sizes) if history else 0,
+        records=records,
+        messages=messages,
+        next_record=at_record,
+        next_message=at_message,
+        more=at_record < last_record or at_message < last_message,
+    )
+
+
+def _require_access(view: View, message_id: str, token: str | None) -> None:
+    """A token is checked even for an administrator's key, because a worker that uses one must be fenced too."""
+    key = view.rows(KEYS).find(BY_HASH, view.actor)
+    if key is None or (WORK | ADMIN).isdisjoint(key.permissions):
+        text = "failed to read the history's bodies: the API key lacks the permission admin or work; omit `bodies`"
+        raise ApiError(FORBIDDEN, text)
+    if token is not None:
+        find_leased(view, message_id, token)
+    elif ADMIN.isdisjoint(key.permissions):
+        raise ApiError(
+            STALE_CLAIM,
+            "failed to read the history's bodies: there is no token; pass that of the task's current delivery, or use "
+            "an API key with the permission admin",
+        )
+
+
+def step_view(record: HistoryRecord, *, bodies: bool) -> StepView:
+    state = record.ending or ("started" if record.kind in STARTS else "failed" if record.failed else "succeeded")
+    return StepView(
+        number=record.number,
+        kind=record.kind,
+        at=time_text(record.at_ms),
+        attempt=record.attempt,
+        generation=record.generation,
+        delivery=record.delivery,
+        holder=record.holder,
+        state=state if record.kind in LISTED else UNSET,
+        name=record.name,
+        parent=record.parent,
+        body=record.body if bodies else UNSET,
+        ends=record.ends,
+        receives=record.receives,
+        failed=record.failed,
+        until=UNSET if record.until_ms is UNSET else time_text(record.until_ms),
+        duration_ms=record.duration_ms,
+        input_tokens=record.input_tokens,
+        output_tokens=record.output_tokens,
+        cost=record.cost,
+        estimated=record.estimated,
+        discarded=record.discarded,
+    )
+
+
+def _sent_view(message: HistoryMessage, *, bodies: bool) -> SentView:
+    data = Raw(message.data) if bodies and message.data else UNSET
+    return SentView(message.number, message.topic, time_text(message.at_ms), message.state, data)

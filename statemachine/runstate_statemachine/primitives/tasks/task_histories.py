@@ -1,0 +1,79 @@
+"""Link a task and its retries to their history. From feature level 4.
+
+Every generation names the history, but only the newest owns it. That task repeats the history's format, because the
+dispatch index reads nothing but the task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from runstate_statemachine.core.context import Context, View
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import History
+from runstate_statemachine.primitives.histories.state import HISTORIES
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.queues.records import Message
+from runstate_statemachine.schema.errors import CONFLICT, ApiError
+
+GENERATIONS_MAX = 64  # that a request follows; a history leads straight to its owner
+
+
+def generations(view: View, task: Message) -> Iterator[Message]:
+    """Yield a task, and the later generations on the way to the newest that still exists. Raises CONFLICT."""
+    for _ in range(GENERATIONS_MAX):
+        yield task
+        if task.retried_as is UNSET:
+            return
+        view.search()
+        history = histories.find(view, task.history_id)
+        next_id = task.retried_as if history is None or history.message_id == task.id else history.message_id
+        if (successor := view.rows(MESSAGES).get(next_id)) is None:
+            return
+        task = successor
+    text = (
+        f"failed to find the job's newest generation: it was retried too often; repeat the request for {task.task_id}"
+    )
+    raise ApiError(CONFLICT, text)
+
+
+def find_or_new(context: Context, task: Message) -> History:
+    """Return the history of a task that has no successor, or an empty one that is not stored yet."""
+    found = histories.find(context, task.history_id)
+    return found or History(context.new_id("hst"), task.space, task.path[0], task.mailbox_id, task.id, task.scope_id)
+
+
+def store(context: Context, task: Message, history: History) -> Message:
+    """Store a history as that of the task, and return the task's current record."""
+    history = replace(history, message_id=task.id, scope_id=task.scope_id)
+    if context.rows(HISTORIES).get(history.id) != history:
+        context.rows(HISTORIES).put(history)
+    linked = replace(task, history_id=history.id, history_format=history.format or UNSET)
+    return task if linked == task else context.rows(MESSAGES).put(linked)
+
+
+def inherit(context: Context, task: Message, successor: Message) -> Message:
+    """Pass a task's history on to its new generation, and return that task's current record."""
+    history = histories.find(context, task.history_id)
+    return successor if history is None else store(context, successor, history)
+
+
+def rewind(context: Context, task: Message, successor: Message, from_step: int, *, created: bool) -> None:
+    """Apply the `fromStep` of a retry, or check that an earlier copy of the request did. Raises CONFLICT."""
+    history, first = histories.find(context, task.history_id), max(from_step, 1)
+    last = 0 if history is None else history.last_record
+    failed = f"failed to retry task {task.task_id} from step {from_step}"
+    if first > max(last, 1):
+        cause = f"the last record of its history is {last}" if last else "it has no recorded steps"
+        raise ApiError(CONFLICT, f"{failed}: {cause}; choose a step that `runstate explain` lists, or omit the step")
+    if created and history is not None:
+        store(context, successor, replace(histories.rewind(context, history, first), rewound=(task.id, first)))
+    elif successor.retry_of != task.id or (history is not None and history.rewound != (task.id, first)):
+        raise ApiError(
+            CONFLICT,
+            f"{failed}: task {successor.task_id} takes its place; retry that task from a step once it has failed or "
+            "was cancelled",
+        )
