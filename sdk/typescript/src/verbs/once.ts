@@ -29,7 +29,7 @@ import { currentRun, followsUse } from './current-run.js';
 import { checkAttempts, leaseSeconds, ttlMs } from './declarations.js';
 import type { Begun, Hold, Step } from './plan.js';
 import { type Run, usedRun } from './run.js';
-import { checkFunction, splitSignal, wrap } from './wrapper.js';
+import { checkFunction, keyArguments, splitSignal, wrap } from './wrapper.js';
 
 // A cluster at feature level 1 cannot release a key. Both SDKs record a failure instead, and note in the key's last
 // error how many failures do not count.
@@ -105,7 +105,7 @@ export function once(home: Run, fn: AnyFunction, options: OnceOptions<never, nev
     return args;
   };
   const identify = (receiver: unknown, args: unknown[]): string =>
-    key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(splitSignal(args).rest);
+    key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(keyArguments(args));
   const wrapper = wrap(home, fn, {
     signal: options.signal,
     adapt,

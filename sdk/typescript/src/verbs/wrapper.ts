@@ -61,6 +61,14 @@ export function splitSignal(args: readonly unknown[]): { signal?: AbortSignal; r
   return { signal, rest: Object.values(others).some((value) => value !== undefined) ? [...before, others] : before };
 }
 
+/** Returns the arguments that identify a call: all but its signal, or the options that the AI SDK passes to a tool. */
+export function keyArguments(args: readonly unknown[]): readonly unknown[] {
+  // The options follow the tool's input. An only argument is always the caller's data.
+  const last = args.length > 1 ? args.at(-1) : undefined;
+  const isToolOptions = isPlainObject(last) && 'toolCallId' in last && 'messages' in last;
+  return isToolOptions ? args.slice(0, -1) : splitSignal(args).rest;
+}
+
 type Entry = (call: Call, receiver: unknown, args: unknown[], outer?: Stack) => Promise<unknown>;
 
 /** The wrappers that can continue the stack of an outer one. */

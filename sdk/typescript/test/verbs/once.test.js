@@ -1,5 +1,7 @@
 import assert from 'node:assert/strict';
 import { describe, it, mock } from 'node:test';
+import { createOpenAI } from '@ai-sdk/openai';
+import { generateText, jsonSchema, tool } from 'ai';
 import { context, OnceFailedError, Runstate, StoppedError } from 'runstate-cluster-sdk';
 import { nextRequest, requested } from '../support/proxy.js';
 import { eventually } from '../support/server.js';
@@ -33,6 +35,41 @@ describe('once: which calls share a result', { concurrency: true }, () => {
     assert.equal(await find('a', null, { limit: 5, page: 1 }), 2);
     assert.equal(await find('a', { page: 1, limit: 5, sort: undefined }, undefined), 1);
     await assert.rejects(find('a', undefined, { limit: 5, page: 1 }), { name: 'ConfigError', message: /\[1\].*key/ });
+  });
+
+  it("runs an AI SDK tool once for equal inputs, whatever each agent's messages and signal", async (t) => {
+    const { rs } = await startClient(t);
+    const lookUp = mock.fn(async ({ company }) => `report on ${company}`);
+    const execute = rs.once(lookUp, { name });
+    const tools = { research: tool({ inputSchema: jsonSchema({ type: 'object' }), execute }) };
+    const ask = async (id, company, abortSignal) => {
+      const call = { id, type: 'function', function: { name, arguments: JSON.stringify({ company }) } };
+      const choices = [{ index: 0, message: { tool_calls: [call] }, finish_reason: 'tool_calls' }];
+      const fetch = async () => Response.json({ choices });
+      const model = createOpenAI({ apiKey: 'x', baseURL: 'http://127.0.0.1/v1', fetch }).chat('gpt-4o');
+      const { toolResults } = await generateText({ model, tools, abortSignal, prompt: `Ticket ${id}` });
+      return toolResults[0]?.output;
+    };
+    assert.equal(await ask('call_1', 'acme'), 'report on acme');
+    assert.equal(await ask('call_2', 'acme', new AbortController().signal), 'report on acme');
+    assert.equal(await execute({ company: 'acme' }), 'report on acme');
+    assert.equal(await ask('call_3', 'globex'), 'report on globex');
+    const ran = lookUp.mock.calls.map(({ arguments: [, options] }) => options.toolCallId);
+    assert.deepEqual(ran, ['call_1', 'call_3']);
+  });
+
+  it("keeps arguments that resemble a tool's options in the key, and passes the options to key", async (t) => {
+    const { rs } = await startClient(t);
+    let calls = 0;
+    const find = rs.once(() => ++calls, { name });
+    for (const id of ['call_1', 'call_2']) {
+      await find({ toolCallId: id, messages: [] });
+      await find('acme', { toolCallId: id });
+      await find('acme', { messages: [id] });
+    }
+    assert.equal(calls, 6);
+    const keyed = rs.once(() => context().key, { name, key: (_, { toolCallId }) => toolCallId });
+    assert.equal(await keyed('acme', { toolCallId: 'call_1', messages: [] }), 'research:call_1');
   });
 
   it('identifies the work by name and run, not by the name of the function', async (t) => {
