@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from runstate.llm.formats.base import Conversation
@@ -74,6 +74,12 @@ def _finite(text: str) -> float:
 _DECODER = json.JSONDecoder(parse_float=_finite, parse_constant=_finite)  # canonical JSON has no NaN or infinity
 
 
+def block_part(block: Json, omitted: Container[str]) -> list[Json]:
+    """Return the part for media or an unknown block, which is whole except for the fields in `omitted`."""
+    fields = {name: value for name, value in block.items() if name not in omitted}
+    return [{"block": fields}] if fields else []
+
+
 def parts_of(content: Any) -> list[Json]:
     """Return the parts of a string, or of content blocks that have a `type`."""
     return [part for block in listed(content) for part in _block_parts(block)]
@@ -89,7 +95,7 @@ def _block_parts(block: Any) -> list[Json]:
         return call_part(block.get("name"), block.get("arguments", block.get("input")))
     if kind in _REASONING or kind.endswith(_RESULT_ENDINGS):
         return []
-    return [{"block": {name: value for name, value in block.items() if name not in _CACHE_MARKERS}}]
+    return block_part(block, _CACHE_MARKERS)
 
 
 def tool_name(tool: Json) -> str:

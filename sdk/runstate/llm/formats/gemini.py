@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from runstate.llm.formats.base import Conversation, Format, Role, Shape, Stream, price_variant
-from runstate.llm.formats.conversations import call_part, conversation, text_part
+from runstate.llm.formats.conversations import block_part, call_part, conversation, text_part
 from runstate.llm.formats.fields import Json, at, count_at, object_at, objects_at, text_at, unknown_quantities
 from runstate.llm.usage import Outcome, Usage
 
@@ -64,12 +64,12 @@ def describe(body: Json) -> Shape:
 
 def converse(body: Json) -> Conversation:
     """Read a request's conversation."""
-    body = _fields(body) or body
-    config, tools = _fields(at(body, "generationConfig")), _each(at(body, "tools"))
+    body = _fields(body)
+    config, tools = _fields(body.get("generationConfig")), _each(body.get("tools"))
     functions = [text_at(each, "name") for tool in tools for each in _each(tool.get("functionDeclarations"))]
     messages = (
         (text_at(content, "role") or "user", [said for part in _each(content.get("parts")) for said in _parts(part)])
-        for content in _each(at(body, "contents"))
+        for content in _each(body.get("contents"))
     )
     return conversation(
         body,
@@ -85,10 +85,7 @@ def _parts(part: Json) -> list[Json]:
         return []
     if "functionCall" in part:
         return call_part(at(part, "functionCall", "name"), at(part, "functionCall", "args"))
-    if "text" in part:
-        return text_part(part["text"])
-    block = {name: value for name, value in part.items() if name != "thoughtSignature"}
-    return [{"block": block}] if block else []
+    return text_part(part["text"]) if "text" in part else block_part(part, ["thoughtSignature"])
 
 
 def read(response: Json) -> Outcome | None:

@@ -1,12 +1,13 @@
 /** Splits a response's body into events for its format, while the body passes through. This module does no I/O. */
 
 import type { Stream } from './formats/base.js';
-import { isSet, type Json, objectAt, objectsAt, parse, textAt } from './formats/fields.js';
+import { isObject, isSet, type Json, objectAt, objectsAt, parse, textAt } from './formats/fields.js';
 import { FORMATS } from './formats/index.js';
 import { failure } from './formats/rate-limits.js';
 import type { Api, Outcome, Progress } from './usage.js';
 
 const EVENT_END = /(?:\r\n|\n|\r(?!\n)){2}/;
+const JSON_MARK = /\\.?|["{}]/gs;
 const [PRELUDE_BYTES, CHECKSUM_BYTES, LARGEST_FRAME_BYTES] = [12, 4, 2 ** 25];
 /** By type. The others start with their length. */
 const HEADER_VALUE_BYTES: Record<number, number> = { 0: 0, 1: 0, 2: 1, 3: 2, 4: 4, 5: 8, 8: 8, 9: 16 };
@@ -20,7 +21,11 @@ export function readerFor(api: Api, contentType: string, streams: boolean, hideU
 }
 
 export abstract class Reader {
+  /** Whether the body consists of server-sent events or frames. */
+  abstract readonly streams: boolean;
   protected readonly stream: Stream;
+  /** The stream that says where the reply ends. */
+  protected abstract readonly ending: Stream;
   protected id = '';
 
   constructor(protected readonly api: Api) {
@@ -35,6 +40,16 @@ export abstract class Reader {
   /** Whether nothing that follows can change `outcome`. */
   get done(): boolean {
     return this.stream.done;
+  }
+
+  /** Whether a caller may take the reply as whole and stop reading. One JSON object is whole after `finish`. */
+  get finished(): boolean {
+    return this.ending.finished;
+  }
+
+  /** Whether an event or the body has reported an error. */
+  get failed(): boolean {
+    return this.ending.failed;
   }
 
   /** The ID by which a later request can retrieve the response, or `''` if none is known. */
@@ -56,11 +71,17 @@ export abstract class Reader {
 
 /** Reads a JSON response, or a JSON array of events, as Gemini streams them. */
 export class JsonReader extends Reader {
+  readonly streams = false;
+  // An array is charged only when it is whole, so its end is found with a stream of its own.
+  protected readonly ending = new FORMATS[this.api].Stream(FORMATS[this.api].read);
   readonly #decoder = new TextDecoder();
+  readonly #elements = new ArraySplitter();
   #text = '';
 
   feed(chunk: Uint8Array): Uint8Array {
-    this.#text += this.#decoder.decode(chunk, { stream: true });
+    const text = this.#decoder.decode(chunk, { stream: true });
+    this.#text += text;
+    for (const element of this.#elements.split(text)) this.ending.add(objectAt(parse(element)));
     return chunk;
   }
 
@@ -69,19 +90,58 @@ export class JsonReader extends Reader {
     for (const event of objectsAt(body)) this.stream.add(event);
     const response = objectAt(body);
     this.id = textAt(response, 'id');
+    if (isObject(body)) {
+      this.ending.failed = reportsError(body);
+      this.ending.finished = !this.failed;
+    }
     const failed = isSet(response.error) && ![response.choices, response.output, response.candidates].some(isSet);
     this.stream.outcome = FORMATS[this.api].read(response) ?? (failed ? failure(response.error) : this.outcome);
     return new Uint8Array();
   }
 }
 
+function reportsError(response: Json): boolean {
+  const reasons = objectsAt(response, 'choices').map((choice) => choice.finish_reason);
+  return isSet(response.error) || response.status === 'failed' || reasons.includes('error');
+}
+
+/** Finds the objects of a JSON array while it arrives, and reads each character once. */
+class ArraySplitter {
+  #first: string | undefined;
+  #element = '';
+  #depth = 0;
+  #inString = false;
+  #escaped = false;
+
+  /** Returns the objects that end in this part of the body, or none if the body is not an array. */
+  split(text: string): string[] {
+    this.#first ??= text.trimStart()[0];
+    if (this.#first !== '[' || text === '') return [];
+    const [elements, skipped] = [[] as string[], Number(this.#escaped)];
+    let start = 0;
+    this.#escaped = false;
+    for (const { 0: mark, index } of text.slice(skipped).matchAll(JSON_MARK)) {
+      const at = skipped + index;
+      this.#escaped = mark === '\\'; // the escaped character has not arrived
+      if (mark === '"') this.#inString = !this.#inString;
+      if (this.#inString) continue;
+      if (mark === '{' && this.#depth++ === 0) [this.#element, start] = ['', at];
+      if (mark === '}' && --this.#depth === 0) elements.push(this.#element + text.slice(start, at + 1));
+    }
+    this.#element += text.slice(start);
+    return elements;
+  }
+}
+
 /** Passes on whole events, unchanged. Its strings hold one byte per character. */
 abstract class StreamReader extends Reader {
+  readonly streams = true;
+  protected readonly ending = this.stream;
   readonly #hideUsage: boolean;
   #waiting = '';
   #hasEvents = false;
   protected buffer = '';
-  protected finished = false;
+  protected ended = false;
 
   /** `hideUsage` drops the usage chunk of a chat stream, for a caller that did not ask for it. */
   constructor(api: Api, hideUsage = false) {
@@ -91,7 +151,7 @@ abstract class StreamReader extends Reader {
 
   override progress(): Progress | undefined {
     // A whole body without events may be an answer in another form.
-    return this.finished && !this.#hasEvents ? undefined : this.stream.progress();
+    return this.ended && !this.#hasEvents ? undefined : this.stream.progress();
   }
 
   protected take(size = Infinity): string {
@@ -120,7 +180,7 @@ export class EventReader extends StreamReader {
   }
 
   finish(): Uint8Array {
-    this.finished = true;
+    this.ended = true;
     return bytesOf(this.#readEvent(this.take()) + this.pass(''));
   }
 
@@ -144,7 +204,7 @@ export class FrameReader extends StreamReader {
     while (!this.#malformed && this.buffer.length >= PRELUDE_BYTES) {
       const size = bytesOf(this.buffer.slice(0, 4)).readUInt32BE();
       this.#malformed = size < PRELUDE_BYTES + CHECKSUM_BYTES || size > LARGEST_FRAME_BYTES;
-      this.finished = this.#malformed;
+      this.ended = this.#malformed;
       if (this.#malformed || this.buffer.length < size) break;
       const frame = this.take(size);
       passed += this.pass(frame, eventOf(bytesOf(frame)));
@@ -153,7 +213,7 @@ export class FrameReader extends StreamReader {
   }
 
   finish(): Uint8Array {
-    this.finished = true;
+    this.ended = true;
     return bytesOf(this.pass(this.take()));
   }
 }

@@ -1,7 +1,7 @@
 /** What each API format provides. */
 
 import { type Billed, type Demand, type Progress, UNKNOWN, type Variant } from '../usage.js';
-import { at, isObject, type Json, textAt } from './fields.js';
+import { at, countAt, isObject, isSet, type Json, textAt } from './fields.js';
 import { failure } from './rate-limits.js';
 
 /** What becomes of an event. A caller often stops reading at the last output, so that waits for the usage after it. */
@@ -33,9 +33,21 @@ export interface Shape extends Pick<
   instructed?: boolean;
 }
 
+/** What identifies a request's turn, even after its instructions, tool results or settings have changed. */
+export interface Conversation {
+  /** The user's and the assistant's messages, and the IDs of stored ones. Without any, the whole body. */
+  said: Json;
+  /** The sorted names of the tools that are offered. A hosted tool without a name counts by its type. */
+  tools: string[];
+  /** Whether the request has an output schema, or asks for JSON. */
+  structured: boolean;
+}
+
 /** One API format. */
 export interface Format {
   describe: (body: Json) => Shape;
+  /** Returns a request's conversation. It accepts any JSON. */
+  converse: (body: Json) => Conversation;
   /** Returns the outcome of a whole response, or `undefined` if it reports no usage or is still running. */
   read: (response: Json) => Billed | undefined;
   Stream: typeof Stream;
@@ -49,11 +61,17 @@ export class Stream {
   outcome = UNKNOWN;
   /** Whether nothing that follows can change `outcome`. */
   done = false;
+  /** Whether a caller may take the reply as whole and stop reading. Its usage may still follow. */
+  finished = false;
+  /** Whether an event has reported an error. */
+  failed = false;
   protected response: Json = {};
   protected generating = false;
   /** Whether `add` passes all generated text to `count`. If not, an early end is charged the reservation. */
   protected readonly countsOutput: boolean = false;
   readonly #read: Format['read'];
+  /** By index, whether it has finished. */
+  readonly #choices = new Map<number, boolean>();
   #interrupted = false;
   #outputBytes = 0;
 
@@ -70,6 +88,7 @@ export class Stream {
   /** Reads the `[DONE]` that ends a chat stream. */
   end(): void {
     this.done = true;
+    this.finish();
   }
 
   /** The ID of the response, or `''` if no event has shown it. */
@@ -92,9 +111,22 @@ export class Stream {
     this.outcome = this.#read(this.response) ?? this.outcome;
   }
 
+  protected finish(): void {
+    this.finished ||= !this.failed;
+  }
+
+  /** Reads an event's choices, and returns whether all that the stream has shown have their field `reason`. */
+  protected choicesFinished(choices: Json[], reason: string): boolean {
+    for (const choice of choices) {
+      const index = countAt(choice, 'index');
+      this.#choices.set(index, this.#choices.get(index) || isSet(choice[reason]));
+    }
+    return this.#choices.size > 0 && [...this.#choices.values()].every(Boolean);
+  }
+
   /** Ends the stream with an error. After output, that is an early end. */
   protected fail(error: unknown): void {
-    this.done = this.#interrupted = true;
+    this.done = this.failed = this.#interrupted = true;
     if (this.generating) return;
     this.outcome = failure(error);
     this.accept();

@@ -1,7 +1,8 @@
 /** OpenAI's chat completions and legacy completions. */
 
 import type { Billed } from '../usage.js';
-import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { callPart, conversation, listed, partsOf, textPart, toolName } from './conversations.js';
 import { at, countAt, hasAny, isSet, type Json, objectAt, objectsAt, pick, textAt } from './fields.js';
 import { readOutcome } from './openai-usage.js';
 
@@ -29,6 +30,22 @@ function countPrompts(prompt: unknown): number {
   return Array.isArray(prompt) && prompt.length > 0 && typeof prompt[0] !== 'number' ? prompt.length : 1;
 }
 
+function converse(body: Json): Conversation {
+  return conversation(body, {
+    messages: objectsAt(body, 'messages').map((each) => ({ role: textAt(each, 'role'), content: partsIn(each) })),
+    tools: [...objectsAt(body, 'tools'), ...objectsAt(body, 'functions')].map(toolName),
+    structured: !['', 'text'].includes(textAt(body, 'response_format', 'type')),
+  });
+}
+
+function partsIn(message: Json): Json[] {
+  const calls = [...listed(message.tool_calls), ...listed(message.function_call)].flatMap((call) => {
+    const called = [objectAt(call, 'function'), objectAt(call, 'custom')].find(isSet) ?? objectAt(call);
+    return isSet(called.name) ? callPart(called.name, called.arguments ?? called.input) : [{ block: call }];
+  });
+  return [...partsOf(message.content), ...textPart(message.refusal), ...partsOf(message.audio), ...calls];
+}
+
 /** Groq's compound systems list several models, and bill their tools too. */
 function read(response: Json): Billed | undefined {
   const isCompound = objectsAt(response, 'usage_breakdown', 'models').length > 0;
@@ -37,17 +54,19 @@ function read(response: Json): Billed | undefined {
 
 class Chunks extends Stream {
   protected override readonly countsOutput = true;
-  #finished = false;
+  #anyFinished = false;
 
   override add(event: Json): Role {
     const choices = objectsAt(event, 'choices');
     const finishes = choices.some((choice) => choice.finish_reason);
-    this.#finished ||= finishes;
+    this.#anyFinished ||= finishes;
     Object.assign(this.response, pick(event, ['model', 'service_tier', 'usage', 'usage_breakdown']));
     if (isSet(event.error)) {
       this.fail(event.error);
       return 'pass';
     }
+    this.failed ||= choices.some((choice) => choice.finish_reason === 'error');
+    if (this.choicesFinished(choices, 'finish_reason')) this.finish();
     this.generating ||= choices.length > 0;
     for (const choice of choices) {
       const delta = objectAt(choice, 'delta');
@@ -56,7 +75,7 @@ class Chunks extends Stream {
     }
     if (!isSet(event.usage)) return finishes ? 'wait' : 'pass';
     // Some servers send running totals.
-    if (this.#finished) {
+    if (this.#anyFinished) {
       this.accept();
       this.done ||= choices.length === 0;
     }
@@ -65,8 +84,8 @@ class Chunks extends Stream {
 
   override end(): void {
     if (!this.done) this.accept();
-    this.done = true;
+    super.end();
   }
 }
 
-export const CHAT: Format = { describe, read, Stream: Chunks };
+export const CHAT: Format = { describe, converse, read, Stream: Chunks };

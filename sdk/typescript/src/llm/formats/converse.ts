@@ -1,7 +1,8 @@
 /** Bedrock's Converse and ConverseStream. */
 
 import { type Billed, isEmpty, type Variant } from '../usage.js';
-import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { callPart, conversation, textPart } from './conversations.js';
 import { anyOf, at, countAt, isSet, type Json, objectAt, objectsAt, sum, textAt, unknownQuantities } from './fields.js';
 
 const KNOWN = anyOf(/(input|output|total)Tokens|cache(Read|Write)InputToken(s|Count)|cacheDetails/);
@@ -34,6 +35,26 @@ function variantOf(body: Json): Variant {
   });
 }
 
+/** The variables of a stored prompt can hold the user's words. */
+function converse(body: Json): Conversation {
+  const tools = objectsAt(body, 'toolConfig', 'tools');
+  return conversation(body, {
+    messages: objectsAt(body, 'messages').map((each) => ({
+      role: textAt(each, 'role'),
+      content: objectsAt(each, 'content').flatMap(saidIn),
+    })),
+    tools: tools.map((tool) => textAt(tool, 'toolSpec', 'name') || textAt(tool, 'systemTool', 'name')),
+    structured: isSet(objectAt(body, 'outputConfig', 'textFormat')),
+    stored: ['promptVariables'],
+  });
+}
+
+function saidIn(block: Json): Json[] {
+  if ('toolResult' in block || 'reasoningContent' in block || 'cachePoint' in block) return [];
+  if ('toolUse' in block) return callPart(at(block, 'toolUse', 'name'), at(block, 'toolUse', 'input'));
+  return 'text' in block ? textPart(block.text) : [{ block }];
+}
+
 /** Reads a response, or the metadata event of a stream. */
 function read(response: Json): Billed | undefined {
   const reported = objectAt(response, 'usage');
@@ -61,10 +82,10 @@ class Events extends Stream {
       this.response = event;
       this.accept();
       this.done = true;
-    }
+    } else if (type === 'messageStop') this.finish();
     this.generating ||= type !== 'messageStart';
     return type === 'messageStop' && !this.done ? 'wait' : 'pass';
   }
 }
 
-export const CONVERSE: Format = { describe, read, Stream: Events };
+export const CONVERSE: Format = { describe, converse, read, Stream: Events };

@@ -5,8 +5,11 @@ import { countAt, objectAt, objectsAt, sum } from './fields.js';
 import { GEMINI, mediaIn } from './gemini.js';
 import { readOutcome } from './openai-usage.js';
 
+const converse: Format['converse'] = (body) => ({ said: body, tools: [], structured: false });
+
 export const OPENAI_EMBEDDINGS: Format = {
   describe: (body) => ({ outputLimit: 0, media: opaqueBlocks(body.input, body.messages).media }),
+  converse,
   read(response) {
     const usage = objectAt(response, 'usage');
     // Some servers report only a total.
@@ -22,6 +25,7 @@ export const GEMINI_EMBEDDINGS: Format = {
     const media = objectsAt(body, 'instances').flatMap(({ image, video }) => [image, video]);
     return { outputLimit: 0, media: [...mediaIn(contents), ...media.filter((each) => each !== undefined)] };
   },
+  converse,
   read(response) {
     const predictions = objectsAt(response, 'predictions');
     const tokens = sum(predictions.map((each) => countAt(each, 'embeddings', 'statistics', 'token_count')));

@@ -1,7 +1,8 @@
 /** Gemini's generateContent, on its own API and on Vertex. */
 
 import type { Billed, Counts, Medium } from '../usage.js';
-import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { blockPart, callPart, conversation, textPart } from './conversations.js';
 import {
   anyOf,
   at,
@@ -71,6 +72,27 @@ function describe(request: Json): Shape {
   };
 }
 
+function converse(request: Json): Conversation {
+  const body = fieldsOf(request);
+  const [config, tools] = [fieldsOf(body.generationConfig), eachOf(body.tools)];
+  const functions = tools.flatMap((tool) => eachOf(tool.functionDeclarations)).map((each) => textAt(each, 'name'));
+  return conversation(body, {
+    messages: eachOf(body.contents).map((each) => ({
+      role: textAt(each, 'role') || 'user',
+      content: eachOf(each.parts).flatMap(saidIn),
+    })),
+    tools: [...functions, ...tools.flatMap(Object.keys).filter((name) => name !== 'functionDeclarations')],
+    structured: SCHEMAS.some((name) => name in config) || config.responseMimeType === 'application/json',
+    stored: ['cachedContent'],
+  });
+}
+
+function saidIn(part: Json): Json[] {
+  if (part.thought === true || 'functionResponse' in part || 'codeExecutionResult' in part) return [];
+  if ('functionCall' in part) return callPart(at(part, 'functionCall', 'name'), at(part, 'functionCall', 'args'));
+  return 'text' in part ? textPart(part.text) : blockPart(part, ['thoughtSignature']);
+}
+
 /** Returns the number of fees for a call's search queries. */
 export function billedSearches(model: string, queries: number): number {
   return FEE_PER_PROMPT.test(model) ? Math.min(queries, 1) : queries;
@@ -120,8 +142,6 @@ function countQueries(response: Json): number {
 /** Chunks have running totals, and no event marks the end. */
 class Chunks extends Stream {
   protected override readonly countsOutput = true;
-  /** By candidate. */
-  readonly #finished = new Map<number, boolean>();
 
   override add(event: Json): Role {
     if (isSet(event.error)) {
@@ -129,19 +149,20 @@ class Chunks extends Stream {
       return 'pass';
     }
     Object.assign(this.response, pick(event, ['modelVersion', 'usageMetadata']));
-    for (const candidate of objectsAt(event, 'candidates')) {
+    const candidates = objectsAt(event, 'candidates');
+    for (const candidate of candidates) {
       this.generating = true;
       for (const part of objectsAt(candidate, 'content', 'parts')) this.count(part.text);
-      const index = countAt(candidate, 'index');
-      this.#finished.set(index, this.#finished.get(index) || isSet(candidate.finishReason));
       if (isSet(candidate.groundingMetadata)) {
         this.response.candidates = [...objectsAt(this.response, 'candidates'), candidate];
       }
     }
-    const finished = this.#finished.size > 0 && [...this.#finished.values()].every(Boolean);
-    if (finished || isSet(at(event, 'promptFeedback', 'blockReason'))) this.accept();
+    if (this.choicesFinished(candidates, 'finishReason') || isSet(at(event, 'promptFeedback', 'blockReason'))) {
+      this.accept();
+      this.finish();
+    }
     return 'pass';
   }
 }
 
-export const GEMINI: Format = { describe, read, Stream: Chunks };
+export const GEMINI: Format = { describe, converse, read, Stream: Chunks };

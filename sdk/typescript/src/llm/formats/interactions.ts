@@ -1,7 +1,8 @@
 /** Gemini's interactions, with a model or an agent. */
 
 import type { Billed, Counts, Medium } from '../usage.js';
-import { type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { conversation, listed, type Message, partsOf, toolName } from './conversations.js';
 import {
   anyOf,
   at,
@@ -31,6 +32,10 @@ const NO_FEE = [
 const [SEARCH, SEARCH_CALL] = ['google_search', 'google_search_call'];
 const STORED_CONTEXT = ['previous_interaction_id', 'cached_content', 'continuation_token', 'agent', 'environment'];
 const RUNNING = ['queued', 'in_progress'];
+const ROLES = new Map([
+  ['user_input', 'user'],
+  ['model_output', 'model'],
+]);
 const KEPT = ['id', 'model', 'agent', 'service_tier', 'steps', 'usage'];
 // A document is billed as images.
 const MODALITIES: [Medium, string[]][] = [
@@ -76,6 +81,24 @@ function describe(body: Json): Shape {
 /** Returns the steps and contents of an input, at any depth. */
 function blocksIn(value: unknown): Json[] {
   return objectsAt([value].flat()).flatMap((block) => [block, ...blocksIn(block.content ?? block.result)]);
+}
+
+function converse(body: Json): Conversation {
+  return conversation(body, {
+    messages: listed(at(body, 'input')).map(messageOf),
+    tools: objectsAt(body, 'tools').map(toolName),
+    structured: objectsAt(listed(at(body, 'response_format'))).length > 0,
+    previous: 'previous_interaction_id',
+    stored: ['cached_content', 'continuation_token'],
+  });
+}
+
+/** Reads a turn, a step or a content block. */
+function messageOf(item: unknown): Message {
+  const type = textAt(item, 'type');
+  const role = textAt(item, 'role') || ROLES.get(type);
+  if (role) return { role, content: partsOf(at(item, 'content')) };
+  return { role: type.endsWith('_call') ? 'model' : 'user', content: partsOf(item) };
 }
 
 /** Reads an interaction that has ended. Thoughts are output, and the results of the provider's tools are input. */
@@ -140,6 +163,8 @@ class Events extends Stream {
       // A status update has its fields at the top.
       const changes = isSet(event.interaction) ? objectAt(event, 'interaction') : event;
       Object.assign(this.response, pick(changes, KEPT));
+      this.failed ||= changes.status === 'failed';
+      if (this.done) this.finish();
       if (isSet(changes.usage) && !RUNNING.includes(textAt(changes, 'status'))) this.accept();
     }
     return 'pass';
@@ -155,6 +180,7 @@ class Events extends Stream {
 
 export const INTERACTIONS: Format = {
   describe,
+  converse,
   read,
   Stream: Events,
   retrieval: /\/interactions\/([^/]+)(?:\/cancel)?\/?$/,

@@ -1,7 +1,8 @@
 /** Anthropic's messages, also through Bedrock's InvokeModel and Vertex's rawPredict. */
 
 import { type Billed, type Counts, isEmpty, type Usage } from '../usage.js';
-import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { conversation, partsOf, toolName } from './conversations.js';
 import { anyOf, countAt, hasAny, isSet, type Json, objectAt, objectsAt, textAt, unknownQuantities } from './fields.js';
 import { reportedCost } from './openai-usage.js';
 
@@ -33,6 +34,17 @@ function describe(body: Json): Shape {
 function feesOf(tool: string): string[] {
   if (tool.startsWith('web_search')) return ['web_searches'];
   return NO_FEE.test(tool) ? [] : [tool];
+}
+
+function converse(body: Json): Conversation {
+  return conversation(body, {
+    messages: objectsAt(body, 'messages').map((each) => ({
+      role: textAt(each, 'role'),
+      content: partsOf(each.content),
+    })),
+    tools: objectsAt(body, 'tools').map(toolName),
+    structured: [objectAt(body, 'output_config', 'format'), objectAt(body, 'output_format')].some(isSet),
+  });
 }
 
 /** The counts of a response cover the iterations of the model that answered, and no others. */
@@ -85,6 +97,7 @@ class Events extends Stream {
     else if (block.type === 'server_tool_use') this.response.content = [...objectsAt(this.response, 'content'), block];
     else if (type === 'message_delta') this.#update(objectAt(event, 'usage'));
     else if (type === 'error' || isSet(event.error)) this.fail(isSet(event.error) ? event.error : event);
+    if (type === 'message_stop' || (type === 'message_delta' && isSet(delta.stop_reason))) this.finish();
     this.done ||= type === 'message_stop';
     this.generating ||= type !== 'message_start' && type !== 'ping';
     return 'pass';
@@ -100,4 +113,4 @@ class Events extends Stream {
   }
 }
 
-export const MESSAGES: Format = { describe, read, Stream: Events };
+export const MESSAGES: Format = { describe, converse, read, Stream: Events };

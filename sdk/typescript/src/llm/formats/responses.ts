@@ -1,7 +1,8 @@
 /** OpenAI's responses, and their compaction. */
 
 import { type Billed, isEmpty } from '../usage.js';
-import { type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { type Conversation, type Format, opaqueBlocks, priceVariant, type Role, type Shape, Stream } from './base.js';
+import { conversation, listed, type Message, partsOf, toolName } from './conversations.js';
 import {
   anyOf,
   at,
@@ -59,6 +60,28 @@ function imageModel(body: Json): string {
   return textAt(tool, 'model') || 'image_generation';
 }
 
+/** The variables of a stored prompt can hold the user's words. */
+function converse(body: Json): Conversation {
+  const tools = objectsAt(body, 'tools');
+  const grouped = tools.flatMap((group) =>
+    objectsAt(group, 'tools').map((tool) => `${toolName(group)}.${toolName(tool)}`),
+  );
+  return conversation(body, {
+    messages: listed(at(body, 'input')).map(messageOf),
+    tools: [...tools.map(toolName), ...grouped],
+    structured: !['', 'text'].includes(textAt(body, 'text', 'format', 'type')),
+    previous: 'previous_response_id',
+    stored: ['conversation', 'prompt'],
+  });
+}
+
+/** Reads an input item. Calls and references are items of their own, without a role. */
+function messageOf(item: unknown): Message {
+  const role = textAt(item, 'role');
+  if (role && ['', 'message'].includes(textAt(item, 'type'))) return { role, content: partsOf(at(item, 'content')) };
+  return { role: role || (typeof item === 'string' ? 'user' : 'assistant'), content: partsOf(item) };
+}
+
 function read(response: Json): Billed | undefined {
   if (response.background && RUNNING.includes(textAt(response, 'status'))) return undefined;
   const fees = objectsAt(response, 'output')
@@ -90,6 +113,7 @@ class Events extends Stream {
     if (type === 'error' || type === 'response.failed' || isSet(event.error)) {
       this.fail([event.error, this.response.error].find(isSet) ?? event);
     }
+    if (LAST_EVENTS.includes(type)) this.finish();
     this.done ||= LAST_EVENTS.includes(type);
     this.generating ||= !PREAMBLE.includes(type);
     return 'pass';
@@ -98,6 +122,7 @@ class Events extends Stream {
 
 export const RESPONSES: Format = {
   describe,
+  converse,
   read,
   Stream: Events,
   retrieval: /\/responses\/([^/]+)(?:\/cancel)?\/?$/,
