@@ -39,6 +39,7 @@ from runstate.errors import (
     CursorExpiredError,
     DeadlineExceededError,
     DeadlockError,
+    DivergedError,
     InternalError,
     LeaseLostError,
     NonRetryableError,
@@ -83,10 +84,12 @@ from runstate.verbs.budget import BudgetContext
 from runstate.verbs.capacity.limit import LimitContext
 from runstate.verbs.context import RunContext, RunInfo, context
 from runstate.verbs.events import RunEvent
+from runstate.verbs.job_steps import JobStep
 from runstate.verbs.jobs import Job, JobStatus
 from runstate.verbs.once import OnceFunction
 from runstate.verbs.queues.queue import Queue
 from runstate.verbs.queues.retries import Backoff
+from runstate.verbs.steps import areceive, receive, step
 from runstate.verbs.watching import RunState, RunStatus, Waiting, WorkerStatus
 from runstate.version import __version__
 
@@ -184,6 +187,7 @@ __all__ = [
     "DeadlockError",
     "Delivery",
     "DiagnosticsAPI",
+    "DivergedError",
     "Duration",
     "EventsAPI",
     "GroupHandle",
@@ -191,6 +195,7 @@ __all__ = [
     "InternalError",
     "Job",
     "JobStatus",
+    "JobStep",
     "LeaseLostError",
     "LimitContext",
     "MailboxRef",
@@ -236,6 +241,7 @@ __all__ = [
     "aevents",
     "afinish",
     "apurge",
+    "areceive",
     "arun_id",
     "aserve",
     "asetup",
@@ -259,6 +265,7 @@ __all__ = [
     "once",
     "purge",
     "queue",
+    "receive",
     "report_cost",
     "report_units",
     "resolve_config",
@@ -269,6 +276,7 @@ __all__ = [
     "sleep",
     "slots",
     "status",
+    "step",
     "stop",
     "take",
     "together",

@@ -20,6 +20,7 @@
     ├── ResourceExhaustedError          the cluster has no capacity for new work
     ├── CursorExpiredError              the events after the cursor are no longer retained
     ├── NonRetryableError               raised by your code to fail a job or a `once` call without a retry
+    │   └── DivergedError               the handler of a durable job no longer repeats its history
     ├── OnceFailedError                 a `once` function used all its attempts
     ├── TaskFailedError                 a job failed, or a `gather` cannot get enough results
     ├── UnavailableError                no node served the request in time
@@ -47,6 +48,7 @@ __all__ = [
     "CursorExpiredError",
     "DeadlineExceededError",
     "DeadlockError",
+    "DivergedError",
     "InternalError",
     "LeaseLostError",
     "NonRetryableError",
@@ -313,6 +315,15 @@ class NonRetryableError(RunstateError):
     """
 
     _code = "NON_RETRYABLE"
+
+
+class DivergedError(NonRetryableError):
+    """The handler of a durable job no longer repeats its history, so the job fails without a retry.
+
+    The message names the record that it did not repeat, and the remedies.
+    """
+
+    _code = "DIVERGED"
 
 
 class OnceFailedError(RunstateError):

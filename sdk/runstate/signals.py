@@ -64,39 +64,43 @@ class Signal:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return self._wait_blocking(seconds)
+            return wait_blocking(self, seconds)
         return _Wait(self, seconds)
-
-    def _wait_blocking(self, timeout: float | None) -> bool:
-        if self.is_set():
-            return True
-        latch = new_latch()
-        remove = self.add_callback(latch.open)
-        try:
-            return latch.wait(timeout)
-        finally:
-            remove()
-
-    async def _wait_async(self, timeout: float | None) -> bool:
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[None] = loop.create_future()
-
-        def resolve() -> None:
-            if not future.done():
-                future.set_result(None)
-
-        remove = self.add_callback(lambda: call_in(loop, resolve))
-        try:
-            await asyncio.wait([future], timeout=timeout)
-        finally:
-            remove()
-        return self.is_set()
 
     def __bool__(self) -> bool:
         return self.is_set()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {'set' if self.is_set() else 'not set'}>"
+
+
+def wait_blocking(signal: Signal, timeout: float | None) -> bool:
+    """Block until a signal is set, and return whether it is."""
+    if signal.is_set():
+        return True
+    latch = new_latch()
+    remove = signal.add_callback(latch.open)
+    try:
+        return latch.wait(timeout)
+    finally:
+        remove()
+
+
+async def wait_async(signal: Signal, timeout: float | None) -> bool:
+    """Async version of `wait_blocking`. Callers resume in the order in which their signals were set."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[None] = loop.create_future()
+
+    def resolve() -> None:
+        if not future.done():
+            future.set_result(None)
+
+    remove = signal.add_callback(lambda: call_in(loop, resolve))
+    try:
+        await asyncio.wait([future], timeout=timeout)
+    finally:
+        remove()
+    return signal.is_set()
 
 
 class _Wait(Coroutine[Any, Any, bool]):
@@ -108,7 +112,7 @@ class _Wait(Coroutine[Any, Any, bool]):
     def __init__(self, signal: Signal, timeout: float | None) -> None:
         self._signal = signal
         self._timeout = timeout
-        self._coroutine = signal._wait_async(timeout)
+        self._coroutine = wait_async(signal, timeout)
         self._outcome: bool | None = None
 
     def __bool__(self) -> bool:
@@ -116,7 +120,7 @@ class _Wait(Coroutine[Any, Any, bool]):
             if inspect.getcoroutinestate(self._coroutine) != inspect.CORO_CREATED:
                 return self._signal.is_set()
             self._coroutine.close()
-            self._outcome = self._signal._wait_blocking(self._timeout)
+            self._outcome = wait_blocking(self._signal, self._timeout)
         return self._outcome
 
     def __await__(self) -> Generator[Any, None, bool]:

@@ -23,13 +23,13 @@ def call_span(method: str, path: str) -> AbstractContextManager[Any]:
     return _span(trace, f"{method} /{kind}", {"url.path": path}, trace.SpanKind.CLIENT)
 
 
-def work_span(key: str, run_id: str, attempt: int) -> AbstractContextManager[Any]:
-    """Return a span for a `once` function or a queue handler, named after the part of `key` before the colon."""
+def work_span(key: str, run_id: str, attempt: int, name: str = "") -> AbstractContextManager[Any]:
+    """Return a span for a `once` function, a handler or a step. Its name defaults to `key` up to the colon."""
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not key:
         return _NO_SPAN
     attributes = {"runstate.key": key, "runstate.run": run_id, "runstate.attempt": attempt}
-    return _span(trace, key.partition(":")[0], attributes, trace.SpanKind.INTERNAL)
+    return _span(trace, name or key.partition(":")[0], attributes, trace.SpanKind.INTERNAL)
 
 
 def _span(trace: Any, name: str, attributes: Mapping[str, Any], kind: Any) -> AbstractContextManager[Any]:

@@ -208,3 +208,4 @@ PLAIN = Codec("input", None, MISSING)
 """For a queue without a handler: encodes typed values, restores nothing and never warns."""
 
 EVENT_DATA = Codec("input", None, MISSING, "data of the event")
+MESSAGE_DATA = Codec("input", None, MISSING, "data of the message")

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 
 from runstate import _native
 from runstate._operations.billing.holds import Hold, acquire_hold
+from runstate._operations.durable.rules import HANDLER
+from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
 from runstate._runtime import money
@@ -53,6 +55,12 @@ class Account:
             self.warned.add(key)
             report(f"{self.label}: {message}")
 
+    def warn_if_unrecorded(self, what: str) -> None:
+        """Warn if the handler of a durable job makes calls outside a step that its history cannot record."""
+        if (scope := SCOPE.get()) is not None and scope.number == HANDLER:
+            message = f"a durable job does not record {what}, so each restart pays again; move it into a @runstate.step"
+            self.warn_once(("unrecorded", what), message)
+
 
 class Ticket:
     """The hold of one call. Only the first outcome counts, from whichever thread it comes.
@@ -67,6 +75,7 @@ class Ticket:
         idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
+        charged: After the settlement, its tokens and cost, as fields of a history's record.
     """
 
     _hold: Hold
@@ -83,6 +92,7 @@ class Ticket:
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
+        self.charged: Fields = {}
         self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = False
         self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
@@ -336,6 +346,7 @@ class Ticket:
         try:
             progress = self._stopped_at() if outcome.usage is None else None
             fields = terms.settlement(outcome, progress, self.pause_until - time.monotonic())
+            self.charged = terms.summary(fields)
         finally:
             await self._hold.settle(fields)
 

@@ -73,6 +73,7 @@ class MeteredCall:
         if self._entered:
             raise ConfigError("meter.call: its result covers one call; use a new meter.call(...) for each block")
         self._entered = True
+        self._ticket.account.warn_if_unrecorded("meter.call")
 
     def _close(self, error: BaseException | None) -> None:
         self._open = False

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar, cast
 from urllib.parse import urlsplit
 
 from runstate._native import start_thread
+from runstate._operations.durable.scopes import outside_history
 from runstate._runtime.threads import wait_until_done
 from runstate.errors import ConfigError
 from runstate.llm.adapters.clients import library_of, make_transport
@@ -74,7 +75,9 @@ class Endpoint(Generic[T]):
     def _start(self) -> None:
         if self._entered:
             raise ConfigError("endpoint: its result covers one block; call meter.endpoint(...) again for each block")
-        self._entered, context = True, copy_context()  # with the current run and job, for every request
+        self._metering.account.warn_if_unrecorded("meter.endpoint")
+        with outside_history():
+            self._entered, context = True, copy_context()  # with the current run and job, for every request
         start_thread(lambda: context.run(self._run), "runstate-endpoint")
 
     def _local_urls(self) -> T:

@@ -38,7 +38,8 @@ class RunContext:
         signal: Set when the run ends or the work loses its lease, as a cancelled job does. Check it regularly in
             long-running code.
         attempt: The attempt number, starting at 1.
-        key: The deduplication key under `once` or in a queue handler, and otherwise `None`.
+        key: The deduplication key under `once` or in a queue handler, the idempotency key in a step of a durable job,
+            and otherwise `None`.
         job_id: The ID of the job that is being handled, for `Queue.job`. `None` outside a queue handler.
     """
 
@@ -79,8 +80,8 @@ def context() -> RunContext | None:
 
 
 @contextmanager
-def use_context(context: RunContext) -> Iterator[None]:
-    """Make `context` the current context for a block, and trace the block as a span."""
+def use_context(context: RunContext, span_name: str = "") -> Iterator[None]:
+    """Make `context` the current context for a block, and trace the block as a span, by default named after its key."""
     parent = _current_frame()
     if parent is not None and context is parent.context:
         yield
@@ -88,7 +89,7 @@ def use_context(context: RunContext) -> Iterator[None]:
     work = _Frame(context, parent)
     token = _innermost.set(work)
     try:
-        with tracing.work_span(context.key or "", context.run.id, context.attempt):
+        with tracing.work_span(context.key or "", context.run.id, context.attempt, span_name):
             yield
     finally:
         try:

@@ -20,9 +20,10 @@ class RetryLater(Exception):
     """Raise this in a handler to return its job to the queue for a while. Requires feature level 3.
 
     The job frees its worker and uses no attempt. After the delay, or after `Job.wake`, the handler runs again from its
-    start, so put finished steps under `once`. A `once` function that raises it uses no attempt either.
+    start, so make the job durable or put finished work under `once`. A `once` function that raises it uses no attempt
+    either.
 
-    It must leave the handler unwrapped. Inside an exception group, it is an ordinary failure.
+    It must leave the handler, or a step of a durable job, unwrapped. In an exception group, it is an ordinary failure.
 
     Args:
         delay: How long to wait, in seconds or as a string such as `"3d"`. At most 365 days.

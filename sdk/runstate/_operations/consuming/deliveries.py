@@ -226,6 +226,7 @@ class Source:
         lease_seconds: The lease duration.
         wait_ms: How long to wait, up to `WAIT_MS_MAX`.
         descendants: Also receive from descendant runs.
+        history_format: The format of the histories that the worker can replay, or None.
     """
 
     space: Space
@@ -235,6 +236,7 @@ class Source:
     lease_seconds: int
     wait_ms: float
     descendants: bool
+    history_format: int | None = None
 
 
 async def receive(source: Source) -> LeasedMessage | None:
@@ -267,6 +269,7 @@ async def _poll(source: Source, path: str, key: str, **fields: Any) -> Reply:
         "leaseSeconds": source.lease_seconds,
         "waitMs": wait_ms,
         "includeDescendants": source.descendants,
+        **drop_none(historyFormat=source.history_format),
         **fields,
     }
     if source.admission:

@@ -6,11 +6,30 @@ import asyncio
 import time
 import weakref
 from collections.abc import AsyncIterator, Iterator
+from functools import cache
 from typing import Any
 
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.background import Retrieval, remember
 from runstate.llm.readers import BodyReader
+
+
+@cache
+def derive(mixin: type, base: type) -> Any:
+    """Return a subclass of `mixin` that the HTTP library accepts as a `base`."""
+    return type(mixin.__name__, (mixin, base), {"__module__": mixin.__module__})
+
+
+def with_body(http: Any, request: Any, response: Any, body: Any) -> Any:
+    """Return a copy of the response with a body that is already decompressed."""
+    response.request = request  # for the errors that reading it can raise
+    headers = without(response.headers, b"content-encoding", b"content-length")
+    return http.Response(response.status_code, headers=headers, stream=body, extensions=response.extensions)
+
+
+def without(headers: Any, *names: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the raw headers except those with these names, which are in lower case."""
+    return [(name, value) for name, value in headers.raw if name.lower() not in names]
 
 
 class _Body:

@@ -65,6 +65,7 @@ class _Hooks:
             api = self._metering.api_of(unquote(url.path), content)
             if api is None:
                 return
+            self._metering.account.warn_if_unrecorded("a call of a boto3 client")
             headers = {name.lower(): value for name, value in request.headers.items()}
             plain_url = f"{url.scheme}://{url.hostname}{url.path}"
             ticket = self._metering.ticket(api, plain_url, object_at(parse(content)), content, headers)

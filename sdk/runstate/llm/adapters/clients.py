@@ -11,8 +11,9 @@ from contextlib import suppress
 from typing import Any
 
 from runstate.errors import ConfigError
+from runstate.llm.adapters.bodies import derive
 from runstate.llm.adapters.metering import Metering
-from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport, derive
+from runstate.llm.adapters.transports import AsyncMeteredTransport, MeteredTransport
 
 _LIBRARIES = ("httpx2", "httpx")
 _CONNECTION_OPTIONS = ("verify", "cert", "http1", "http2", "limits", "proxy")

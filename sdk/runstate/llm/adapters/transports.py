@@ -7,14 +7,17 @@ SDK, so the classes here get their base class from the library in use (`derive`)
 from __future__ import annotations
 
 import time
-from functools import cache
 from typing import Any
 
+from runstate._operations.durable.calls import run_blocking
+from runstate._operations.durable.scopes import SCOPE
 from runstate.errors import ConfigError
 from runstate.llm import requests
+from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.background import retrieval_of
-from runstate.llm.adapters.bodies import AsyncBody, SyncBody
+from runstate.llm.adapters.bodies import AsyncBody, SyncBody, derive, with_body, without
 from runstate.llm.adapters.metering import Metering
+from runstate.llm.adapters.replay import RecordedCall
 from runstate.llm.formats import rate_limits
 from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.readers import reader_for
@@ -25,12 +28,6 @@ SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
 _NOT_SENT = ("ConnectError", "ConnectTimeout", "PoolTimeout", "ProxyError", "UnsupportedProtocol", "LocalProtocolError")
 _FRAMING = (b"content-length", b"transfer-encoding")
-
-
-@cache
-def derive(mixin: type, base: type) -> Any:
-    """Return a subclass of `mixin` that the HTTP library accepts as a `base`."""
-    return type(mixin.__name__, (mixin, base), {"__module__": __name__})
 
 
 def _may_be_metered(request: Any) -> bool:
@@ -60,7 +57,7 @@ class _Attempt:
         if metering.refuse_unmetered and content is None and requests.lacks_stream_usage(api, body):
             raise metering.refusal("the stream would not report its usage", "Set `stream_options.include_usage`")
         if content is not None:
-            headers = _without(request.headers, *_FRAMING)
+            headers = without(request.headers, *_FRAMING)
             self.request = http.Request(
                 "POST", request.url, headers=headers, content=content, extensions=request.extensions
             )
@@ -80,18 +77,7 @@ class _Attempt:
         streams = self._streams or self.request.url.params.get("alt") == "sse"
         reader = reader_for(self._api, content_type, streams=streams, hide_usage=self._hide_usage)
         self.ticket.pause_until = time.monotonic() + (rate_limits.exhausted_seconds(response.headers) or 0)
-        return _with_body(self._http, self.request, response, stream_class(response, reader, self.ticket))
-
-
-def _with_body(http: Any, request: Any, response: Any, body: Any) -> Any:
-    """Return a copy of the response with a body that is already decompressed."""
-    response.request = request  # for the errors that reading it can raise
-    headers = _without(response.headers, b"content-encoding", b"content-length")
-    return http.Response(response.status_code, headers=headers, stream=body, extensions=response.extensions)
-
-
-def _without(headers: Any, *names: bytes) -> list[tuple[bytes, bytes]]:
-    return [(name, value) for name, value in headers.raw if name.lower() not in names]
+        return with_body(self._http, self.request, response, stream_class(response, reader, self.ticket))
 
 
 class _Transport:
@@ -100,11 +86,21 @@ class _Transport:
         self._metering = metering
         self._inner = inner
 
-    def _attempt(self, request: Any) -> _Attempt | None:
+    def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | None:
+        """Return the call that a durable job records, for a request whose body has been read."""
+        if (scope := SCOPE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
+            return None
+        return RecordedCall(scope, self._http, api, request, object_at(parse(request.content)), blocking=blocking)
+
+    def _attempt(self, request: Any, tickets: list[Ticket]) -> _Attempt | None:
         if request.method != "POST":
             return None
         api = self._metering.api_of(request.url.path, request.content if _may_be_metered(request) else None)
-        return None if api is None else _Attempt(self._http, self._metering, api, request)
+        if api is None:
+            return None
+        attempt = _Attempt(self._http, self._metering, api, request)
+        tickets.append(attempt.ticket)
+        return attempt
 
     def _watch(self, request: Any, response: Any, stream_class: Any) -> Any:
         """Return the response to a request that is not metered. If it is a retrieval, its body corrects a charge."""
@@ -113,18 +109,23 @@ class _Transport:
             return response
         streams = request.url.params.get("stream") == "true"
         reader = reader_for(retrieval.api, response.headers.get("content-type", ""), streams=streams, hide_usage=False)
-        return _with_body(self._http, request, response, stream_class(response, reader, retrieval))
+        return with_body(self._http, request, response, stream_class(response, reader, retrieval))
 
 
 class MeteredTransport(_Transport):
     """Meters the requests that pass to a synchronous transport."""
 
     def handle_request(self, request: Any) -> Any:
-        """Wait for capacity, and send the request."""
+        """Wait for capacity and send the request, unless a durable job has its response."""
         if _may_be_metered(request):
             request.read()
+            if (recorded := self._recorded(request, blocking=True)) is not None:
+                return run_blocking(recorded.run(self._send))
+        return self._send(request, [])
+
+    def _send(self, request: Any, tickets: list[Ticket]) -> Any:
         with before_sending():
-            attempt = self._attempt(request)
+            attempt = self._attempt(request, tickets)
             if attempt is not None:
                 attempt.ticket.acquire()
         body = derive(SyncBody, self._http.SyncByteStream)
@@ -157,11 +158,16 @@ class AsyncMeteredTransport(_Transport):
     """Meters the requests that pass to an async transport."""
 
     async def handle_async_request(self, request: Any) -> Any:
-        """Wait for capacity, and send the request."""
+        """Wait for capacity and send the request, unless a durable job has its response."""
         if _may_be_metered(request):
             await request.aread()
+            if (recorded := self._recorded(request, blocking=False)) is not None:
+                return await recorded.run(self._send)
+        return await self._send(request, [])
+
+    async def _send(self, request: Any, tickets: list[Ticket]) -> Any:
         with before_sending():
-            attempt = self._attempt(request)
+            attempt = self._attempt(request, tickets)
             if attempt is not None:
                 await attempt.ticket.aacquire()
         body = derive(AsyncBody, self._http.AsyncByteStream)

@@ -15,6 +15,7 @@ from typing import Any
 
 from runstate._operations import call_tracking, deadlocks
 from runstate._operations.billing.charges import Bill, reporting_to
+from runstate._operations.durable.scopes import outside_history
 from runstate._operations.endings import Ending
 from runstate._operations.job_context import JOB
 from runstate._operations.lease_guard import LeaseGuard
@@ -55,6 +56,7 @@ class CallHooks:
         covers_streams: Whether a stream that the function returns delays `end` until the stream ends.
         begun: Whether `progress` is set and the work of `begin` is done, so that the call skips it.
         has_ending: False if `end`, `fail` and `abandon` do nothing, so that they may be skipped.
+        serves_others: Whether other callers get the result, so that the work is no part of a durable job's history.
     """
 
     context: RunContext
@@ -64,6 +66,7 @@ class CallHooks:
     covers_streams = False
     begun = False
     has_ending = True
+    serves_others = False
 
     async def begin(self) -> StoredResult | None:
         """Acquire what the call needs. Return a `StoredResult` to skip the function."""
@@ -222,7 +225,7 @@ async def _guard_async(hooks: CallHooks, scheduler: Scheduler) -> AsyncIterator[
     """Run user code in the hooks' context, and report an exception or a lost lease to them."""
     block = None if hooks.lease is None else LeaseGuard(hooks.lease)
     try:
-        with use_context(hooks.context), deadlocks.holding(hooks.lease):
+        with use_context(hooks.context), deadlocks.holding(hooks.lease), outside_history(hooks.serves_others):
             yield
     except BaseException as error:
         if block is not None and block.leave(type(error)):
@@ -291,7 +294,7 @@ def _guard(hooks: CallHooks, scheduler: Scheduler) -> Iterator[None]:
     if held is not None:
         held.add(hooks)
     try:
-        with use_context(hooks.context), deadlocks.holding(hooks.lease):
+        with use_context(hooks.context), deadlocks.holding(hooks.lease), outside_history(hooks.serves_others):
             yield
     except BaseException as error:
         _finish(hooks, stop(hooks, error), scheduler)

@@ -1,4 +1,4 @@
-"""Choose the cluster key of a `once` call, and move to another key if different work already uses it."""
+"""Identify a call of `once` or `step`, and move a `once` call to another key if different work already uses it."""
 
 from __future__ import annotations
 
@@ -25,29 +25,34 @@ class KeyMaker:
         name: str | None,
         custom: Callable[..., str] | None,
         ignore: str | Collection[str] = (),
+        verb: str = "once",
     ) -> None:
-        """`name`, `custom` and `ignore` are the `name=`, `key=` and `ignore=` of `once`. Raises ConfigError."""
+        """`name`, `custom` and `ignore` are the `name=`, `key=` and `ignore=` of the decorator. Raises ConfigError."""
         self._function_name = getattr(function, "__name__", "")
         if name is None and self._function_name in ("", "<lambda>"):
-            raise ConfigError('once: the function has no name to build a key from; pass one, such as name="research"')
-        self.name = check_name(name or self._function_name, "once")
+            raise ConfigError(
+                f'{verb}: the function has no name to build a key from; pass one, such as name="research"'
+            )
+        self.name = check_name(name or self._function_name, verb)
         self._function, self._custom = function, custom
         self._signature = read_signature(function) if ignore else _signature(function)
         self._parameters = {} if self._signature is None else dict(self._signature.parameters)
         self._definition = None if name else define(function)
         self._is_method = next(iter(self._parameters), "") in ("self", "cls")
-        self._ignored = self._check_ignored(ignore)
+        self._ignored = self._check_ignored(ignore, verb)
 
-    def _check_ignored(self, ignore: str | Collection[str]) -> frozenset[str]:
+    def _check_ignored(self, ignore: str | Collection[str], verb: str) -> frozenset[str]:
         names = [ignore] if isinstance(ignore, str) else ignore
         if not isinstance(names, Collection) or not all(isinstance(each, str) for each in names):
-            raise ConfigError(f'once: ignore must be a list of parameter names, such as ["db"], not {ignore!r:.80}')
+            raise ConfigError(f'{verb}: ignore must be a list of parameter names, such as ["db"], not {ignore!r:.80}')
         if names and self._custom is not None:
-            raise ConfigError("once: ignore= has no effect with key=, which replaces all arguments; pass one of them")
+            raise ConfigError(
+                f"{verb}: ignore= has no effect with key=, which replaces all arguments; pass one of them"
+            )
         takes_any = any(each.kind is each.VAR_KEYWORD for each in self._parameters.values())
         if not takes_any and (unknown := sorted(set(names) - set(self._parameters))):
             raise ConfigError(
-                f"once: cannot ignore {unknown[0]!r}, because {self._function_name or self.name} has no such "
+                f"{verb}: cannot ignore {unknown[0]!r}, because {self._function_name or self.name} has no such "
                 f"parameter; it has {', '.join(self._parameters) or 'none that can be inspected'}"
             )
         return frozenset(names)
@@ -58,6 +63,25 @@ class KeyMaker:
             shared_key = work_key(self.name, args, self._custom, kwargs)
             return CallKey(self.name, shared_key, fingerprint(self.name, self._definition, (), {}, self._class(args)))
         return self._key_without(self._ignored, args, kwargs)
+
+    def identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return what identifies a step's call. Raises ConfigError.
+
+        Arguments that have their defaults are left out, so that a deploy can add an optional parameter.
+        """
+        if self._custom is not None or self._signature is None:
+            return work_key(self.name, args, self._custom, kwargs)
+        kept = {}
+        for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+            parameter = self._parameters[name]
+            if parameter.kind is parameter.VAR_KEYWORD:
+                kept.update(value)
+            elif not _is_default(value, parameter.default):
+                kept[name] = value
+        given = {
+            name: each for name, each in kept.items() if not (name in self._ignored or frameworks.is_context(each))
+        }
+        return work_key(self.name, [given])
 
     def _key_without(self, omitted: frozenset[str], args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallKey:
         """Return the key that the call would have if the function lacked some parameters."""
@@ -165,6 +189,10 @@ class CallKey:
                 f"name=. If they are meant to share, pass name={self._name!r}.",
                 stacklevel=1,  # the caller's frames are in another thread
             )
+
+
+def _is_default(value: object, default: object) -> bool:
+    return value is default or (type(value) is type(default) and type(value) in (str, int, float) and value == default)
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature | None:

@@ -175,6 +175,7 @@ class _OnceHooks(StackableHooks):
     """Acquires the key or fetches its stored result before one call, and records the outcome after it."""
 
     lease: Lease
+    serves_others = True
     _held: HeldKey
 
     def __init__(self, run: Run, settings: _Settings, key: CallKey) -> None:

@@ -24,6 +24,9 @@ from runstate._operations.consuming.deliveries import LeasedMessage, format_erro
 from runstate._operations.consuming.django import call_and_close
 from runstate._operations.consuming.handlers import await_handler, call_handler
 from runstate._operations.consuming.verdicts import Verdict, classify
+from runstate._operations.durable.calls import run_blocking
+from runstate._operations.durable.flows import run_handler
+from runstate._operations.durable.scopes import Execution
 from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
 from runstate._runtime.loop import private_loop, run_async
@@ -57,8 +60,12 @@ class Attempt(CallHooks):
         address: Address,
         run: Run,
         worker_ended: Signal,
+        stopping: Signal,
     ) -> None:
-        """The handler works in `run`, which `address` names too. `worker_ended` is the signal of the worker's run."""
+        """The handler works in `run`, which `address` names too.
+
+        `worker_ended` is the signal of the worker's run, and `stopping` that of its shutdown.
+        """
         assert queue.handler is not None
         self.lease = received.lease
         self._queue = queue
@@ -80,9 +87,11 @@ class Attempt(CallHooks):
             signal = AnyOf([signal, run.signal])
         self.context = RunContext(address.run, signal, task["attempt"], task["taskKey"], task["taskId"])
         self.progress = call_tracking.Progress()
-        # The consumer renews the lease. Only budgets, a timer and reporting a lost lease need the private loop.
+        replay_seconds = queue.settings.replay_seconds
+        self._durable = None if replay_seconds is None else Execution(job, replay_seconds, stopping)
+        # The consumer renews the lease. Only a history, budgets, a timer and a lost lease need the private loop.
         has_budget = task["reservations"] or queue.settings.requirements.budget is not None
-        self.begun = not (has_budget or self._policy.timeout_seconds is not None or received.lease.is_lost)
+        self.begun = not (self._durable or has_budget or self._policy.timeout_seconds or received.lease.is_lost)
 
     async def run(self, ending: Signal, threads: ReusedThreads | None) -> None:
         """Run the attempt from the worker's loop. A failure is reported, and a refusal is raised to the consumer."""
@@ -130,6 +139,8 @@ class Attempt(CallHooks):
 
     async def begin(self) -> None:
         self.lease.raise_if_lost()
+        if self._durable is not None:
+            await self._durable.store.load()
         space, needs = self._received.space, self._queue.settings.requirements
         self.bills = await open_bills(space, self._received.message, needs, self._address, self.progress)
         if self._policy.timeout_seconds is not None:
@@ -139,13 +150,23 @@ class Attempt(CallHooks):
         data = payloads.unpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._queue.codecs.input.decode(data)
         with call_tracking.calling(self._handler) as returned:
-            return returned(call_handler(loop, self._handler, input))
+            if self._durable is None:
+                return returned(call_handler(loop, self._handler, input))
+
+            async def handler() -> Any:
+                return call_handler(loop, self._handler, input)
+
+            return returned(run_blocking(run_handler(self._durable, handler, blocking=True)))
 
     async def _call_async(self) -> Any:
         data = await payloads.aunpack(self._store, self._received.message["payload"], self.context.signal)
         input = self._queue.codecs.input.decode(data)
         with call_tracking.calling(self._handler) as returned:
-            return returned(await await_handler(self._handler(input)))
+            if self._durable is None:
+                return returned(await await_handler(self._handler(input)))
+            return returned(
+                await run_handler(self._durable, lambda: await_handler(self._handler(input)), blocking=False)
+            )
 
     def prepare_result(self, value: Any) -> Any:
         with self._storing(value) as data:

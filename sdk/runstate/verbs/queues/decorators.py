@@ -12,7 +12,7 @@ from runstate._runtime.sync_bridge import run_coroutine
 from runstate._values import payloads
 from runstate.errors import ConfigError
 from runstate.signals import Flag
-from runstate.units import Duration, check_count
+from runstate.units import Duration, check_count, parse_duration
 from runstate.verbs.once.decorator import check_attempts, lease_seconds, parse_ttl_ms
 from runstate.verbs.queues.partitions import Partitioning
 from runstate.verbs.queues.queue import AsyncQueue, BlockingQueue, OpenQueue, Queue, Settings, with_handler
@@ -25,6 +25,7 @@ I = TypeVar("I")  # noqa: E741
 R = TypeVar("R")
 
 ATTEMPTS = 5
+REPLAY_SECONDS = 30
 
 if TYPE_CHECKING:
     from typing_extensions import TypedDict, Unpack
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
         ttl: Duration | None
         partition: Callable[[I], Key] | None
         per_partition: int | None
+        durable: bool
+        replay_timeout: Duration | None
 
 
 class QueueVerbs(Verbs):
@@ -79,6 +82,8 @@ class QueueVerbs(Verbs):
         ttl: Duration | None = None,
         partition: Callable[[Any], Key] | None = None,
         per_partition: int | None = None,
+        durable: bool = False,
+        replay_timeout: Duration | None = None,
     ) -> Any:
         """Define a job queue. Workers run its handler with `serve`, and producers call the returned `Queue`.
 
@@ -113,6 +118,11 @@ class QueueVerbs(Verbs):
                 priority, partitions take turns, and each is FIFO. Producers must declare it. Requires feature level 3.
             per_partition: The number of jobs of one partition that run at once, on all workers together. With 1, their
                 order holds through retries and `RetryLater`. Producers must declare it. By default, there is no limit.
+            durable: Whether each job keeps a history of its model responses, steps and messages, from which it resumes
+                after any restart. The cluster then stores that content. Only workers need to declare it. Requires
+                feature level 4.
+            replay_timeout: How long a durable job may wait for its handler to repeat the next call of its history.
+                Defaults to 30 seconds.
 
         Raises:
             ConfigError: An argument is invalid, `handler` is a generator function, or it cannot be called with
@@ -134,6 +144,7 @@ class QueueVerbs(Verbs):
             RetryPolicy.from_arguments(backoff, timeout, non_retryable),
             parse_ttl_ms(ttl),
             Partitioning.from_arguments(partition, per_partition),
+            _replay_seconds(durable, replay_timeout),
         )
         queue = OpenQueue(self._run, name, settings)
         return queue if handler is None else with_handler(queue, handler)
@@ -152,7 +163,8 @@ class QueueVerbs(Verbs):
 
         It serves the current run and its descendants. A job that was sent under `use` is handled in that run.
 
-        The worker finishes its current jobs before it returns. A second Ctrl-C returns them to the queue immediately.
+        The worker finishes its current jobs before it returns, but a durable job only its current calls. A second
+        Ctrl-C returns them to the queue immediately.
 
         If a handler raises, the job is retried. The worker reports the error to the `runstate` logger, or to stderr if
         logging is not configured. A job uses no attempt if a `budget`, `limit` or `slots` decorator on the handler
@@ -219,3 +231,14 @@ class QueueVerbs(Verbs):
             queue.run.current().raise_if_stopped()
         async with forward_event(signal, stop):
             await serve(chosen, concurrency, stop, shutdown_timeout, reuse_threads)
+
+
+def _replay_seconds(durable: bool, timeout: Duration | None) -> float | None:
+    if not isinstance(durable, bool):
+        raise ConfigError(f"durable: must be True or False, not {durable!r:.80}")
+    if timeout is not None and not durable:
+        raise ConfigError("replay_timeout: has no effect without durable=True; pass both, or neither")
+    seconds = parse_duration(REPLAY_SECONDS if timeout is None else timeout, "replay_timeout")
+    if seconds == 0:
+        raise ConfigError("replay_timeout: must be more than 0")
+    return seconds if durable else None

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
 
 from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lease_guard import is_async
 from runstate._operations.lookup import OMITTED, Omitted
@@ -37,10 +38,12 @@ from runstate.errors import ConfigError, StoppedError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
+from runstate.verbs.implicit_steps import send_async, send_blocking
 from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
 from runstate.verbs.queues.gather_group import Group
+from runstate.verbs.queues.gather_step import gather_as_step
 from runstate.verbs.queues.partitions import Partitioning
 from runstate.verbs.queues.retries import RetryPolicy, delay_fields
 from runstate.verbs.queues.tally import Need, Progress, Tally
@@ -67,7 +70,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Settings:
-    """The validated settings of a queue. `attempts` is None if this definition does not declare it."""
+    """The validated settings of a queue.
+
+    `attempts` is None if this definition does not declare it, and `replay_seconds` unless the queue is durable.
+    """
 
     requirements: JobRequirements
     attempts: int | None
@@ -78,6 +84,7 @@ class Settings:
     retries: RetryPolicy
     ttl_ms: int | None = None
     partitioning: Partitioning | None = None
+    replay_seconds: float | None = None
 
 
 class Queue(Generic[I, R]):
@@ -140,13 +147,17 @@ class Queue(Generic[I, R]):
         """
         order, task = _parse_order(priority, delay), self.task(input)
         with (run := self.run.current()).monitor():
-            return run_sync(self._submit(run, task, *order))
+            submit = functools.partial(self._submit, run, task, *order)
+            job_id, queue_id = send_blocking(f"send:{self.name}", task["taskKey"], submit)
+        return Job(run.space, job_id, queue_id, self.codecs)
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order, task = _parse_order(priority, delay), await self._atask(input)
         with (run := self.run.current()).monitor():
-            return await run_async(self._submit(run, task, *order))
+            submit = functools.partial(self._submit, run, task, *order)
+            job_id, queue_id = await send_async(f"send:{self.name}", task["taskKey"], submit)
+        return Job(run.space, job_id, queue_id, self.codecs)
 
     def job(self, id: str) -> Job[R]:
         """Return a handle for the job with this ID, without sending a request. The job can be in any run.
@@ -271,7 +282,8 @@ class Queue(Generic[I, R]):
         """Send one job for each input, wait for enough results, and cancel the remaining jobs.
 
         Without `name`, each call uses its own child run, and reuses no earlier results. Equal inputs within a call
-        share one job, whose result appears once for each of them.
+        share one job, whose result appears once for each of them. In a durable job, the call is a step, and has a name
+        by default.
 
         Args:
             inputs: The inputs of the jobs.
@@ -337,15 +349,19 @@ class Queue(Generic[I, R]):
             return []
         tasks = [await self._atask(input) for input in given]
         tally, run = Tally(len(given), need, progress, aligned=return_exceptions), self.run.current()
-        group = Group(
-            run.space,
-            functools.partial(self._destination, run),
-            None if name is None else check_name(name, "name"),
-            self.settings.ttl_ms,
-            incremental=need != "all" or accept is not None or bool(progress),
-        )
-        with run.monitor():
+        name = None if name is None else check_name(name, "name")
+
+        async def collect(default_name: str | None = None) -> list[Any]:
+            locate = functools.partial(self._destination, run)
+            incremental = need != "all" or accept is not None or bool(progress)
+            group = Group(run.space, locate, name or default_name, self.settings.ttl_ms, incremental=incremental)
             return await GatherCall(group, tally, self.codecs, given, accept, run.signal).results_within(tasks, timeout)
+
+        with run.monitor():
+            if (scope := SCOPE.get()) is None:
+                return await collect()
+            identity = [[task["taskKey"] for task in tasks], need, return_exceptions, name]
+            return await gather_as_step(scope, self.name, identity, collect, given, self.codecs, self.job)
 
     # ------------------------------------------------------------------ internal to the SDK
 
@@ -417,7 +433,10 @@ class Queue(Generic[I, R]):
             await run.space.require_feature_level(3, f"partition= of queue {self.name!r}")
         return await self.address(run, may_have_ended=may_have_ended)
 
-    async def _submit(self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float) -> Job[R]:
+    async def _submit(
+        self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, submission_id: str
+    ) -> list[str]:
+        """Send a job, and return its ID and the queue's."""
         space, address = run.space, await self._destination(run, may_have_ended=True)
         body = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, **await address.fields_of(space, task)}
         if priority:
@@ -425,14 +444,14 @@ class Queue(Generic[I, R]):
         if delay_seconds:
             body |= await delay_fields(space, delay_seconds)
         if self.settings.ttl_ms is not None:
-            body |= {"ttlMs": self.settings.ttl_ms, "submissionId": secrets.token_hex(16)}
+            body |= {"ttlMs": self.settings.ttl_ms, "submissionId": submission_id or secrets.token_hex(16)}
         try:
             submitted = (await space.request_with_backoff("POST", "/tasks", body)).body
         except StoppedError:
             if address.run.key is not None:
                 run.raise_if_stopped()
             raise
-        return Job(space, submitted["taskId"], address.mailbox_id, self.codecs)
+        return [submitted["taskId"], address.mailbox_id]
 
     async def _schedule(self, run: Run, fields: dict[str, Any], task: dict[str, Any] | None) -> None:
         if task is not None:

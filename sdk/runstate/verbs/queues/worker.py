@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 from runstate._operations.consuming.consumer import CANCELLED, Consumer
 from runstate._operations.consuming.deliveries import LeasedMessage, Source
+from runstate._operations.durable import store
 from runstate._operations.job_context import JobContext
 from runstate._runtime.loop import running_loop
 from runstate._runtime.reporting import report
@@ -88,7 +89,11 @@ class _QueueConsumer(Consumer):
         address = self._address = await self._queue.address(self._run)
         self._add_served(address.mailbox_id)
         space, seconds = self._run.space.pin(), self._queue.settings.lease_seconds
-        return Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
+        source = Source(space, address.run.id, address.mailbox_id, True, seconds, WAIT_MS, descendants=True)
+        if self._queue.settings.replay_seconds is None:
+            return source
+        await space.require_feature_level(4, f"durable=True of queue {self._queue.name!r}")
+        return replace(source, history_format=store.FORMAT)
 
     async def process(self, received: LeasedMessage, job: JobContext) -> None:
         self._warn_if_unpartitioned(received)
@@ -100,7 +105,7 @@ class _QueueConsumer(Consumer):
             address, use = replace(address, run=info), Use(run, None)
         USE.set(use)  # each job has its own task, and so its own context
         job.own_runs = frozenset({self._address.run.id, address.run.id, received.message["scopeId"]})
-        attempt = Attempt(self._queue, received, job, address, run, self._run.signal)
+        attempt = Attempt(self._queue, received, job, address, run, self._run.signal, self._ending)
         await attempt.run(AnyOf([self._ending, self._run.signal]), self._threads)
 
     def _warn_if_unpartitioned(self, received: LeasedMessage) -> None:

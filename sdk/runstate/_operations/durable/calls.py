@@ -1,0 +1,251 @@
+"""One step, wait or model call of a durable job: its turn in the replay, its records, and how it is interrupted.
+
+The code is written once, as coroutines. For a blocking caller they never suspend, and `run_blocking` drives them.
+They run in the caller's own task or thread, because a detour through the private loop could reorder calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, TypeVar
+
+from runstate._operations.call_tracking import setting
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.rules import Kind, Match, Record
+from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.sync_bridge import in_a_loop
+from runstate.errors import DivergedError, RunstateError
+from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
+
+T = TypeVar("T")
+
+logger = logging.getLogger("runstate")
+
+
+class Interrupted(BaseException):
+    """Leaves the code of an attempt that must end. It is no `Exception`, so that frameworks let it pass."""
+
+
+def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine whose waits all block."""
+    try:
+        call.send(None)
+    except StopIteration as done:
+        value: T = done.value
+        return value
+    raise AssertionError("a blocking call was suspended")
+
+
+class Call:
+    """A call in a scope. If it is `blocking`, so are its waits. Its methods raise Interrupted."""
+
+    def __init__(self, scope: Scope, *, blocking: bool) -> None:
+        self.scope = scope
+        self.blocking = blocking
+        self.execution = scope.execution
+        self.store = scope.execution.store
+
+    async def wait(self, signal: Signal, seconds: float | None = None) -> None:
+        """Wait for a signal, but no longer than the attempt lasts."""
+        either = AnyOf([signal, self.execution.job.signal])
+        if self.blocking:
+            wait_blocking(either, seconds)
+        else:
+            await wait_async(either, seconds)
+
+    async def request(self, send: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine of the store on the private loop."""
+        try:
+            return run_sync(send) if self.blocking else await run_async(send)
+        except RunstateError as error:
+            raise self.interrupt(error) from None
+
+    # ------------------------------------------------------------------ replaying
+
+    async def prepare(self, match: Match) -> None:
+        """Do what a request's match requires before it is replayed or sent."""
+        if match.guessed and not self.execution.has_guessed:
+            self.execution.has_guessed = True
+            logger.info(
+                "%s replays a response although its request has changed, because the conversation is the same",
+                self.execution.job.delivery.lease.label,
+            )
+        if match.note is not None:
+            await self.append("note", match.note)
+        if match.restart:
+            raise self.interrupt(RetryLater(0))
+
+    async def play(self, *records: Record | None) -> None:
+        """Wait until each record may be returned. A caller that is cancelled meanwhile was so the first time too."""
+        left = [record for record in records if record is not None]
+        try:
+            while left:
+                await self._wait_for_turn(left[0])
+                if not self.blocking:
+                    await asyncio.sleep(0)  # a live call yields too
+                self._note_returned(left.pop(0))
+        finally:
+            for record in left:
+                self._note_returned(record)
+
+    def _note_returned(self, record: Record) -> None:
+        scope = self.scope
+        with self.store.lock:
+            self.execution.progress_at = time.monotonic()
+            scope.replay.note_returned(record)
+            if (turn := scope.waiting.pop(scope.replay.awaited, None)) is not None:
+                turn.set()
+
+    async def _wait_for_turn(self, record: Record | None) -> None:
+        """Wait until the earlier records of the scope have been returned. For None, that is all of them."""
+        execution, since = self.execution, time.monotonic()
+        while True:
+            with self.store.lock:
+                if self.scope.replay.is_next(record):
+                    return
+                if execution.closed.is_set() or execution.job.has_ended:
+                    raise self.interrupt()
+                seconds = max(since, execution.progress_at) + execution.stall_seconds - time.monotonic()
+                if seconds <= 0:
+                    raise self.interrupt(self._end_stuck_replay())
+                turn = self.scope.waiting.setdefault(record, Flag())
+            await self.wait(AnyOf([turn, execution.closed]), seconds)
+
+    def _end_stuck_replay(self) -> Exception:
+        replay = self.scope.replay
+        if tail := replay.to_discard_if_stuck():
+            self.store.discard(tail)
+            return RetryLater(0)
+        awaited, then = replay.awaited, replay.next_start()
+        assert awaited is not None
+        job_id, first = self.execution.job.delivery.message["taskId"], awaited.ends or awaited.number
+        after = "" if then is None else f", and {_describe(then)} comes after it"
+        return DivergedError(
+            f"the handler did not repeat {_describe(awaited)} within {self.execution.stall_seconds:g} s{after}. Its "
+            "code or its prompt has changed, or it depends on a value that no step returned, such as the time. Restore "
+            "that and retry the job. To repeat all work from there instead, including side effects, run "
+            f"`runstate retry {job_id} --from-step {first}`. If the handler is only slow, raise replay_timeout=."
+        )
+
+    # ------------------------------------------------------------------ live work
+
+    async def go_live(self, *, after_responses: bool = False) -> None:
+        """Wait until new work may start. With `after_responses`, the decision to start it is recorded first."""
+        await self._wait_for_turn(None)
+        if after_responses:
+            await self._wait_for(list(self.scope.responses))
+        if self.execution.closed.is_set() or self.execution.job.has_ended:
+            raise self.interrupt()
+        if self.execution.stopping.is_set():
+            raise self.interrupt(RetryLater(0))
+        try:
+            self.store.require_room()
+        except RunstateError as error:
+            raise self.interrupt(error) from None
+
+    async def append(self, kind: Kind, body: Mapping[str, Any], **fields: Any) -> Record:
+        """Record something in the scope. The write continues if the caller is cancelled."""
+        try:
+            with self.store.lock:
+                record, written = self.store.append(kind, self.scope.number, body, **fields)
+        except RunstateError as error:
+            raise self.interrupt(error) from None
+        await self.wait(written)
+        if written.reason is not None or not written.is_set():
+            raise self.interrupt(written.reason)
+        return record
+
+    async def discard_tails(self) -> None:
+        """Discard what a failure of the scope makes doubtful."""
+        with self.store.lock:
+            doubtful = self.store.history.to_discard(self.scope.number, unanswered=self.execution.unanswered)
+            written = self.store.discard(doubtful)
+        await self.wait(written)
+
+    async def start(self, work: Coroutine[Any, Any, T], *, cancellable: bool = False) -> T:
+        """Run a step or a model call. It finishes even if its caller is cancelled, as a framework cancels siblings.
+
+        `cancellable` work does so only after an interrupt.
+        """
+        if self.blocking:
+            ended = self.scope.track()
+            try:
+                return await work
+            finally:
+                ended.set()
+        self.scope.track(task := asyncio.ensure_future(work))
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            if cancellable and self.execution.interrupt is None:
+                task.cancel()
+            raise
+        return task.result()
+
+    async def run_scope(self, function: Callable[[], Awaitable[T]]) -> T:
+        """Run the scope's own function. It returns only after all its records have been replayed."""
+        self.scope.task = None if self.blocking else asyncio.current_task()
+        with setting(SCOPE, self.scope):
+            value = await function()
+        await self._wait_for_turn(None)
+        return value
+
+    # ------------------------------------------------------------------ ending
+
+    async def drain(self) -> None:
+        """Wait for the work that the scope has started, and for its records."""
+        while await self._wait_for(list(self.scope.running)):
+            pass
+        with self.store.lock:
+            written = self.store.flush()
+        if not written.is_set():
+            await self.wait(written)
+
+    async def _wait_for(self, running: Sequence[Flag], seconds: float | None = None) -> bool:
+        """Wait for running work, unless its event loop cannot run meanwhile. Return whether there was any."""
+        blocked = asyncio.get_running_loop() if self.blocking and in_a_loop() else None
+        began, waited = time.monotonic(), False
+        for ended in running:
+            loop = None if (task := self.scope.running.get(ended)) is None else task.get_loop()
+            if not self.execution.job.has_ended and (loop is None or (loop.is_running() and loop is not blocked)):
+                waited = True
+                await self.wait(ended, None if seconds is None else max(began + seconds - time.monotonic(), 0))
+        return waited
+
+    def interrupt(self, cause: BaseException | None = None) -> Interrupted:
+        """End the attempt with `cause`, or with the one that it has. Return the exception to raise."""
+        execution = self.execution
+        if execution.job.has_ended:
+            cause = execution.job.refusal()
+        if cause is not None:
+            execution.stop(cause)
+        for scope in self.scope.lineage():
+            scope.is_cut_short = True
+        return Interrupted(f"the attempt has ended: {execution.interrupt or 'its handler has returned'}")
+
+    async def guard(self, work: Awaitable[T]) -> T:
+        """Surround a whole call. An interrupt reaches the user's code only after the call's siblings have finished.
+
+        Otherwise that code would close their clients and event loops. The wait is bounded, because they may need a lock
+        that it holds.
+        """
+        try:
+            return await work
+        except Interrupted:
+            await self._wait_for(list(self.scope.running), self.execution.stall_seconds)
+            if (task := self.scope.task) is None:
+                raise
+            if self.blocking or task is not asyncio.current_task():
+                call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
+            if self.blocking:
+                raise
+        raise asyncio.CancelledError
+
+
+def _describe(record: Record) -> str:
+    kind = {"model": "the call of model", "wait": "the wait for"}.get(record.kind, "step")
+    return f"{kind} {record.name!r} (record {record.number})"

@@ -1,0 +1,49 @@
+"""Record an exception as JSON, and rebuild it. A history never makes a worker import a module."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import reduce
+from typing import Any
+
+_DEPTH_MAX = 4
+
+
+def describe(error: BaseException) -> dict[str, Any]:
+    """Return an exception's classes, and those of its arguments and attributes that are JSON."""
+    text = type(error).__name__
+    with suppress(Exception):  # from a faulty `__str__`
+        text = str(error)
+    return {
+        "classes": [[kind.__module__, kind.__qualname__] for kind in type(error).__mro__],
+        "text": text,
+        "args": list(error.args) if all(map(_is_json, error.args)) else [text],
+        "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
+    }
+
+
+def rebuild(description: Mapping[str, Any]) -> Exception:
+    """Return an exception of the first of its classes that is imported, and that works without its constructor."""
+    args = description["args"]
+    for module, name in description["classes"]:
+        with suppress(Exception):
+            kind: Any = reduce(lambda owner, part: vars(owner)[part], name.split("."), sys.modules[module])
+            if issubclass(kind, Exception):
+                error: Exception = kind.__new__(kind, *args)
+                error.args = tuple(args)
+                vars(error).update(description["attributes"])
+                str(error)
+                return error
+        args = [description["text"]]  # a base class would not know how to word them
+    return Exception(*args)
+
+
+def _is_json(value: Any, depth: int = 0) -> bool:
+    if type(value) is dict and depth < _DEPTH_MAX:
+        return all(type(name) is str and _is_json(item, depth + 1) for name, item in value.items())
+    if type(value) is list and depth < _DEPTH_MAX:
+        return all(_is_json(item, depth + 1) for item in value)
+    return value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))

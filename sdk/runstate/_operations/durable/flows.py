@@ -1,0 +1,195 @@
+"""Run a durable job's handler, one of its steps, or one of its waits."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Any, TypeVar
+
+from runstate._operations.consuming.delays import DELAY_SECONDS_MAX, RetryLater
+from runstate._operations.consuming.verdicts import classify
+from runstate._operations.durable import exceptions
+from runstate._operations.durable.calls import Call, Interrupted
+from runstate._operations.durable.rules import HANDLER, Record
+from runstate._operations.durable.scopes import Execution, Scope
+from runstate._runtime.reporting import report
+from runstate.errors import NonRetryableError
+from runstate.keys import hash_args
+
+T = TypeVar("T")
+
+CLOCK_ERROR_SECONDS = 1.0  # the estimate of the cluster's time can be this far ahead
+
+_warned_queues: set[str] = set()
+
+
+def ends_attempt(error: BaseException) -> bool:
+    """Return whether an error is a wait or a refusal. It is never recorded, and it discards nothing."""
+    verdict = classify(error)
+    return verdict.job in ("postpone", "return") or verdict.cause is not None
+
+
+# ---------------------------------------------------------------------- the handler
+
+
+async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]], *, blocking: bool) -> T:
+    """Run a handler from its first line. Return its result, or raise what the attempt ends with."""
+    call = Call(Scope(execution, None, HANDLER), blocking=blocking)
+    work = call.run_scope(handler)
+    try:
+        # In a task of its own, which an interrupt can cancel.
+        return await _conclude(call, work if blocking else asyncio.ensure_future(work))
+    finally:
+        execution.closed.set()
+        call.scope.cancel_running()
+
+
+async def _conclude(call: Call, work: Awaitable[T]) -> T:
+    execution = call.execution
+    try:
+        value = await work
+    except BaseException as error:
+        if execution.job.is_interrupted and not isinstance(error, (Exception, Interrupted)):
+            raise
+        execution.closed.set()
+        await call.drain()
+        if execution.interrupt is None:
+            await _note_failure(call, error)
+            raise
+    else:
+        interrupted = execution.interrupt is not None
+        execution.closed.set()
+        await call.drain()
+        if not interrupted:
+            return value
+    assert execution.interrupt is not None
+    raise execution.interrupt
+
+
+async def _note_failure(call: Call, error: BaseException) -> None:
+    delivery, store = call.execution.job.delivery, call.store
+    if not ends_attempt(error):
+        await call.discard_tails()
+    only_replayed = not store.has_appended and any(each.kind == "step" for each in store.history.records_in(HANDLER))
+    if isinstance(error, RetryLater) and only_replayed and delivery.queue_id not in _warned_queues:
+        _warned_queues.add(delivery.queue_id)
+        report(
+            f"job {delivery.message['taskId']} raised RetryLater after it had only replayed its history. A finished "
+            "step returns the same result every time. To poll one, raise RetryLater inside it, or call it in a loop "
+            "with `runstate.receive(topic, timeout=...)`."
+        )
+
+
+# ---------------------------------------------------------------------- steps
+
+
+@dataclass(frozen=True)
+class Step:
+    """One call of a step.
+
+    Attributes:
+        identity: Says which calls are alike.
+        function: Does the work, given its idempotency key.
+        encode: Returns its result as JSON data.
+        retry_delay: Returns the seconds until the next try, given an error and the number of tries so far, or None.
+    """
+
+    name: str
+    identity: str
+    function: Callable[[str], Awaitable[Any]]
+    encode: Callable[[Any], Any] = lambda value: value
+    retry_delay: Callable[[Exception, int], float | None] = lambda error, tries: None
+
+
+async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
+    """Return the JSON data of a step's result, or raise its error: the recorded one, or else after running it."""
+    call = Call(scope, blocking=blocking)
+    outcome, cause = await call.guard(_replay_or_run(call, step))
+    if outcome.failed:
+        raise exceptions.rebuild(outcome.body["error"]) from cause
+    return json.loads(outcome.body["value"])
+
+
+async def _replay(call: Call, *identity: str) -> tuple[str, Record | None, Record | None]:
+    """Replay what the history has of a step or a wait. Without an outcome, wait until it may run."""
+    with call.store.lock:
+        key, start, outcome = call.scope.replay.match_call(hash_args(identity))
+    await call.play(start, outcome)
+    if outcome is None:
+        await call.go_live(after_responses=True)
+    return key, start, outcome
+
+
+async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | None]:
+    key, start, outcome = await _replay(call, "step", step.identity)
+    if outcome is not None:
+        return outcome, None
+    # IDs repeat across clusters and after a restore, but another system must never see one key for two effects.
+    start = start or await call.append("step", {"key": key, "nonce": secrets.token_hex(4)}, name=step.name)
+    return await call.start(_run(call, step, start))
+
+
+async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception | None]:
+    execution, key = call.execution, f"{call.store.id}/{start.number}/{start.body['nonce']}"
+    for tries in itertools.count(1):
+        inner = Call(Scope(execution, call.scope, start.number), blocking=call.blocking)
+        try:
+            value = await inner.run_scope(lambda: step.function(key))
+            break
+        except BaseException as error:
+            if inner.scope.is_cut_short:
+                raise call.interrupt() from None
+            if not isinstance(error, Exception):
+                raise
+            if ends_attempt(error):
+                raise call.interrupt(error) from None
+            if execution.interrupt is not None:  # which may have caused the error
+                raise call.interrupt() from None
+            if (seconds := step.retry_delay(error, tries)) is None:
+                body = {"error": exceptions.describe(error)}
+                return await call.append("outcome", body, name=step.name, ends=start.number, failed=True), error
+        await inner.drain()
+        await inner.discard_tails()
+        await call.wait(execution.closed, seconds)
+        await call.go_live()
+    if inner.scope.is_cut_short:  # it swallowed the interrupt
+        raise call.interrupt()
+    try:
+        text = json.dumps(step.encode(value))
+    except Exception as error:
+        unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
+        unstorable.__cause__ = error
+        raise call.interrupt(unstorable) from None
+    return await call.append("outcome", {"value": text}, name=step.name, ends=start.number), None
+
+
+# ---------------------------------------------------------------------- waits
+
+
+async def run_wait(scope: Scope, topic: str, seconds: float | None, *, blocking: bool) -> Any:
+    """Return the data of a topic's next message, or None after `seconds`. Until then, the attempt ends."""
+    call = Call(scope, blocking=blocking)
+    return call.store.data_of(await call.guard(_replay_or_wait(call, topic, seconds)))
+
+
+async def _replay_or_wait(call: Call, topic: str, seconds: float | None) -> Record:
+    key, start, outcome = await _replay(call, "wait", topic)
+    if outcome is not None:
+        return outcome
+    now = await call.request(call.store.poll(topic))
+    if start is None:
+        until = None if seconds is None else now - CLOCK_ERROR_SECONDS + seconds
+        shown = None if until is None else datetime.fromtimestamp(until, timezone.utc).isoformat()
+        start = await call.append("wait", {"key": key, "until": until}, name=topic, until=shown)
+    else:
+        seconds = None if start.body["until"] is None else start.body["until"] - now
+    with call.store.lock:
+        message = call.store.take_message(topic)
+    if message is None and (seconds is None or seconds > 0):
+        raise call.interrupt(RetryLater(min(seconds or DELAY_SECONDS_MAX, DELAY_SECONDS_MAX)))
+    return await call.append("outcome", {}, name=topic, ends=start.number, receives=message)

@@ -1,0 +1,191 @@
+"""Decide which record answers a call, in which order records return, and what a failure discards.
+
+This module does no I/O and is not thread-safe. `sdk/fixtures/durable.json` specifies it for both SDKs.
+
+A *scope* is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+Kind = Literal["model", "step", "wait", "outcome", "note"]
+
+HANDLER = 0
+STARTS = ("step", "wait")
+_BAD_REQUEST = (400, 413, 422)  # an earlier reply may be the cause, so these are no outage
+
+
+@dataclass(frozen=True, eq=False)
+class Record:
+    """One record of a history.
+
+    Attributes:
+        parent: Its scope. An outcome is in the scope of its start.
+        body: What only workers read. A start has a `key`. A model call also has its `conversation`, the `tools` that
+            it offered and, if there was a response, its `status`. A note has the conversation that is `ambiguous`.
+        ends: For an outcome, the number of its start.
+        receives: For the outcome of a wait, the number of its message, or 0.
+        parts: The number of further records that its body takes in the cluster.
+    """
+
+    number: int
+    kind: Kind
+    parent: int
+    body: Mapping[str, Any]
+    name: str = ""
+    failed: bool = False
+    ends: int = 0
+    receives: int = 0
+    parts: int = 0
+
+
+class History:
+    """The records of a job that have not been discarded."""
+
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self._scopes: defaultdict[int, dict[int, Record]] = defaultdict(dict)
+        self._outcomes: dict[int, Record] = {}
+        for record in records:
+            self.add(record)
+
+    def add(self, record: Record) -> None:
+        """Add the newest record."""
+        self._scopes[record.parent][record.number] = record
+        if record.ends:
+            self._outcomes[record.ends] = record
+
+    def discard(self, records: Iterable[Record]) -> None:
+        for record in records:
+            self._scopes[record.parent].pop(record.number, None)
+            self._outcomes.pop(record.ends, None)
+
+    def records_in(self, scope: int) -> list[Record]:
+        return list(self._scopes.get(scope, {}).values())
+
+    def outcome_of(self, start: Record) -> Record | None:
+        return self._outcomes.get(start.number)
+
+    def tail(self, scope: int) -> list[Record]:
+        """Return the responses and errors after the last start of a scope. No step has acted on them."""
+        tail: list[Record] = []
+        for record in self.records_in(scope):
+            if record.kind in STARTS:
+                tail = []
+            elif record.kind == "model" or record.failed:
+                tail.append(record)
+        return tail
+
+    def to_discard(self, scope: int, *, unanswered: bool = False) -> list[Record]:
+        """Return what a failure of a scope discards: its tail, and those of its steps that will run again.
+
+        After an outage, that is only the errors at their ends. `unanswered` says that the last call got no response.
+        """
+        tails = list(self._open_tails(scope))
+        calls = (record for tail in tails for record in tail if record.kind == "model")
+        last = max(calls, key=lambda record: record.number, default=None)
+        if unanswered or (last is not None and last.failed and last.body.get("status") not in _BAD_REQUEST):
+            for tail in tails:
+                del tail[: max((at + 1 for at, record in enumerate(tail) if not record.failed), default=0)]
+        return sorted((record for tail in tails for record in tail), key=lambda record: record.number)
+
+    def _open_tails(self, scope: int) -> Iterator[list[Record]]:
+        tail = self.tail(scope)
+        repeated = {record.ends for record in tail}
+        yield tail
+        for record in self.records_in(scope):
+            if record.kind == "step" and (record.number in repeated or record.number not in self._outcomes):
+                yield from self._open_tails(record.number)
+
+
+@dataclass(frozen=True)
+class Match:
+    """What a history has for a model request.
+
+    Attributes:
+        body: The fields that identify the request in a new record.
+        record: Its response, or None.
+        guessed: Whether only the conversation matched.
+        note: The body of a note that must be recorded first, or None.
+        restart: Whether the attempt must start again after that note, because an earlier guess may have been wrong.
+    """
+
+    body: Mapping[str, Any]
+    record: Record | None
+    guessed: bool
+    note: Mapping[str, Any] | None
+    restart: bool
+
+
+class Replay:
+    """One pass through a scope. It hands out each record once, and tracks those that have yet to be returned."""
+
+    def __init__(self, history: History, scope: int) -> None:
+        self._history, self._scope = history, scope
+        records = history.records_in(scope)
+        self._due = OrderedDict((each.number, each) for each in records if each.kind != "note")
+        self._by_key = {each.body["key"]: each for each in records if "key" in each.body}
+        self._by_conversation = {each.body["conversation"]: each for each in records if each.kind == "model"}
+        self._tail = set(history.tail(scope))
+        self._ambiguous = {each.body["ambiguous"] for each in records if "ambiguous" in each.body}
+        self._occurrences: Counter[str] = Counter()
+        self._first_requests: dict[str, str] = {}  # by conversation
+        self._guessed: set[str] = set()
+
+    def _count(self, identity: str) -> str:
+        self._occurrences[identity] += 1
+        return f"{identity}#{self._occurrences[identity]}"
+
+    def match_call(self, identity: str) -> tuple[str, Record | None, Record | None]:
+        """Return the key of a step or a wait that starts now, and the start and the outcome that it has."""
+        key = self._count(identity)
+        start = self._by_key.pop(key, None)
+        return key, start, start and self._history.outcome_of(start)
+
+    def match_request(self, request: str, conversation: str, tools: Sequence[str]) -> Match:
+        """Return the match of a request that starts now. The first two arguments are hashes."""
+        body: dict[str, Any] = {"key": self._count(request), "conversation": self._count(conversation), "tools": tools}
+        note = None
+        if self._first_requests.setdefault(conversation, request) != request and conversation not in self._ambiguous:
+            self._ambiguous.add(conversation)
+            note = {"ambiguous": conversation}
+        record, guessed = self._by_key.pop(body["key"], None), False
+        if record is None and conversation not in self._ambiguous:
+            similar = self._by_conversation.get(body["conversation"])
+            if similar is not None and self._may_guess(similar, tools):
+                record, guessed = self._by_key.pop(similar.body["key"]), True
+                self._guessed.add(conversation)
+        return Match(body, record, guessed, note, note is not None and conversation in self._guessed)
+
+    def _may_guess(self, record: Record, tools: Sequence[str]) -> bool:
+        """In the tail, no later start would reveal a wrong guess. Only the tools are evidence there."""
+        offered = record.body["tools"]
+        is_free = self._by_key.get(record.body["key"]) is record
+        return is_free and set(offered) <= set(tools) and bool(offered or record not in self._tail)
+
+    @property
+    def awaited(self) -> Record | None:
+        """The record that must be returned next. Live calls, and the scope's return, wait until there is none."""
+        return next(iter(self._due.values()), None)
+
+    def is_next(self, record: Record | None) -> bool:
+        """Return whether a record may be returned now or, for None, whether a live call may start."""
+        awaited = self.awaited
+        return awaited is None or (record is not None and record.number <= awaited.number)
+
+    def note_returned(self, record: Record) -> None:
+        self._due.pop(record.number, None)
+
+    def to_discard_if_stuck(self) -> list[Record]:
+        """Return the tail from the awaited record on, or nothing if a start depends on it and the job has diverged."""
+        awaited = self.awaited
+        if awaited is None or awaited not in self._tail:
+            return []
+        return [record for record in self._history.tail(self._scope) if record.number >= awaited.number]
+
+    def next_start(self) -> Record | None:
+        """Return the first start after the awaited record."""
+        return next((each for each in self._due.values() if each.kind in STARTS and each is not self.awaited), None)

@@ -1,0 +1,110 @@
+"""The state of one attempt at a durable job: its running scopes, and the interrupt that ends it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from typing import Any
+
+from runstate._operations.call_tracking import call_variable, setting
+from runstate._operations.consuming.delays import RetryLater
+from runstate._operations.durable.rules import Record, Replay
+from runstate._operations.durable.store import Store
+from runstate._operations.job_context import JobContext
+from runstate.signals import Flag, Signal, call_in
+
+SCOPE: ContextVar[Scope | None] = call_variable("runstate_scope", None)
+
+
+def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
+    """Return a block whose calls are not recorded."""
+    return setting(SCOPE, None) if wanted and SCOPE.get() is not None else nullcontext()
+
+
+class Execution:
+    """What all scopes of an attempt share. The store's lock guards their state too.
+
+    Attributes:
+        stall_seconds: How long a replay may be stuck.
+        stopping: Set when the worker shuts down.
+        interrupt: What the attempt ends with, whatever the handler makes of it.
+        closed: Set when no further call may start: after an interrupt, or once the handler has ended.
+        unanswered: Whether the last model call was cancelled before its response.
+        has_guessed: Whether a request has been matched by its conversation.
+        progress_at: When a record was last returned, by `time.monotonic`.
+    """
+
+    def __init__(self, job: JobContext, stall_seconds: float, stopping: Signal) -> None:
+        self.job = job
+        self.store = Store(job)
+        self.stall_seconds = stall_seconds
+        self.stopping = stopping
+        self.interrupt: BaseException | None = None
+        self.closed = Flag()
+        self.unanswered = self.has_guessed = False
+        self.progress_at = time.monotonic()
+
+    def stop(self, cause: BaseException) -> None:
+        """Let no further call start. The first cause counts, except that an error or a shorter wait replaces a wait."""
+        with self.store.lock:
+            before = self.interrupt
+            is_sooner = isinstance(before, RetryLater) and getattr(cause, "seconds", -1) < before.seconds
+            if before is None or is_sooner:
+                self.interrupt = cause
+        self.closed.set()
+
+
+class Scope:
+    """The handler or one step call, while it runs.
+
+    Attributes:
+        task: The task that runs it, or None if it is synchronous.
+        is_cut_short: Whether a call in it was interrupted, so that its result may be incomplete.
+        running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
+        responses: The flags of its own responses that are still being read.
+        waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
+    """
+
+    def __init__(self, execution: Execution, parent: Scope | None, number: int) -> None:
+        self.execution = execution
+        self.number = number
+        with execution.store.lock:
+            self.replay = Replay(execution.store.history, number)
+        self.task: asyncio.Task[Any] | None = None
+        self.is_cut_short = False
+        self.running: dict[Flag, asyncio.Task[Any] | None] = {}
+        self.responses: set[Flag] = set()
+        self.waiting: dict[Record | None, Flag] = {}
+        self._parent = parent
+
+    def lineage(self) -> Iterator[Scope]:
+        """Yield this scope and those that enclose it."""
+        yield self
+        if self._parent is not None:
+            yield from self._parent.lineage()
+
+    def track(self, task: asyncio.Task[Any] | None = None, *, is_response: bool = False) -> Flag:
+        """Count work as running until its task ends or, without one, until the returned flag is set."""
+        ended = Flag()
+
+        def forget() -> None:
+            self.responses.discard(ended)
+            for scope in self.lineage():
+                del scope.running[ended]
+
+        for scope in self.lineage():
+            scope.running[ended] = task
+        if is_response:
+            self.responses.add(ended)
+        ended.add_callback(forget)
+        if task is not None:  # this also retrieves the exception of a task whose caller is gone
+            task.add_done_callback(lambda done: ended.set(None if done.cancelled() else done.exception()))
+        return ended
+
+    def cancel_running(self) -> None:
+        for task in list(self.running.values()):
+            if task is not None:
+                call_in(task.get_loop(), task.cancel)

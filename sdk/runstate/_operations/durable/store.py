@@ -1,0 +1,262 @@
+"""Read a job's history from the cluster, and append to it under the job's token.
+
+The worker numbers its records, so it can resend them through an outage. They are written in that order, one request at
+a time, and those that become ready meanwhile share the next one.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+import zlib
+from collections import deque
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from runstate import _native
+from runstate._operations.durable.rules import STARTS, History, Kind, Record
+from runstate._operations.job_context import JobContext
+from runstate._runtime.loop import private_loop
+from runstate._runtime.timestamps import from_rfc3339
+from runstate._session.lease_renewer import FINISH_PAUSES
+from runstate._session.retry import retry
+from runstate._session.session import Space
+from runstate._transport.retrying import drop_none, quote_segment
+from runstate.errors import InternalError, LeaseLostError, NonRetryableError, RunstateError, is_transient
+from runstate.keys import NAME_CHARACTERS
+from runstate.signals import Flag
+
+FORMAT = 1
+RECORDS_MAX = 10_000  # these five are the cluster's limits
+BYTES_MAX = 16 << 20
+PART_CHARACTERS = 60_000
+RECORDS_PER_REQUEST = 64
+DISCARDS_PER_REQUEST = 256
+CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS
+
+Fields = Mapping[str, Any]
+
+logger = logging.getLogger("runstate")
+
+
+async def read_pages(space: Space, task_id: str, **query: Any) -> AsyncIterator[Fields]:
+    """Yield the pages of a history. `query` has the parameters of the first."""
+    while True:
+        page = (await space.request("GET", f"/tasks/{quote_segment(task_id)}/steps", query=query)).body
+        yield page
+        if not page["more"]:
+            return
+        query |= {"afterRecord": page["nextRecord"], "afterMessage": page["nextMessage"]}
+
+
+@dataclass
+class _Write:
+    """A record or part of one, or else numbers to discard. `done` is set with the error, if there is one."""
+
+    record: dict[str, Any] | None = None
+    discard: Sequence[int] = ()
+    done: Flag = field(default_factory=Flag)
+
+
+class Store:
+    """The history of one delivery. Its coroutines run on the private loop. Hold `lock` for everything else.
+
+    Attributes:
+        id: The history's ID, which retries of the job share.
+        history: The records, including those that are still being written.
+        has_appended: Whether this attempt has added a record.
+    """
+
+    def __init__(self, job: JobContext) -> None:
+        self.lock = _native.Lock()
+        self.id = ""
+        self.history = History()
+        self.has_appended = False
+        self._job = job
+        self._last_record = self._last_message = self._count = self._bytes = 0
+        self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
+        self._pending: dict[str, deque[int]] = {}  # by topic
+        self._writes: deque[_Write] = deque()
+        self._failure: RunstateError | None = None
+
+    # ------------------------------------------------------------------ reading
+
+    async def load(self) -> None:
+        """Read the whole history."""
+        pages, heads = await self._read(), list[tuple[Fields, list[str]]]()
+        first = pages[0]
+        self.id, self._last_record = first["historyId"], first["lastRecord"]
+        self._count, self._bytes = first["recordCount"], first["bytes"]
+        for row in (row for page in pages for row in page["records"] if not row.get("discarded")):
+            if row["kind"] != "part":
+                heads.append((row, [row["body"]]))
+            elif heads and row["number"] == heads[-1][0]["number"] + len(heads[-1][1]):
+                heads[-1][1].append(row["body"])
+        with self.lock:
+            for row, parts in heads:
+                if (body := _decode("".join(parts))) is None:  # its worker died between two parts
+                    self._discard(range(row["number"], row["number"] + len(parts)))
+                else:
+                    self.history.add(_record(row, body, len(parts) - 1))
+
+    async def poll(self, topic: str) -> float:
+        """Read new messages, unless the topic has one. Return the cluster's time, in seconds since the epoch."""
+        if not self._pending.get(topic):
+            await self._read(afterRecord=self._last_record, afterMessage=self._last_message)
+        return from_rfc3339(await self._job.delivery.space.timestamp_after(0)).timestamp()
+
+    async def _read(self, **query: int) -> list[Fields]:
+        delivery = self._job.delivery
+
+        async def read() -> list[Fields]:
+            fields = {"bodies": "true", **delivery.lease.body, **query}
+            return [page async for page in read_pages(delivery.space, delivery.message["taskId"], **fields)]
+
+        pages: list[Fields] = await self._retry(read)
+        with self.lock:
+            for message in (each for page in pages for each in page["messages"]):
+                if message["number"] > self._last_message:  # two waits may have read at once
+                    self._last_message = message["number"]
+                    self._messages[message["number"]] = message
+                    if message["state"] == "pending":
+                        self._pending.setdefault(message["topic"], deque()).append(message["number"])
+        return pages
+
+    def take_message(self, topic: str) -> int | None:
+        """Return the number of a topic's next message, if there is one. The caller appends its receipt."""
+        return self._pending[topic].popleft() if self._pending.get(topic) else None
+
+    def data_of(self, receipt: Record) -> Any:
+        """Return a copy of the message that a wait received, or None."""
+        return json.loads(json.dumps(self._messages[receipt.receives]["data"])) if receipt.receives else None
+
+    # ------------------------------------------------------------------ writing
+
+    def require_room(self, records: int = 2, characters: int = 1_000) -> None:
+        """Raise NonRetryableError unless the history can take more. The defaults are what any call needs."""
+        if self._count + records > RECORDS_MAX or self._bytes + characters > BYTES_MAX:
+            raise _full_error(f"it has {self._count} records of {self._bytes} bytes, and needs {characters} more")
+
+    def append(self, kind: Kind, parent: int, body: Fields, name: str = "", **fields: Any) -> tuple[Record, Flag]:
+        """Add a record, and return it with the flag of its write. Raises NonRetryableError."""
+        text = _encode(body)
+        parts = [text[at : at + PART_CHARACTERS] for at in range(0, len(text), PART_CHARACTERS)]
+        self.require_room(len(parts), len(text))
+        fields["name"] = name[:NAME_CHARACTERS] or None
+        head = drop_none(number=self._last_record + 1, kind=kind, parent=parent or None, body=parts[0], **fields)
+        rest = [{"number": head["number"] + at, "kind": "part", "body": part} for at, part in enumerate(parts) if at]
+        self._last_record, self.has_appended = self._last_record + len(parts), True
+        self._count, self._bytes = self._count + len(parts), self._bytes + len(text)
+        self.history.add(record := _record(head, body, len(rest)))
+        return record, self._enqueue([_Write(row) for row in (head, *rest)])
+
+    def discard(self, records: Sequence[Record]) -> Flag:
+        """Remove records, and return the flag of the write."""
+        self.history.discard(records)
+        return self._discard([each.number + part for each in records for part in range(each.parts + 1)])
+
+    def _discard(self, numbers: Sequence[int]) -> Flag:
+        """The newest go first, so that a crash in between leaves no record without its predecessors."""
+        self._count -= len(numbers)
+        order, size = sorted(numbers, reverse=True), DISCARDS_PER_REQUEST
+        return self._enqueue([_Write(discard=order[at : at + size]) for at in range(0, len(order), size)])
+
+    def flush(self) -> Flag:
+        """Return a flag that is set once all writes so far have ended."""
+        return self._enqueue([])
+
+    def _enqueue(self, writes: Sequence[_Write]) -> Flag:
+        if writes and not self._writes:
+            private_loop().post(lambda: private_loop().spawn(self._write_all()))
+        self._writes.extend(writes)
+        if self._writes:
+            return self._writes[-1].done
+        (done := Flag()).set(self._failure)
+        return done
+
+    async def _write_all(self) -> None:
+        more = True
+        while more:
+            with self.lock:
+                batch = self._next_batch()
+            try:
+                if self._failure is None:  # otherwise the numbers have a gap
+                    await self._write(batch)
+            except RunstateError as error:
+                self._failure = _full_error(error.message) if error.details.get("historyFull") else error
+            with self.lock:
+                for _ in batch:
+                    self._writes.popleft().done.set(self._failure)
+                more = bool(self._writes)
+
+    def _next_batch(self) -> list[_Write]:
+        batch, size = list[_Write](), 0
+        for write in self._writes:
+            size += CHARACTERS_PER_REQUEST if write.record is None else len(write.record["body"])
+            if len(batch) == RECORDS_PER_REQUEST or size > CHARACTERS_PER_REQUEST:
+                break
+            batch.append(write)
+        return batch
+
+    async def _write(self, batch: Sequence[_Write]) -> None:
+        delivery = self._job.delivery
+        path, records = f"/messages/{delivery.message['id']}/steps", [each.record for each in batch if each.record]
+        changes = {"records": records} if records else {"discard": batch[0].discard}
+        body = {**delivery.lease.body, "format": FORMAT, **changes}
+        try:
+            await self._retry(lambda: delivery.space.request("POST", path, body))
+        except RunstateError as error:
+            starts = [each for each in batch if each.record and each.record["kind"] in STARTS]
+            if not (starts and error.details.get("spaceFull")):
+                raise
+            # A full space takes no new work, but it must still get the results that follow. Empty notes fill the gaps.
+            for each in starts:
+                each.record = {"number": (each.record or {})["number"], "kind": "note", "body": _encode({})}
+                each.done.set(error)
+            await self._write(batch)
+
+    async def _retry(self, send: Any) -> Any:
+        """Send a request, and retry it through an outage for as long as the lease is valid."""
+        lease = self._job.delivery.lease
+
+        async def attempt() -> Any:
+            lease.raise_if_lost()
+            return await send()
+
+        def can_retry(error: RunstateError) -> bool:
+            is_full = error.details.get("spaceFull") or error.details.get("historyFull")
+            return is_transient(error) and not is_full and not isinstance(error, InternalError)
+
+        def warn(error: RunstateError) -> None:
+            logger.warning("failed to reach the history of %s, retrying: %s", lease.label, error)
+
+        try:
+            return await retry(attempt, can_retry, FINISH_PAUSES, on_retry=warn)
+        except LeaseLostError as error:
+            lease.lose(error)
+            raise
+
+
+def _record(row: Fields, body: Fields, parts: int) -> Record:
+    optional = {name: row[name] for name in ("name", "failed", "ends", "receives") if name in row}
+    return Record(row["number"], row["kind"], row.get("parent", 0), body, parts=parts, **optional)
+
+
+def _encode(body: Fields) -> str:
+    return base64.b64encode(zlib.compress(json.dumps(body, separators=(",", ":")).encode())).decode()
+
+
+def _decode(text: str) -> Fields | None:
+    """Return a body, or None if its last parts are missing."""
+    stream = zlib.decompressobj()
+    data = stream.decompress(base64.b64decode(text))
+    return json.loads(data) if stream.eof else None
+
+
+def _full_error(cause: str) -> NonRetryableError:
+    return NonRetryableError(
+        f"the job's history is full: {cause}. The limits are {RECORDS_MAX} records and 16 MiB. Return references to "
+        "large data from steps, or split the work into several jobs."
+    )

@@ -1,0 +1,225 @@
+"""Record the responses to the model calls of a durable job, and replay them.
+
+Requests are stored only as hashes. A response is recorded before its caller sees its end. A stream is therefore read
+to its end in the background, even if its caller has closed it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextvars import copy_context
+from typing import Any
+
+from runstate._operations.durable import exceptions
+from runstate._operations.durable.calls import Call, run_blocking
+from runstate._operations.durable.flows import ends_attempt
+from runstate._operations.durable.rules import Record
+from runstate._operations.durable.scopes import Scope, outside_history
+from runstate.errors import LeaseLostError, StoppedError
+from runstate.keys import hash_args
+from runstate.llm.accounting import Ticket
+from runstate.llm.adapters.bodies import derive, with_body
+from runstate.llm.formats import FORMATS
+from runstate.llm.formats.fields import Json, text_at
+from runstate.llm.readers import BodyReader, reader_for
+from runstate.llm.refusals import before_sending, was_not_sent
+from runstate.llm.usage import Api
+
+_KEPT_HEADERS = ("content-type", "location", "x-should-retry")  # those that decide what a client does next
+
+Send = Callable[[Any, list[Ticket]], Any]  # sends a request through the meter, and adds its ticket to the list
+Item = bytes | BaseException | None  # a chunk, or the end of a stream
+
+
+def identify(api: Api, path: str, body: Json) -> tuple[str, str, list[str]]:
+    """Return the hashes of a request and of its conversation, and its tools. Histories store them."""
+    conversation = FORMATS[api].converse(body)
+    form = [bool(body.get("stream")), bool(conversation.tools), conversation.structured]
+    return hash_args([path, body]), hash_args([path, conversation.said, *form]), list(conversation.tools)
+
+
+class RecordedCall:
+    """One model call of a durable job, through httpx2 or httpx."""
+
+    def __init__(self, scope: Scope, http: Any, api: Api, request: Any, body: Json, *, blocking: bool) -> None:
+        self._call = Call(scope, blocking=blocking)
+        self._http, self._api, self._request = http, api, request
+        self._streams = bool(body.get("stream")) or ":stream" in request.url.path
+        self._model = text_at(body, "model")
+        self._tickets: list[Ticket] = []
+        self._began_at = 0.0
+        self._content = bytearray()
+        self._passed = 0
+        identity = identify(api, request.url.path, body)
+        with self._call.store.lock:
+            self._match = scope.replay.match_request(*identity)
+
+    async def run(self, send: Send) -> Any:
+        """Return the recorded response, or else send the request."""
+        return await self._call.guard(self._replay_or_send(send))
+
+    async def _replay_or_send(self, send: Send) -> Any:
+        call, match = self._call, self._match
+        await call.prepare(match)
+        if match.record is None:
+            await call.go_live()
+            return await call.start(self._send(send), cancellable=True)
+        await call.play(match.record)
+        return self._replayed(match.record)
+
+    def _replayed(self, record: Record) -> Any:
+        error = exceptions.rebuild(record.body["error"]) if "error" in record.body else None
+        if error is not None and "status" not in record.body:
+            if was_not_sent(error):
+                with before_sending():
+                    raise error
+            raise error
+        items = [record.body["content"].encode("latin-1"), error]
+        headers = {**record.body["headers"], "retry-after-ms": "1"}  # a client need not wait to replay its retry
+        return self._http.Response(record.body["status"], headers=headers, stream=self._stream(_Items(items)))
+
+    # ------------------------------------------------------------------ a live call
+
+    async def _send(self, send: Send) -> Any:
+        call, self._began_at = self._call, time.monotonic()
+        try:
+            with outside_history():  # `send` may lead to another meter
+                response = send(self._request, self._tickets)
+                response = response if call.blocking else await response
+            response.request = self._request
+            kind = response.headers.get("content-type", "")
+            reader = reader_for(self._api, kind, streams=self._streams, hide_usage=False)
+            if response.is_success and (reader.streams or self._streams):
+                return with_body(self._http, self._request, response, self._read_ahead(response, reader))
+            await self._read(response, None, lambda _: None)
+        except asyncio.CancelledError:
+            call.execution.unanswered = True
+            raise
+        except Exception as error:
+            await self._record({}, error)
+            raise
+        await self._record(_head(response), failed=not response.is_success)
+        return with_body(self._http, self._request, response, self._stream(_Items([bytes(self._content), None])))
+
+    def _read_ahead(self, response: Any, reader: BodyReader) -> Any:
+        """Return the body of a stream, which a thread or a task reads and records."""
+        scope = self._call.scope
+        if not self._call.blocking:
+            ahead: asyncio.Queue[Item] = asyncio.Queue()
+            task = asyncio.ensure_future(self._read_stream(response, reader, ahead.put_nowait))
+            scope.track(task, is_response=True)
+            return self._stream(ahead)
+        items: queue.Queue[Item] = queue.Queue()
+        ended = scope.track(is_response=True)
+
+        def read() -> None:
+            try:
+                run_blocking(self._read_stream(response, reader, items.put))
+            finally:
+                ended.set()
+
+        threading.Thread(target=copy_context().run, args=[read], name="runstate-stream", daemon=True).start()
+        return self._stream(items)
+
+    async def _read_stream(self, response: Any, reader: BodyReader, put: Callable[[Item], None]) -> None:
+        end: BaseException | None = None
+        try:
+            try:
+                await self._read(response, reader, put)
+                reader.finish()
+            except Exception as error:
+                end = error
+            await self._record(_head(response), end, failed=reader.failed or not reader.finished)
+            put(bytes(self._content[self._passed :]))
+        except BaseException as error:
+            end = error
+        put(end)
+
+    async def _read(self, response: Any, reader: BodyReader | None, put: Callable[[Item], None]) -> None:
+        """Read a body to its end. With a `reader`, pass it on up to the event that finishes the reply."""
+
+        def take(chunk: bytes) -> None:
+            if self._call.execution.job.has_ended:
+                raise self._call.interrupt()
+            self._content += chunk
+            if reader is not None:
+                reader.feed(chunk)
+                if not (reader.finished or reader.failed):
+                    self._passed = len(self._content)
+                    put(chunk)
+
+        try:
+            if self._call.blocking:
+                for chunk in response.iter_bytes():
+                    take(chunk)
+            else:
+                async for chunk in response.aiter_bytes():
+                    take(chunk)
+        finally:
+            response.close() if self._call.blocking else await response.aclose()
+
+    async def _record(self, head: Mapping[str, Any], error: BaseException | None = None, failed: bool = True) -> None:
+        call, body = self._call, {**self._match.body, **head}
+        if head:
+            body["content"] = self._content.decode("latin-1")
+        if error is not None:
+            if ends_attempt(error) or isinstance(error, (StoppedError, LeaseLostError)):
+                raise call.interrupt(error)
+            if call.execution.interrupt is not None:  # which may have caused the error
+                raise call.interrupt()
+            body["error"] = exceptions.describe(error)
+        ticket, call.execution.unanswered = next(iter(self._tickets), None), False
+        await call.append(
+            "model",
+            body,
+            name=self._model if ticket is None else ticket.demand.model,
+            failed=failed or error is not None or None,
+            durationMs=round(1000 * (time.monotonic() - self._began_at)),
+            **({} if ticket is None else ticket.charged),
+        )
+
+    def _stream(self, items: Any) -> Any:
+        if self._call.blocking:
+            return derive(_SyncStream, self._http.SyncByteStream)(self._call, items)
+        return derive(_AsyncStream, self._http.AsyncByteStream)(self._call, items)
+
+
+def _head(response: Any) -> dict[str, Any]:
+    headers = {name: response.headers[name] for name in _KEPT_HEADERS if name in response.headers}
+    return {"status": response.status_code, "headers": headers}
+
+
+class _Items:
+    """A queue that is already complete."""
+
+    def __init__(self, items: list[Any]) -> None:
+        self.get = iter(items).__next__
+
+
+class _Stream:
+    """A body that comes from a queue."""
+
+    def __init__(self, call: Call, items: Any) -> None:
+        self._call, self._items = call, items
+
+    async def _next(self) -> bytes | None:
+        item: Item = await self._items.get() if isinstance(self._items, asyncio.Queue) else self._items.get()
+        if isinstance(item, BaseException):
+            raise item
+        return item
+
+
+class _SyncStream(_Stream):
+    def __iter__(self) -> Iterator[bytes]:
+        while (chunk := run_blocking(self._call.guard(self._next()))) is not None:
+            yield chunk
+
+
+class _AsyncStream(_Stream):
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while (chunk := await self._call.guard(self._next())) is not None:
+            yield chunk

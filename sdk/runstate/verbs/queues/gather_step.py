@@ -1,0 +1,39 @@
+"""In a durable job, `gather` is a step, so a replay sends no job again."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+from runstate._operations.durable import exceptions
+from runstate._operations.durable.flows import Step, run_step
+from runstate._operations.durable.scopes import Scope
+from runstate.errors import TaskFailedError
+from runstate.keys import hash_args
+from runstate.verbs.jobs import Job, JobCodecs
+
+
+async def gather_as_step(
+    scope: Scope,
+    queue: str,
+    identity: Sequence[Any],
+    collect: Callable[[str], Awaitable[list[Any]]],
+    inputs: Sequence[Any],
+    codecs: JobCodecs,
+    job: Callable[[str], Job[Any]],
+) -> list[Any]:
+    """Return the recorded result of `collect`, which takes the default name of its group."""
+
+    def encode(item: Any) -> dict[str, Any]:
+        is_error = isinstance(item, TaskFailedError)
+        return {"error": exceptions.describe(item)} if is_error else {"result": codecs.result.encode(item)}
+
+    def decode(index: int, item: Mapping[str, Any]) -> Any:
+        if "result" in item:
+            return codecs.result.decode(item["result"])
+        error: Any = exceptions.rebuild(item["error"])
+        error.job, error.input = error.job_id and job(error.job_id), inputs[index]  # such a list has every input
+        return error
+
+    step = Step(f"gather:{queue}", hash_args(["gather", identity]), collect, lambda items: list(map(encode, items)))
+    return [decode(*each) for each in enumerate(await run_step(scope, step, blocking=False))]

@@ -1,0 +1,200 @@
+"""`step` and `receive`, with which the handler of a durable job records its work and waits for messages."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Collection
+from typing import Any, TypeVar, overload
+
+from runstate._operations import call_tracking
+from runstate._operations.consuming.delays import parse_delay
+from runstate._operations.durable.calls import Call, run_blocking
+from runstate._operations.durable.flows import Step, run_step, run_wait
+from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._operations.lease_guard import is_async
+from runstate._values.codec import result_codec
+from runstate.errors import ConfigError, NonRetryableError, ValidationError
+from runstate.keys import check_name
+from runstate.units import Duration
+from runstate.verbs.context import context, use_context
+from runstate.verbs.once import frameworks
+from runstate.verbs.once.call_keys import KeyMaker
+from runstate.verbs.once.decorator import check_attempts
+from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff
+from runstate.verbs.wrapper import check_function
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+@overload
+def step(
+    function: F,
+    *,
+    name: str | None = ...,
+    key: Callable[..., str] | None = ...,
+    ignore: str | Collection[str] = ...,
+    attempts: int = ...,
+    backoff: Backoff | Duration | None = ...,
+) -> F: ...
+
+
+@overload
+def step(
+    function: None = None,
+    *,
+    name: str | None = ...,
+    key: Callable[..., str] | None = ...,
+    ignore: str | Collection[str] = ...,
+    attempts: int = ...,
+    backoff: Backoff | Duration | None = ...,
+) -> Callable[[F], F]: ...
+
+
+def step(
+    function: Callable[..., Any] | None = None,
+    *,
+    name: str | None = None,
+    key: Callable[..., str] | None = None,
+    ignore: str | Collection[str] = (),
+    attempts: int = 1,
+    backoff: Backoff | Duration | None = None,
+) -> Any:
+    """Record the outcome of each call in the history of a durable job, so that a restart does not repeat it.
+
+    Unlike `once`, a step is no cache: two equal calls run twice. Outside a durable job, it is a plain call.
+
+    The result is stored as JSON, and restored from the return annotation. An exception is recorded with its class and
+    those arguments and attributes that are JSON. The caller gets the restored form the first time too.
+
+    A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency
+    key.
+
+    Args:
+        function: A synchronous or async function.
+        name: The name in the history. Defaults to the function's.
+        key: Computes a string that identifies a call, from its arguments. By default, all arguments do, except for an
+            agent framework's context.
+        ignore: The names of parameters that do not identify a call, such as `["db"]`.
+        attempts: How often to try a call before its error is recorded, from 1 to 100.
+        backoff: The delay between those tries, as a `Backoff` or as the first delay. Defaults to 1 second.
+
+    Raises:
+        ConfigError: An argument is invalid, or `function` is a generator function.
+
+    Example:
+        @runstate.step
+        def refund(order: str) -> str:
+            return payments.refund(order, idempotency_key=runstate.context().key)
+    """
+    if function is None:
+        return functools.partial(step, name=name, key=key, ignore=ignore, attempts=attempts, backoff=backoff)
+    check_function(function, "step")
+    delays = DEFAULT_BACKOFF if backoff is None else backoff if isinstance(backoff, Backoff) else Backoff(backoff)
+    steps = _Steps(function, KeyMaker(function, name, key, ignore, verb="step"), check_attempts(attempts), delays)
+
+    async def call_async(*args: Any, **kwargs: Any) -> Any:
+        if (scope := SCOPE.get()) is None:
+            with call_tracking.calling(function) as returned:
+                return returned(await function(*args, **kwargs))
+        return await steps.call(scope, args, kwargs)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if (scope := SCOPE.get()) is None:
+            with call_tracking.calling(function) as returned:
+                return returned(function(*args, **kwargs))
+        return run_blocking(steps.call(scope, args, kwargs))
+
+    return call_tracking.mark_wrapper(functools.wraps(function)(call if steps.blocking else call_async))
+
+
+class _Steps:
+    """Makes the recorded calls of one function."""
+
+    def __init__(self, function: Callable[..., Any], keys: KeyMaker, attempts: int, backoff: Backoff) -> None:
+        self.blocking = not is_async(function)
+        self._function = function
+        self._keys = keys
+        self._codec = result_codec(function)
+        self._attempts = attempts
+        self._backoff = backoff
+
+    async def call(self, scope: Scope, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        outer, progress = context(), call_tracking.Progress()  # so that an outer budget charges no replay
+        assert outer is not None
+
+        async def work(key: str) -> Any:
+            with (
+                use_context(dataclasses.replace(outer, key=key), self._keys.name),
+                progress.watching(outer.signal),
+                call_tracking.RUNNING,
+                call_tracking.calling(self._function) as returned,
+            ):
+                value = self._function(*args, **kwargs)
+                return returned(value if self.blocking else await value)
+
+        try:
+            self._codec.check()
+            identity = self._keys.identity(args, kwargs)
+        except ConfigError as error:
+            await self._refuse(scope, error)
+        one = Step(self._keys.name, identity, work, self._encode, self._retry_delay)
+        data = await run_step(scope, one, blocking=self.blocking)
+        try:
+            return self._codec.decode(data)
+        except ValidationError as error:
+            await self._refuse(scope, error)
+
+    async def _refuse(self, scope: Scope, error: Exception) -> Any:
+        """End the attempt, because a framework would pass the error of a tool only to the model."""
+        call = Call(scope, blocking=self.blocking)
+
+        async def interrupt() -> None:
+            raise call.interrupt(NonRetryableError(f"step {self._keys.name!r}: {error}"))
+
+        await call.guard(interrupt())
+
+    def _encode(self, value: Any) -> Any:
+        if inspect.isawaitable(value):
+            raise ConfigError("it returned an awaitable; define it with `async def`")
+        return self._codec.encode(value)
+
+    def _retry_delay(self, error: Exception, tries: int) -> float | None:
+        is_final = tries >= self._attempts or isinstance(error, NonRetryableError) or frameworks.is_control_flow(error)
+        return None if is_final else self._backoff.delay(tries)
+
+
+def receive(topic: str, *, timeout: Duration | None = None) -> Any:
+    """Return the next message that `Job.send` has sent to this durable job on a topic, or None after the timeout.
+
+    If there is none yet, the whole job pauses and frees its worker. It resumes from its history when a message arrives.
+
+    Args:
+        topic: The name of the topic. Its messages are received in the order in which they were sent.
+        timeout: The maximum wait, in seconds or as a string such as `"3d"`, up to 365 days. Use 0 to poll. By default,
+            there is no limit.
+
+    Raises:
+        ConfigError: An argument is invalid, or the caller is not in the handler of a queue with `durable=True`.
+
+    Example:
+        if decision := runstate.receive("approval", timeout="3d"):
+            publish(draft)
+    """
+    return run_blocking(_receive(topic, timeout, blocking=True))
+
+
+async def areceive(topic: str, *, timeout: Duration | None = None) -> Any:
+    """Async version of `receive`."""
+    return await _receive(topic, timeout, blocking=False)
+
+
+async def _receive(topic: str, timeout: Duration | None, *, blocking: bool) -> Any:
+    if (scope := SCOPE.get()) is None:
+        raise ConfigError(
+            "receive: only the handler of a durable job can wait for a message. Pass durable=True to its queue, and do "
+            "not call this in a `once` function, or in a thread that lacks the handler's context."
+        )
+    seconds = None if timeout is None else parse_delay(timeout, "timeout")
+    return await run_wait(scope, check_name(topic, "topic"), seconds, blocking=blocking)

@@ -1,0 +1,149 @@
+"""Run a program as a durable job with a mock provider, and replace its worker halfway."""
+
+import asyncio
+import itertools
+import json
+import threading
+
+import httpx2
+
+import runstate
+from chaos.harness.waiting import eventually
+from runstate import TaskFailedError, step
+from tests.sdk.support.workers import serving
+
+STUCK = {"replay_timeout": 0.5}  # for programs whose replay gets stuck
+
+
+def wait_for(condition):
+    return eventually(condition, within_seconds=20, what="the job to get there")
+
+
+def opening(system, user):
+    return [{"role": "system", "content": system}, {"role": "user", "content": user}]
+
+
+class Scene:
+    """The world of one program.
+
+    The provider numbers its replies, so `draft-2` is the second paid call, and its system prompt began with `draft`.
+
+    Attributes:
+        again: Whether the second worker has taken over. A day has passed for it.
+        effects: What the program did, with `"|"` at the change of workers.
+        paid: The paid calls of each worker.
+    """
+
+    def __init__(self, client, name):
+        self.client, self.name = client, name
+        self.again, self.effects, self.paid = False, [], [0, 0]
+        self.http = runstate.llm.Meter(name, rpm=100_000, runstate=client).async_client(
+            transport=httpx2.MockTransport(self._provide)
+        )
+        self._crashing, self._seen, self._replies = threading.Event(), [], itertools.count(1)
+        self.act, self.work, self.flaky = step(self._act, name="act"), step(self._work), step(self._flaky)
+
+    @property
+    def today(self):
+        return "Today is Tuesday." if self.again else "Today is Monday."
+
+    def first_time(self, what):
+        self._seen.append(what)
+        return self._seen.count(what) == 1
+
+    async def crash(self):
+        """Stop here until the first worker is killed."""
+        if not self.again:
+            self._crashing.set()
+            await asyncio.Event().wait()
+
+    async def _act(self, note):
+        self.effects.append(note)
+        return f"did {note}"
+
+    async def _work(self, name, seconds):
+        await asyncio.sleep(seconds)
+        return name
+
+    async def _flaky(self, note):
+        self.effects.append(f"try {note}")
+        if self.first_time("flaky"):
+            raise TimeoutError("no answer")
+
+    async def _provide(self, request):
+        body, headers = json.loads(request.content), request.headers
+        if "down" in headers:
+            return httpx2.Response(503, json={})
+        self.paid[self.again] += 1
+        text = f"{body['messages'][0]['content'].split()[0]}-{next(self._replies)}"
+        if "hang" in headers:
+            await self.crash()
+        await asyncio.sleep(float(headers.get("delay", 0)))
+        message = {"role": "assistant", "content": text}
+        if "act" in str(body.get("tools")) and sum(each["role"] == "tool" for each in body["messages"]) < 3:
+            function = {"name": "act", "arguments": json.dumps({"note": text})}
+            message["tool_calls"] = [{"id": f"call_{text}", "type": "function", "function": function}]
+        usage = {"prompt_tokens": 5, "completion_tokens": 5}
+        return httpx2.Response(200, json={"choices": [{"message": message, "finish_reason": "stop"}], "usage": usage})
+
+    async def chat(self, messages, tool=None, path="/v1", **headers):
+        """The provider can be `down`, `hang` until the crash, or `delay` its reply."""
+        tools = {"tools": [{"type": "function", "function": {"name": tool}}]} if tool else {}
+        response = await self.http.post(
+            f"http://provider.test{path}/chat/completions",
+            json={"model": "gpt-4o", "messages": messages, **tools},
+            headers={name: str(value) for name, value in headers.items() if value},
+        )
+        return response.raise_for_status().json()["choices"][0]["message"]
+
+    async def ask(self, system, user="ticket", **options):
+        return (await self.chat(opening(system, user), **options))["content"]
+
+    async def agent(self, user, *, compact=False, dated=True):
+        """Run a tool loop that acts three times."""
+        date = self.today if dated else ""
+        messages = opening(f"{user} {date}", user)
+        while (message := await self.chat(messages, "act")).get("tool_calls"):
+            call = message["tool_calls"][0]
+            result = await self.act(**json.loads(call["function"]["arguments"]))
+            messages += [message, {"role": "tool", "tool_call_id": call["id"], "content": result}]
+            if compact and len(messages) > 4:
+                summary = await self.ask(f"summary {date}", json.dumps(messages[1:]))
+                compact, messages = False, opening(f"{user} {date}", summary)
+
+    def start(self, program, **options):
+        async def handle(_):
+            return await program()
+
+        options = {"durable": True, "attempts": 4, "backoff": 0, **options}
+        self.job = self.client.queue(self.name, handle, **options).send("ticket")
+
+    def pause(self):
+        """Run the job until it waits."""
+        with serving(self.client):
+            wait_for(lambda: self.job.status().state == "delayed")
+
+    def finish(self):
+        """Return the job's result, or the text of its failure."""
+        with serving(self.client):
+            try:
+                return self.job.result(30)
+            except TaskFailedError as error:
+                return f"failed: {error}"
+
+    def run(self, program, **options):
+        """Run a program on one worker."""
+        self.start(program, **options)
+        return self.finish()
+
+    def restart(self, program, *, after=0, approve=False, **options):
+        """Kill the first worker at `crash`, once `after` calls have ended, or when the job waits for approval."""
+        self.start(program, **options)
+        with serving(self.client, shutdown_timeout=0):
+            wait_for(lambda: self.job.status().state == "delayed" if approve else self._crashing.is_set())
+            wait_for(lambda: sum(each.state != "started" for each in self.job.steps()) >= after)
+        self.again = True
+        self.effects.append("|")
+        if approve:
+            self.job.send("ok", True)
+        return self.finish()
