@@ -15,7 +15,7 @@ if sys.platform == "win32":  # before the commands import modules that Windows l
 
 from runstate_api.cli import completion, demo, mcp, meter
 from runstate_api.cli.admin import backup, cluster, key, member, org, status, transfer, usage
-from runstate_api.cli.control import cancel_and_wake, limits, pause, purge, retry, stop, unschedule
+from runstate_api.cli.control import cancel_and_wake, limits, pause, purge, retry, send, stop, unschedule
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.help import format_groups
 from runstate_api.cli.core.table import sanitize_lines
@@ -59,7 +59,7 @@ def parser() -> argparse.ArgumentParser:
         module.register(commands)
     for module in (status, runs, tasks, queues, holders, waits, spending, events, explain, tail, top):
         module.register(commands)
-    for module in (failed, retry, cancel_and_wake, stop, purge, pause, unschedule, limits):
+    for module in (failed, retry, cancel_and_wake, send, stop, purge, pause, unschedule, limits):
         module.register(commands)
     for module in (org, space_commands, key, usage):
         module.register(commands)

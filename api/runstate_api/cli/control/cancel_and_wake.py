@@ -3,11 +3,10 @@
 import argparse
 from typing import TYPE_CHECKING
 
-from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
 from runstate_api.cli.control.changes import configure_command, report
-from runstate_api.cli.core.errors import CommandError
-from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
+from runstate_api.cli.control.task_lookup import TASK_HELP, describe_task, find_task
+from runstate_api.cli.observe.listing import Row
 from runstate_api.cli.observe.tasks import UNFINISHED
 
 if TYPE_CHECKING:
@@ -36,18 +35,14 @@ def register(commands: "Commands") -> None:
         "level 3.",
     )
     for parser, run in ((cancel, _cancel), (wake, _wake)):
-        parser.add_argument(
-            "task",
-            metavar="TASK",
-            help="ID, label or key of a task, from `runstate tasks`; a retried task stands for its latest generation",
-        )
+        parser.add_argument("task", metavar="TASK", help=TASK_HELP)
         configure_command(parser, run)
 
 
 def _cancel(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(3, "`runstate cancel`")
-    task = _find_task(space, arguments.task)
+    task = find_task(space, arguments.task)
     if task["state"] in UNFINISHED:
         task = space.change("POST", f"/tasks/{task['id']}/cancel", {"reason": arguments.reason})
         if task["state"] == "CANCELLED":
@@ -58,7 +53,7 @@ def _cancel(arguments: argparse.Namespace) -> int:
 def _wake(arguments: argparse.Namespace) -> int:
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(3, "`runstate wake`")
-    task = space.change("POST", f"/tasks/{_find_task(space, arguments.task)['id']}/wake", {})
+    task = space.change("POST", f"/tasks/{find_task(space, arguments.task)['id']}/wake", {})
     if task["state"] == "RUNNING":
         return _report(arguments, task, "is running; if this attempt ends with a delay, the delay is skipped")
     if task["state"] == "PENDING":
@@ -66,30 +61,8 @@ def _wake(arguments: argparse.Namespace) -> int:
     return _report_ended(arguments, task)
 
 
-def _find_task(space: SpaceWriter, text: str) -> Row:
-    """Return the latest generation of the task with this ID, or the only unfinished task with this label or key."""
-    if text.startswith("tsk_"):
-        task = space.get(f"/tasks/{segment(text)}")
-        while "retriedAs" in task:
-            task = space.get(f"/tasks/{task['retriedAs']}")
-        return task
-    found = {
-        task["id"]: task
-        for state in ("PENDING", "RUNNING")  # in this order, so that a task that starts meanwhile is found
-        for task in space.rows("/tasks", "tasks", state=state)
-        if text in (task["taskKey"], task["label"])
-    }
-    if not found:
-        raise CommandError(f"no unfinished task has the ID, label or key {text!r}; list them with `runstate tasks`")
-    if len(found) > 1:
-        ids = ", ".join(list(found)[:SHOWN_NAMES_MAX])
-        raise CommandError(f"{len(found)} unfinished tasks are named {text!r}; pass one of their IDs: {ids}")
-    return next(iter(found.values()))
-
-
 def _report(arguments: argparse.Namespace, task: Row, outcome: str) -> int:
-    generation = f", generation {task['generation']}" if task["generation"] > 1 else ""
-    return report(arguments, task, f"task {task['label']!r} ({task['id']}{generation}) {outcome}")
+    return report(arguments, task, f"{describe_task(task)} {outcome}")
 
 
 def _report_ended(arguments: argparse.Namespace, task: Row) -> int:

@@ -8,11 +8,14 @@ from typing import TYPE_CHECKING
 from runstate_api.cli.client.http import ApiResponseError
 from runstate_api.cli.client.space_reader import segment
 from runstate_api.cli.client.space_writer import SpaceWriter
-from runstate_api.cli.control.changes import configure_command, report
+from runstate_api.cli.control.changes import add_confirmation_option, configure_command, confirm, report
+from runstate_api.cli.control.task_lookup import describe_task, find_task
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
 from runstate_api.cli.observe.failed import add_failure_options, failure_filter, find_failed_task
-from runstate_api.cli.observe.listing import Row
+from runstate_api.cli.observe.history import count, fetch_history
+from runstate_api.cli.observe.listing import Row, positive_integer
+from runstate_api.cli.observe.tasks import UNFINISHED
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -39,15 +42,27 @@ def register(commands: "Commands") -> None:
         "--all", action="store_true", help="retry every failed task that matches --queue, --run and --tag"
     )
     add_failure_options(retry, "retry")
+    retry.add_argument(
+        "--from-step",
+        type=positive_integer,
+        metavar="STEP",
+        help="for one durable task, discard its pending messages and its history from this number on, so that those "
+        "steps run again; `runstate explain TASK` lists the numbers (requires feature level 4)",
+    )
+    add_confirmation_option(retry)
     configure_command(retry, _run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
     if arguments.all == bool(arguments.tasks):
         raise CommandError("pass either the tasks to retry or --all; `runstate failed` lists them", EXIT_USAGE)
+    if arguments.from_step and len(arguments.tasks) != 1:
+        raise CommandError("--from-step applies to one task's history; pass exactly one task", EXIT_USAGE)
     space = SpaceWriter.from_arguments(arguments)
     space.require_feature_level(2, "`runstate retry`")
     filters = failure_filter(arguments, space)
+    if arguments.from_step:
+        return _retry_from_step(arguments, space, filters)
     return _retry_all(arguments, space, filters) if arguments.all else _retry_named(arguments, space, filters)
 
 
@@ -59,12 +74,12 @@ def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) 
         except CommandError as error:
             if not changed:
                 raise
-            raise CommandError(f"retried {_tasks(changed)}, then failed: {error}") from None
+            raise CommandError(f"retried {count(changed, 'task')}, then failed: {error}") from None
         changed, skipped = changed + page["changed"], skipped + page["skipped"]
         if page["nextCursor"] is None:
             break
         body = filters | {"cursor": page["nextCursor"]}
-    summary = f"retried {_tasks(changed)}" if changed or skipped else "no failed tasks to retry"
+    summary = f"retried {count(changed, 'task')}" if changed or skipped else "no failed tasks to retry"
     if skipped:
         summary += f"; skipped {skipped} that cannot be retried now (`runstate retry TASK` gives the cause)"
     return report(arguments, {"changed": changed, "skipped": skipped}, summary)
@@ -92,6 +107,31 @@ def _retry_named(arguments: argparse.Namespace, space: SpaceWriter, filters: Row
     return 0 if len(retried) == len(ids) else EXIT_FAILED
 
 
+def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) -> int:
+    space.require_feature_level(4, "`runstate retry --from-step`")
+    step, task = arguments.from_step, find_task(space, find_failed_task(space, arguments.tasks[0], filters))
+    name = describe_task(task)
+    failure = f"failed to retry {name} from step {step}"
+    if task["state"] not in ("FAILED", "CANCELLED"):
+        remedy = "; cancel it first with `runstate cancel`" if task["state"] in UNFINISHED else ""
+        raise CommandError(f"{failure}: it is {task['state'].lower()}, not failed or cancelled{remedy}")
+    history = fetch_history(space, task)
+    if history is None or not any(record["number"] >= step for record in history["records"]):
+        raise CommandError(f"{failure}: it has no such step. List its steps with `runstate explain {task['id']}`")
+    steps = sum(record["number"] >= step and not record.get("discarded") for record in history["records"])
+    pending = sum(message["state"] == "pending" for message in history["messages"])
+    confirm(
+        arguments,
+        f"This permanently discards {count(steps, 'step')} of {name}, from step {step} on, and "
+        f"{count(pending, 'pending message')}. The retry pays for those model calls again, repeats those steps' side "
+        "effects with new keys, and needs new messages for those waits.",
+    )
+    response = space.change("POST", f"/tasks/{task['id']}/retry", {"fromStep": step})
+    state = f"generation {response['generation']}, {response['state'].lower()}"
+    summary = f"{arguments.tasks[0]} retried from step {step} as {response['taskId']} ({state})"
+    return report(arguments, [{"retryOf": task["id"], **response}], summary)
+
+
 def _retry_latest(space: SpaceWriter, id_: str) -> tuple[str, Row]:
     """Retry the latest generation of a task, as a `Job` does. Return the ID that was retried, and the response."""
     while True:
@@ -99,7 +139,3 @@ def _retry_latest(space: SpaceWriter, id_: str) -> tuple[str, Row]:
         if response["created"] or response["state"] not in ("FAILED", "CANCELLED"):
             return id_, response
         id_ = response["taskId"]
-
-
-def _tasks(count: int) -> str:
-    return f"{count} task{'s' * (count != 1)}"

@@ -19,7 +19,8 @@ from runstate_api.cli.core.errors import CommandError
 from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.events import is_incomplete
 from runstate_api.cli.observe.failed import NoSuchFailureError, find_failed_task
-from runstate_api.cli.observe.listing import Row, first_line, notify
+from runstate_api.cli.observe.history import STEPS_SHOWN, fetch_history, history_lines
+from runstate_api.cli.observe.listing import Row, first_line, notify, positive_integer
 from runstate_api.cli.observe.queue_details import fetch_queue, notify_omitted, queue_tables
 from runstate_api.cli.observe.queues import blocked_by
 from runstate_api.cli.observe.run_lookup import NoSuchRunError, find_run
@@ -36,11 +37,11 @@ HOLDERS_MAX = 10
 CHILDREN_SEARCHED = 20
 
 
-def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
+def explain_one(space: SpaceReader, id_: str, limit: int = STEPS_SHOWN) -> tuple[Row, list[str]]:
     """Explain a task, message or waiter.
 
-    Return the `/ops/explain` response, and the lines to print. For a task, the response also has `task`, `attempts`
-    and, if it was retried, `latestRetry`.
+    Return the `/ops/explain` response, and the lines to print. For a task, the response also has `task`, `attempts`,
+    `latestRetry` if it was retried, and `history` if it has one. The lines show the history's last `limit` records.
     """
     response = space.get(f"/ops/explain/{segment(id_)}")
     now, reasons = space.now, response["reasons"]
@@ -59,6 +60,9 @@ def explain_one(space: SpaceReader, id_: str) -> tuple[Row, list[str]]:
             response["latestRetry"] = latest
             summary = _summary(space.get(f"/ops/explain/{latest['id']}"), now)
             lines += ["", f"Its latest retry, {latest['id']} (generation {latest['generation']}):", summary]
+        if (history := fetch_history(space, latest or task)) is not None:
+            response["history"] = history
+            lines += history_lines(history, latest or task, now, limit)
     lacking = [reason["name"] for reason in reasons if reason["code"] == "UNITS" and "name" in reason]
     if response["kind"] == "permit" and response["position"]:
         lacking.append(response["name"])
@@ -209,7 +213,8 @@ def register(commands: "Commands") -> None:
         help="explain why work is waiting, or why a task failed",
         description="For a task, message or waiter, show what blocks it, its queue position and the holders of what "
         "it needs. For a task, also show its partition, attempts, last error and latest application event, and if it "
-        "failed, its input, traceback and latest retry. For a run or queue, show its status and what blocks its next "
+        "failed, its input, traceback and latest retry. For a durable task, list its model calls, steps and waits "
+        "with their costs, and its pending messages. For a run or queue, show its status and what blocks its next "
         "task.",
     )
     explain.add_argument(
@@ -218,13 +223,20 @@ def register(commands: "Commands") -> None:
         help="ID of a task, message, waiter or hold, ID or name of a run or queue, key of a run, or label of a "
         "failed task",
     )
+    explain.add_argument(
+        "--limit",
+        type=positive_integer,
+        default=STEPS_SHOWN,
+        metavar="NUMBER",
+        help="maximum number of a durable task's latest steps to show; --json prints all (default: %(default)s)",
+    )
     explain.add_argument("--json", action="store_true", help="print the result as JSON, with absolute timestamps")
     add_connection_options(explain, of_space=True)
     explain.set_defaults(run=_run)
 
 
 def _run(arguments: argparse.Namespace) -> int:
-    response, lines = _explain(SpaceReader.from_arguments(arguments), arguments.what)
+    response, lines = _explain(SpaceReader.from_arguments(arguments), arguments.what, arguments.limit)
     if arguments.json:
         print(json.dumps(response, indent=2))
     else:
@@ -236,19 +248,19 @@ def _run(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _explain(space: SpaceReader, what: str) -> tuple[Row, list[str]]:
+def _explain(space: SpaceReader, what: str, limit: int) -> tuple[Row, list[str]]:
     """Dispatch on the kind of ID or name. Return the API response and the lines to print."""
     if what.startswith("scp_"):
         return explain_run(space, what)
     if what[:4] in ("tsk_", "msg_", "wtr_", "hld_"):
-        return explain_one(space, what)
+        return explain_one(space, what, limit)
     for queue in space.get("/mailboxes")["mailboxes"]:
         if what in (queue["id"], queue["name"]):
             return explain_queue(space, queue["id"])
     with suppress(NoSuchRunError):
         return explain_run(space, str(find_run(space, what)))
     with suppress(NoSuchFailureError):
-        return explain_one(space, find_failed_task(space, what, {}))
+        return explain_one(space, find_failed_task(space, what, {}), limit)
     raise CommandError(
         f"{what!r} not found: pass the ID of a task (tsk_…), message (msg_…) or waiter (wtr_…), the ID or name of a "
         "run or queue, or the label of a failed task. Run `runstate tasks` or `runstate waits` to see IDs"

@@ -6,6 +6,7 @@ import pytest
 
 import runstate.testing
 from runstate_api.cli.client.space_writer import SpaceWriter
+from tests.api.support.durable_job import DurableJob
 
 
 def failed_task(space, run, queue, key, **more):
@@ -113,3 +114,30 @@ def test_all_neither_counts_nor_skips_a_task_that_a_worker_reopens_between_pages
 def test_needs_either_tasks_or_all(space, arguments):
     result = space.run("retry", *arguments)
     assert (result.status, "either the tasks to retry or --all" in result.err) == (64, True)
+
+
+def test_a_retry_from_a_step_discards_only_after_confirmation(space):
+    job = DurableJob(space.do).start()
+    job.model(count=3)
+    job.send("approval")
+    job.fail()
+    asked = space.run("retry", "ticket-17", "--from-step", "2")
+    assert (asked.status, failures(space)) == (64, [job.id])
+    assert f"discards 2 steps of task 'ticket-17' ({job.id}), from step 2 on, and 1 pending message." in asked.err
+    assert "ticket-17 retried from step 2 as tsk_" in space.run("retry", "ticket-17", "--from-step", "2", "--yes").out
+    history = space.do("GET", f"/tasks/{job.id}/steps")
+    assert [record.get("discarded", False) for record in history["records"]] == [False, True, True]
+    job.start().fail()
+    (retried,) = json.loads(space.run("retry", job.id, "--from-step", "1", "--yes", "--json").out)
+    assert retried["generation"] == 3
+
+
+def test_a_retry_from_a_step_needs_one_ended_task_with_that_step(space):
+    job = DurableJob(space.do).start()
+    job.model()
+    assert "it is running, not failed or cancelled; cancel it" in space.run("retry", job.id, "--from-step", "1").err
+    job.fail()
+    assert "it has no such step" in space.run("retry", job.id, "--from-step", "2", "--yes").err
+    for tasks in (["--all"], [job.id, job.id]):
+        assert "pass exactly one task" in space.run("retry", *tasks, "--from-step", "1", "--yes").err
+    assert failures(space) == [job.id]

@@ -1,0 +1,141 @@
+"""The model calls, steps, waits and messages of a durable task, for `runstate explain`. Bodies are never requested."""
+
+import shlex
+from collections import Counter
+from collections.abc import Iterator
+from datetime import datetime
+from decimal import Decimal
+from itertools import pairwise
+
+from runstate_api.cli.client.space_reader import SpaceReader
+from runstate_api.cli.core.durations import format_duration, relative
+from runstate_api.cli.core.table import sanitize, table, terminal_width
+from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
+from runstate_api.cli.observe.spending_report import add
+from runstate_api.cli.observe.tasks import UNFINISHED
+
+HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")
+STEPS_SHOWN = 50
+DEPTH_MAX = 8  # deeper calls are not indented further
+
+
+def fetch_history(space: SpaceReader, task: Row) -> Row | None:
+    """Return a task's `records`, `messages` and `totals`, or None if it has no history.
+
+    A record has `restart` if an earlier delivery appended the one before it.
+    """
+    if "steps" not in task:
+        return None
+    records: list[Row] = []
+    messages: list[Row] = []
+    page: Row = {"more": True, "nextRecord": 0, "nextMessage": 0}
+    while page["more"]:
+        page = space.get(f"/tasks/{task['id']}/steps", afterRecord=page["nextRecord"], afterMessage=page["nextMessage"])
+        records += page["records"]
+        messages += page["messages"]
+    for before, record in pairwise(records):
+        if (before["generation"], before["delivery"]) != (record["generation"], record["delivery"]):
+            record["restart"] = True
+    return {"records": records, "messages": messages, "totals": _totals(records)}
+
+
+def _totals(records: list[Row]) -> Row:
+    """Add up the records. Discarded ones count, because their calls were paid for."""
+    kinds = Counter(record["kind"] for record in records)
+    priced = [record for record in records if "cost" in record]
+    return {
+        "modelCalls": kinds["model"],
+        "steps": kinds["step"],
+        "waits": kinds["wait"],
+        "restarts": sum("restart" in record for record in records),
+        "inputTokens": sum(record.get("inputTokens", 0) for record in records),
+        "outputTokens": sum(record.get("outputTokens", 0) for record in records),
+        "cost": add(record["cost"] for record in priced) if priced else None,
+        "estimatedCost": add(record["cost"] for record in priced if record.get("estimated")),
+        "discardedCost": add(record["cost"] for record in priced if record.get("discarded")),
+    }
+
+
+def history_lines(history: Row, task: Row, now: datetime, limit: int) -> Iterator[str]:
+    """Yield the last `limit` records, the totals and what can be done next. `task` is the latest generation."""
+    records = history["records"]
+    if records:
+        yield ""
+        if len(records) > limit:
+            yield f"The last {limit} of {len(records)} model calls, steps and waits; raise --limit to see more"
+        yield from _table_lines(records, limit)
+        yield from _total_lines(history["totals"])
+    if advice := list(_advice(history, task, now)):
+        yield from ("", *map(sanitize, advice))
+
+
+def _table_lines(records: list[Row], limit: int) -> Iterator[str]:
+    """Yield a table with a title for each delivery. Within one, calls follow their step."""
+    paths: dict[int, tuple[int, ...]] = {}  # the numbers of a record's steps, and its own
+    firsts: dict[int, Row] = {}  # the first record of a record's delivery
+    first = records[0]
+    for record in records:
+        first = firsts[record["number"]] = record if "restart" in record else first
+        paths[record["number"]] = (*paths.get(record.get("parent", 0), ())[:DEPTH_MAX], record["number"])
+    shown = sorted(records[-limit:], key=lambda record: (firsts[record["number"]]["number"], paths[record["number"]]))
+    oldest = records[-limit:][0]["number"]
+    rows = [_cells(one, len(paths[one["number"]]) - 1, max(oldest, firsts[one["number"]]["number"])) for one in shown]
+    heading, *lines = table(HEADINGS, rows, width=terminal_width(), cut=("NAME",)).split("\n")
+    yield heading
+    titled = None
+    for record, line in zip(shown, lines, strict=True):
+        if (first := firsts[record["number"]]) is not titled:
+            titled = first
+            generation = f" of generation {first['generation']}" * (first["generation"] > 1)
+            restart = "restart: " * ("restart" in first)
+            yield sanitize(f"-- {restart}attempt {first['attempt']}{generation} on {first['holder']}")
+        yield line
+
+
+def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
+    """Return a record's row. It names its step if that is before `oldest`, the first number under the same title."""
+    name = "  " * depth + record.get("name", "-")
+    if record.get("parent", oldest) < oldest:
+        name += f" (in step {record['parent']})"
+    state = "discarded" if record.get("discarded") else record["state"].replace("_", " ")
+    took = None
+    if "durationMs" in record:
+        seconds = record["durationMs"] / 1000
+        took = f"{seconds:.2f}s" if seconds < 10 else format_duration(seconds)
+    cost = "~" * record.get("estimated", False) + record["cost"] if "cost" in record else None
+    tokens = record.get("inputTokens"), record.get("outputTokens")
+    return record["number"], record["kind"], name, state, took, *tokens, cost
+
+
+def _total_lines(totals: Row) -> Iterator[str]:
+    nouns = {"modelCalls": "model call", "steps": "step", "waits": "wait", "restarts": "restart"}
+    yield "Total: " + ", ".join(count(totals[field], noun) for field, noun in nouns.items() if totals[field])
+    if totals["modelCalls"]:
+        yield f"Tokens: {totals['inputTokens']} input, {totals['outputTokens']} output"
+    if totals["cost"] is not None:
+        parts = {"estimatedCost": "estimated (~)", "discardedCost": "for discarded calls"}
+        of_which = " and ".join(f"{totals[field]} {text}" for field, text in parts.items() if Decimal(totals[field]))
+        yield f"Cost: {totals['cost']} USD" + f", including {of_which}" * bool(of_which)
+
+
+def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
+    pending = Counter(message["topic"] for message in history["messages"] if message["state"] == "pending")
+    if pending:
+        topics = ", ".join(f"{number} on {topic!r}" for topic, number in pending.most_common(SHOWN_NAMES_MAX))
+        more = len(pending) - SHOWN_NAMES_MAX
+        yield f"Pending messages: {topics}" + f", and {count(more, 'more topic')}" * (more > 0)
+    live = [record for record in history["records"] if not record.get("discarded")]
+    if task["state"] in UNFINISHED:
+        waits = [one for one in live if one["kind"] == "wait" and one["state"] == "started" and "name" in one]
+        for wait in [one for one in waits if one["name"] not in pending][:SHOWN_NAMES_MAX]:
+            deadline = f"its deadline is {relative(wait['until'], now)}" if "until" in wait else "it has no deadline"
+            yield f"Step {wait['number']} waits for a message on {wait['name']!r}; {deadline}. To send one:"
+            yield f"  runstate send {task['id']} {shlex.quote(wait['name'])} JSON"
+    elif live and task["state"] in ("FAILED", "CANCELLED") and "input" in task and "retriedAs" not in task:
+        yield "A retry replays these steps. To run them again from one of them:"
+        yield f"  runstate retry {task['id']} --from-step STEP"
+
+
+def count(number: int, noun: str) -> str:
+    """Format a count as `1 step` or `3 steps`."""
+    return f"{number} {noun}{'s' * (number != 1)}"

@@ -1,0 +1,51 @@
+"""`runstate send`."""
+
+import io
+import json
+
+import pytest
+
+import runstate.testing
+from tests.api.support.durable_job import DurableJob
+
+
+@pytest.fixture
+def job(space):
+    return DurableJob(space.do).start()
+
+
+def test_sends_json_from_an_argument_or_standard_input(space, job, monkeypatch):
+    sent = space.run("send", "ticket-17", "approval", '{"order": 9007199254740993}')
+    assert sent.out == f"sent message 1 on 'approval' to task 'ticket-17' ({job.id})\n"
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO('"Grüße"\n'.encode())))
+    assert json.loads(space.run("send", job.id, "chat", "-", "--json").out) == {"number": 2, "duplicate": False}
+    assert [message["data"] for message in job.messages()] == [{"order": 9007199254740993}, "Grüße"]
+
+
+def test_a_key_sends_once(space, job):
+    _, again = (space.run("send", job.id, "approval", "true", "--key", "click-1") for _ in range(2))
+    assert again.out.endswith("already has message 1 on 'approval' with this key; nothing was sent\n")
+    assert len(job.messages()) == 1
+
+
+@pytest.mark.parametrize("text", ["yes", "", "NaN", "1e999", '"\udcff"'], ids=ascii)
+def test_data_that_is_not_json_is_a_usage_error(space, job, text):
+    result = space.run("send", job.id, "approval", text)
+    assert (result.status, job.messages()) == (64, [])
+    assert "Pass JSON, such as" in result.err
+
+
+def test_a_failed_task_keeps_the_message_and_a_succeeded_one_rejects_it(space, job):
+    job.fail()
+    assert "keeps the message for `runstate retry`" in space.run("send", job.id, "approval", "1").out
+    space.run("retry", job.id)
+    job.start().settle("complete")
+    result = space.run("send", job.id, "approval", "2")
+    assert (result.status, result.out) == (70, "")
+    assert "CONFLICT" in result.err
+
+
+@pytest.mark.parametrize("command", [("send", "tsk_1", "approval", "1"), ("retry", "tsk_1", "--from-step", "1")])
+def test_level_3_names_the_command_that_raises_it(space, command):
+    with runstate.testing.server(feature_level=3) as space.server:
+        assert "then run `runstate cluster feature-level 4`" in space.run(*command).err

@@ -1,0 +1,106 @@
+"""The history of a durable task in `runstate explain`."""
+
+import json
+import re
+import shlex
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from runstate_api.cli.client.space_reader import SpaceReader
+from tests.api.support.durable_job import DurableJob
+
+
+@pytest.fixture
+def job(space):
+    return DurableJob(space.do).start()
+
+
+def steps(space, job, *flags):
+    """The lines from the table of steps on, with its columns one space apart and without measured times."""
+    out = space.run("explain", job.id, *flags).out
+    return [re.sub(r" +", " ", re.sub(r"0\.\d\ds", "…", line)) for line in out[out.index("STEP  ") :].splitlines()[1:]]
+
+
+def test_calls_follow_their_step_and_a_restart_names_its_worker(space, job):
+    research, review = job.append("step", name="research"), job.append("step", name="review")
+    job.model(parent=review)
+    job.model(parent=research, name="o3")
+    job.append("outcome", ends=review, failed=True)
+    job.settle("nack", retry=True, error="killed")
+    space.server.advance("1h")
+    job.start("worker-2").model(parent=research)
+    job.append("outcome", ends=research)
+    job.settle("complete")
+    assert steps(space, job)[:8] == [
+        "-- attempt 1 on worker-1",
+        "1 step research succeeded 60m - - -",
+        "4 model o3 succeeded 1.25s 1200 80 0.0004",
+        "2 step review failed … - - -",
+        "3 model gpt-4o succeeded 1.25s 1200 80 0.0004",
+        "-- restart: attempt 2 on worker-2",
+        "6 model gpt-4o (in step 1) succeeded 1.25s 1200 80 0.0004",
+        "Total: 3 model calls, 2 steps, 1 restart",
+    ]
+    assert re.search(r"step   research.*\n.*model    o3", space.run("explain", job.id).out)
+
+
+def test_totals_are_exact_and_include_discarded_and_estimated_calls(space, job):
+    job.model("0.1")
+    job.model("0.2", estimated=True)
+    job.discard(job.model("0.000000000004"))
+    assert steps(space, job)[2:] == [
+        "2 model gpt-4o succeeded 1.25s 1200 80 ~0.2",
+        "3 model gpt-4o discarded 1.25s 1200 80 0.000000000004",
+        "Total: 3 model calls",
+        "Tokens: 3600 input, 240 output",
+        "Cost: 0.300000000004 USD, including 0.2 estimated (~) and 0.000000000004 for discarded calls",
+    ]
+
+
+def test_a_long_history_shows_its_end_and_json_has_all_of_it(space, job):
+    job.model(count=2_500)
+    assert "The last 50 of 2500 model calls, steps and waits; raise --limit" in space.run("explain", job.id).out
+    assert [line.split()[0] for line in steps(space, job, "--limit", "2")[:4]] == ["--", "2499", "2500", "Total:"]
+    out = space.run("explain", job.id, "--json").out
+    history = json.loads(out)["history"]
+    assert [record["number"] for record in history["records"]] == list(range(1, 2_501))
+    assert (history["totals"]["cost"], history["totals"]["inputTokens"]) == ("1.0000", 3_000_000)
+    assert "secret" not in out
+
+
+def test_a_waiting_task_gives_a_command_that_sends_its_message(space, job):
+    until = datetime.now(UTC) + timedelta(days=3, hours=1)
+    job.append("wait", name="approval: it's $5", until=until.strftime("%Y-%m-%dT%H:%M:%SZ"))
+    job.send("chat")
+    job.send("chat")
+    *_, pending, waits, command = steps(space, job)
+    assert pending == "Pending messages: 2 on 'chat'"
+    assert waits == """Step 1 waits for a message on "approval: it's $5"; its deadline is in 3d. To send one:"""
+    assert space.run(*shlex.split(command)[1:-1], "true").status == 0
+    assert steps(space, job)[-1] == """Pending messages: 2 on 'chat', 1 on "approval: it's $5\""""
+
+
+def test_only_a_task_that_can_be_retried_gives_the_command(space, job):
+    job.append("wait", name="approval")
+    job.fail()
+    assert steps(space, job)[-1] == f" runstate retry {job.id} --from-step STEP"
+    retried = space.do("POST", f"/tasks/{job.id}/retry", {})["taskId"]
+    assert steps(space, job)[-1] == f" runstate send {retried} approval JSON"
+    job.start("worker-2").model()
+    assert "-- restart: attempt 1 of generation 2 on worker-2" in steps(space, job)
+
+
+def test_names_cannot_control_the_terminal_or_add_lines(space, job):
+    job.append("wait", name="a\u202eb")
+    assert "\u202e" not in space.run("explain", job.id).out
+    assert steps(space, job)[1] == "1 wait a\ufffdb started - - - -"
+
+
+def test_a_task_without_a_history_costs_no_request_for_it(space, monkeypatch):
+    paths, get = [], SpaceReader.get
+    monkeypatch.setattr(SpaceReader, "get", lambda self, path, **query: paths.append(path) or get(self, path, **query))
+    task = space.submit(space.scope(), space.queue())
+    assert "history" not in json.loads(space.run("explain", task, "--json").out)
+    assert f"/tasks/{task}" in paths
+    assert f"/tasks/{task}/steps" not in paths

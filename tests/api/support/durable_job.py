@@ -1,0 +1,47 @@
+"""Write a task's history with plain requests, as a durable worker would."""
+
+BATCH = 64
+
+
+class DurableJob:
+    """A task in its own queue. `do(method, path, body)` makes an API call that must succeed."""
+
+    def __init__(self, do, label="ticket-17"):
+        self.do = do
+        self.last = 0
+        run, queue = do("PUT", "/runs/support", {}), do("PUT", f"/mailboxes/by-name/{label}", {})
+        self._where = {"scopeId": run["id"], "mailboxId": queue["id"]}
+        self.id = do("POST", "/tasks", self._where | {"taskKey": label, "label": label, "input": "Refund?"})["taskId"]
+
+    def start(self, holder="worker-1"):
+        who = {"holder": holder, "holderSession": holder, "leaseSeconds": 3600, "historyFormat": 1}
+        self._work = self.do("POST", "/tasks/admit", self._where | who)
+        return self
+
+    def settle(self, how, **body):
+        return self.do("POST", f"/messages/{self._work['messageId']}/{how}", {"token": self._work["token"], **body})
+
+    def append(self, kind, count=1, **fields):
+        """Append `count` equal records, and return the number of the last."""
+        records = [{"number": self.last + 1 + i, "kind": kind, "body": "secret", **fields} for i in range(count)]
+        for first in range(0, count, BATCH):
+            self.settle("steps", format=1, records=records[first : first + BATCH])
+        self.last += count
+        return self.last
+
+    def model(self, cost="0.0004", **fields):
+        usage = {"durationMs": 1250, "inputTokens": 1200, "outputTokens": 80, "cost": cost}
+        return self.append("model", **{"name": "gpt-4o", **usage, **fields})
+
+    def discard(self, *numbers):
+        self.settle("steps", format=1, discard=numbers)
+
+    def fail(self):
+        self.settle("nack", retry=False, error="ValueError: no such order")
+
+    def send(self, topic, data=None):
+        self.do("POST", f"/tasks/{self.id}/send", {"topic": topic, "data": data})
+
+    def messages(self):
+        """The messages with their data, which needs the admin permission."""
+        return self.do("GET", f"/tasks/{self.id}/steps?bodies=true")["messages"]
