@@ -5,6 +5,7 @@ import { h } from '../lib/html.js';
 import { queueName } from '../lib/names.js';
 import { confirmAction } from './dialog.js';
 import { retryActions } from './failed_jobs.js';
+import { historyActions } from './history_actions.js';
 import { limitActions } from './limit_actions.js';
 import { taskActions } from './task_actions.js';
 import { waitersOf } from './waiters.js';
@@ -156,5 +157,5 @@ async function resumeQueue(mailboxId) {
 
 export const confirmations = {
   cancelRun, forceRelease, requeue, discard, requeueOne, discardOne, pauseQueue, resumeQueue,
-  ...taskActions, ...retryActions, ...limitActions,
+  ...taskActions, ...historyActions, ...retryActions, ...limitActions,
 };

@@ -30,8 +30,8 @@ export function toast(text) {
 
 /** Ask the user to confirm an action. The dismiss button has the focus.
  *  what: the consequences. verb, keep: labels of the confirm and dismiss buttons. safe: the action is not destructive.
- *  type: text that the user must type first. fields: {label, value, check(text, texts)}, where check returns an error
- *  or null, or {label, value, options} with options as [value, title].
+ *  type: text that the user must type first. fields: {label, value, mode, check(text, texts)}, where mode is the input
+ *  mode and check returns an error or null, or {label, value, options} with options as [value, title].
  *  run(texts, idempotencyKey): performs the action and returns the text of the toast. */
 export function confirmAction({ title, what, type, fields = [], verb, keep, safe, run }) {
   let idempotencyKey = newIdempotencyKey(); // one per request, so a double click or a retry applies once
@@ -40,10 +40,10 @@ export function confirmAction({ title, what, type, fields = [], verb, keep, safe
     type &&
     h`<label>Type <b class="id">${type}</b> to confirm<input type="text" autocomplete="off" spellcheck="false"
       data-typed="${type}"></label>`;
-  const inputs = fields.map(({ label, value, options }) => options
+  const inputs = fields.map(({ label, value, options, mode = 'decimal' }) => options
     ? h`<label>${label}<select aria-label="${label}" data-field>${options.map(([option, title]) =>
       h`<option value="${option}" ${option === value && 'selected'}>${title}</option>`)}</select></label>`
-    : h`<label>${label}<input type="text" inputmode="decimal" autocomplete="off" value="${value}" data-field></label>`);
+    : h`<label>${label}<input type="text" inputmode="${mode}" autocomplete="off" value="${value}" data-field></label>`);
   openDialog(h`<form data-confirm><h2 id="dlg-t">${title}</h2><ul
     class="what">${what.filter(Boolean).map((line) => h`<li>${line}</li>`)}</ul>${typed}${inputs}
 <p class="badt" role="alert" id="dlg-e"></p>${audit}<div class="acts"><button type="button" class="btn"

@@ -23,7 +23,8 @@ const LABELS = {
 const placesOf = (amount) => amount.split('.')[1] ?? '';
 const exact = (amount) => BigInt(amount.split('.')[0] + placesOf(amount).padEnd(PLACES, '0'));
 
-function add(amounts) {
+/** Add decimal amounts exactly. */
+export function add(amounts) {
   const places = Math.max(...amounts.map((amount) => placesOf(amount).length));
   const total = amounts.reduce((all, amount) => all + exact(amount), 0n) / 10n ** BigInt(PLACES - places);
   const digits = String(total < 0 ? -total : total).padStart(places + 1, '0');

@@ -7,11 +7,14 @@ import { confirmAction } from './dialog.js';
 import { retryButton } from './failed_jobs.js';
 import { button } from './widgets.js';
 
+export const isUnfinished = (task) => task.state === 'PENDING' || task.state === 'RUNNING';
 /** task: from `GET /tasks/{id}`, which has the input of a cancelled task only if it was kept for a retry. */
+export const canRetry = (task) =>
+  hasLevel2() && !task.retriedAs && (task.state === 'FAILED' || (task.state === 'CANCELLED' && 'input' in task));
+
 export function taskButtons(task) {
-  if (task.state === 'FAILED' || (task.state === 'CANCELLED' && 'input' in task))
-    return hasLevel2() && !task.retriedAs && retryButton(task.id, 'prim');
-  if (task.state !== 'PENDING' && task.state !== 'RUNNING') return null;
+  if (canRetry(task)) return retryButton(task.id, 'prim');
+  if (!isUnfinished(task)) return null;
   const without = !hasPermission('work') && 'work';
   return h`<div class="acts">${button('cancelTask', 'Cancel task…', 'danger', [task.id], without)}${
     hasLevel3() && task.delayedUntil && button('wakeTask', 'Wake…', '', [task.id], without)}</div>`;

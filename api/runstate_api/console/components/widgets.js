@@ -61,15 +61,17 @@ export const section = (title, body, aside, cls = '') =>
   h`<section class="${cls}"><div class="sechead"><h2>${title}</h2>${aside}</div>${body}</section>`;
 
 /** A table. rows: [key, cells]. A column title starts with "#" for numbers, "~" for long text or "!" for buttons.
+ *  A row with a title instead of a list of cells spans the table.
  *  ARIA roles are explicit because rows are restyled as cards on a phone. */
 export const table = (columns, rows, cls = '') => {
   const n = (column) => ({ '#': 'n', '~': 't', '!': 'do' })[column[0]] ?? '';
   const title = (column) => column.replace(/^[#~!]/, '');
   const cell = (value, i) => h`<td role="cell" data-l="${title(columns[i])}" class="${n(columns[i])}">${value}</td>`;
+  const across = (value) => h`<td role="cell" colspan="${columns.length}" class="across">${value}</td>`;
   return h`<table role="table" class="${cls}"><thead><tr role="row">${columns.map(
     (c) => h`<th role="columnheader" scope="col" class="${n(c)}">${title(c)}</th>`,
   )}</tr></thead><tbody>${rows.map(([key, cells]) => h`<tr role="row"
-    data-key="${key}">${cells.map(cell)}</tr>`)}</tbody></table>`;
+    data-key="${key}">${Array.isArray(cells) ? cells.map(cell) : across(cells)}</tr>`)}</tbody></table>`;
 };
 
 /** A button that calls the action named `act` with `args`. without: a missing permission, which disables it. */

@@ -1,12 +1,14 @@
-// Task and message pages: status, latest event, input, error, attempts, generations, result and requirements.
+// Task and message pages: status, latest event, input, error, steps, attempts, generations, result and requirements.
 import { at, exactNumbers, find, get, hasLevel4, hasPermission } from '../lib/api.js';
 import { ago, left, ms, span, time } from '../lib/clock.js';
 import { amountOf, capitalize, pluralize } from '../lib/format.js';
+import { loadHistory } from '../lib/history.js';
 import { h } from '../lib/html.js';
 import { ancestors, loadQueues, loadRuns, queueName, runName, taskName } from '../lib/names.js';
 import { eventLog } from '../lib/scan.js';
 import { fetchAlerts } from '../components/alerts.js';
 import { applicationType } from '../components/event_row.js';
+import { historySection, waitBanners } from '../components/history.js';
 import { taskButtons } from '../components/task_actions.js';
 import {
   banner, button, crumbs, detailList, emptyState, head, historyList, icon, id, link, mut, section, state, to,
@@ -19,7 +21,7 @@ const load =
   (kind) =>
   async ([workId]) => {
     const work = await get(kind === 'task' ? at`tasks/${workId}` : at`messages/${workId}`, {}, exactNumbers);
-    const [why, past, message, needed, queue, budgets, successor] = await Promise.all([
+    const [why, past, message, needed, queue, budgets, successor, history] = await Promise.all([
       find(at`ops/explain/${workId}`),
       eventLog({ aggregate: `${kind}:${workId}`, scopeId: work.scopeId, types: `${kind}.*` }, EVENTS_MAX),
       kind === 'task' ? find(at`messages/${work.messageId}`, {}, exactNumbers) : work,
@@ -27,6 +29,7 @@ const load =
       find(at`ops/queues/${work.mailboxId}`),
       work.requirements?.budgets?.length ? get('budgets') : { budgets: [] },
       work.retriedAs && find(at`tasks/${work.retriedAs}`),
+      loadHistory(work),
       loadQueues(),
       loadRuns([work.scopeId]),
     ]);
@@ -43,6 +46,7 @@ const load =
       queue,
       budgets: budgets.budgets,
       successor,
+      history,
     };
   };
 
@@ -171,8 +175,8 @@ const json = (title, value, aside) =>
 const latestEvent = ({ type, data, createdAt }) =>
   json('Latest event', data, mut(h`${applicationType(type)}, ${ago(createdAt)} ago`));
 
-function show(data) {
-  const { kind, work, events, message, alert, queue } = data;
+function show(data, _, query) {
+  const { kind, work, events, message, alert, queue, history } = data;
   const open = OPEN.includes(work.state);
   const key = work.taskKey ?? work.workKey;
   const sub = work.holder
@@ -186,8 +190,10 @@ function show(data) {
 ${head(h`<span class="kind">${kind === 'task' ? 'Task' : 'Message'}</span> ${taskName(work)} ${
   state(alert ? 'STUCK' : work.postponed ? 'POSTPONED' : work.state)}`, sub, actions(data))}
 ${open && statusBanner(data)}
+${history && waitBanners(history, work)}
 ${outcomeBanner(work)}
 ${generations(data)}
+${history && historySection(history, work, query)}
 <div class="split"><div>${work.lastEvent && latestEvent(work.lastEvent)}
 ${json('Input', input)}${json('Result', work.outcome)}
 ${work.traceback && section('Traceback', h`<pre tabindex="0">${work.traceback}</pre>`, mut('last failed attempt'))}

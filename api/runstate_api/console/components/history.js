@@ -1,0 +1,106 @@
+// The model calls, steps and waits of a durable task, with their totals and the task's pending messages.
+import { hasPermission } from '../lib/api.js';
+import { span, time } from '../lib/clock.js';
+import { amountOf, joinNames, num, pluralize } from '../lib/format.js';
+import { openWaits, pendingMessages } from '../lib/history.js';
+import { h } from '../lib/html.js';
+import { pageOf } from './lists.js';
+import { add } from './spending.js';
+import { canRetry, isUnfinished } from './task_actions.js';
+import { banner, button, id, mut, section, state, table } from './widgets.js';
+
+const PAGE = 100;
+const NAMED_MAX = 5; // waits and topics
+const DEPTH_MAX = 8; // deeper calls are not indented further
+const COLUMNS = ['#Step', '~Name', 'State', '#Took', '#Tokens in', '#Tokens out', '#USD'];
+const KINDS = { model: 'model call', step: 'step', wait: 'wait' };
+const STATES = { started: 'RUNNING', succeeded: 'SUCCEEDED', failed: 'FAILED', timed_out: 'EXPIRED' };
+
+const workButton = (act, label, cls, args) => button(act, label, cls, args, !hasPermission('work') && 'work');
+
+/** Add `first`, the first record of each record's delivery, and `path`, the numbers of its steps and its own. */
+function place(records) {
+  const paths = new Map();
+  let first = records[0];
+  return records.map((record) => {
+    if (record.delivery !== first.delivery || record.generation !== first.generation) first = record;
+    paths.set(record.number, [...(paths.get(record.parent) ?? []).slice(0, DEPTH_MAX), record.number]);
+    return { ...record, first, path: paths.get(record.number) };
+  });
+}
+
+/** Order by delivery. Within one, calls follow their step. */
+function nested(a, b) {
+  const fork = a.path.findIndex((number, i) => number !== b.path[i]);
+  return a.first.number - b.first.number || (fork < 0 ? -1 : a.path[fork] - (b.path[fork] ?? 0));
+}
+
+const deliveryTitle = ({ attempt, generation, holder, at }, restart) =>
+  h`${restart ? h`<b>Restart:</b> attempt` : 'Attempt'} ${attempt}${
+    generation > 1 && ` of generation ${generation}`} on ${id(holder)}, ${time(at)}`;
+
+function recordState(record, task) {
+  if (record.discarded) return state('CANCELLED', 'discarded');
+  const idle = record.state === 'started' && (record.kind === 'wait' || task.state !== 'RUNNING');
+  return state(idle ? 'WAITING' : STATES[record.state], record.state.replace('_', ' '));
+}
+
+/** oldest: the first number under the same title. A record names its step if that is older. */
+function cells(record, task, oldest) {
+  const { number, kind, name, parent, path, discarded, durationMs: ms } = record;
+  const retry = !discarded && workButton('retryFromStep', 'Retry from here…', 'quiet', [task.id, number]);
+  return [
+    number,
+    h`<span data-d="${path.length - 1}">${mut(kind)} ${discarded ? h`<s>${id(name)}</s>` : id(name)} ${
+      parent < oldest && mut(`in step ${parent}`)}</span>`,
+    recordState(record, task),
+    ms != null && (ms < 10000 ? `${(ms / 1000).toFixed(2)} s` : span(ms)),
+    ...[record.inputTokens, record.outputTokens].map((tokens) => tokens != null && num(tokens)),
+    record.cost && `${record.estimated ? '~' : ''}${amountOf(record, 'cost')}`,
+    ...(canRetry(task) ? [retry] : []),
+  ];
+}
+
+function recordTable(placed, task, query) {
+  const { rows, pager } = pageOf(placed, PAGE, { stepsPage: placed.length, ...query }, 'stepsPage'); // the last page
+  const lines = rows.toSorted(nested).flatMap((record, i, sorted) => {
+    const { first, number } = record;
+    const line = [number, cells(record, task, Math.max(first.number, rows[0].number))];
+    if (first === sorted[i - 1]?.first) return [line];
+    return [[`delivery-${first.number}`, deliveryTitle(first, first !== placed[0].first)], line];
+  });
+  return h`${table(canRetry(task) ? [...COLUMNS, '!Action'] : COLUMNS, lines)}${pager}`;
+}
+
+/** Discarded records count, because their calls were paid for. */
+function totals(placed) {
+  const counts = Object.entries(KINDS).map(([kind, noun]) => [placed.filter((one) => one.kind === kind).length, noun]);
+  counts.push([new Set(placed.map((record) => record.first)).size - 1, 'restart']);
+  const tokens = (field) => num(placed.reduce((sum, record) => sum + (record[field] ?? 0), 0));
+  const priced = placed.filter((record) => record.cost);
+  const cost = (records) => amountOf({ cost: add(records.map((record) => record.cost)) }, 'cost');
+  const parts = [['estimated', 'estimated (~)'], ['discarded', 'for discarded calls']]
+    .map(([flag, text]) => [priced.filter((record) => record[flag]), text])
+    .flatMap(([records, text]) => (records.length ? `${cost(records)} ${text}` : []));
+  return h`<p class="note">${joinNames(counts.filter(([n]) => n).map(([n, noun]) => pluralize(n, noun)))}. ${
+    counts[0][0] > 0 && `${tokens('inputTokens')} input and ${tokens('outputTokens')} output tokens. `}${
+    priced.length > 0 && h`Cost: <b>${cost(priced)} USD</b>${parts[0] && `, including ${joinNames(parts)}`}.`}</p>`;
+}
+
+function pendingNote(history) {
+  const topics = [...Map.groupBy(pendingMessages(history), (message) => message.topic)];
+  return topics.length > 0 && h`<p class="note lines">Pending messages: ${
+    joinNames(topics.map(([topic, messages]) => `${num(messages.length)} on “${topic}”`), NAMED_MAX)}.</p>`;
+}
+
+export const waitBanners = (history, task) =>
+  isUnfinished(task) && openWaits(history).slice(0, NAMED_MAX).map(({ number, name, until }) =>
+    banner(h`<b>Step ${number} waits for a message</b> on ${id(name)}${
+      until ? h` until ${time(until)}` : ', without a deadline'}.`, 'pause'));
+
+export function historySection(history, task, query) {
+  const placed = place(history.records);
+  const send = (isUnfinished(task) || canRetry(task)) && workButton('sendMessage', 'Send message…', 'more', [task.id]);
+  const records = placed.length > 0 && h`${recordTable(placed, task, query)}${totals(placed)}`;
+  return section('Steps', h`${records}${pendingNote(history)}`, send, 'calls');
+}

@@ -1,0 +1,63 @@
+// The actions that send a message to a durable task, and retry one from a step.
+import { at, change, exactNumbers, get } from '../lib/api.js';
+import { pluralize } from '../lib/format.js';
+import { loadHistory, openWaits, pendingMessages } from '../lib/history.js';
+import { taskName } from '../lib/names.js';
+import { confirmAction } from './dialog.js';
+import { isUnfinished } from './task_actions.js';
+
+function checkJson(text) {
+  try {
+    JSON.parse(text);
+    return null;
+  } catch {
+    return 'The data is not valid JSON. Enter a value such as {"amount": 12}, true or "some text".';
+  }
+}
+
+async function sendMessage(taskId) {
+  const task = await get(at`tasks/${taskId}`);
+  const [wait] = openWaits(await loadHistory(task));
+  confirmAction({
+    title: `Send a message to ${taskName(task)}?`,
+    what: [
+      isUnfinished(task) ? 'The task is woken.' : 'The task has ended, and keeps the message for its retry.',
+      'Its handler gets the message when it receives on this topic. A message cannot be withdrawn.',
+    ],
+    fields: [
+      { label: 'Topic', value: wait?.name, mode: 'text', check: (text) => (text ? null : 'Enter a topic.') },
+      { label: 'Data, as JSON', mode: 'text', check: checkJson },
+    ],
+    verb: 'Send message',
+    keep: 'Cancel',
+    safe: true,
+    run: async ([topic, text], key) => {
+      await change('POST', at`tasks/${taskId}/send`, { topic, data: JSON.parse(text, exactNumbers) }, key);
+      return `Message sent on “${topic}”.`;
+    },
+  });
+}
+
+async function retryFromStep(taskId, fromStep) {
+  const task = await get(at`tasks/${taskId}`);
+  const history = await loadHistory(task);
+  const steps = history.records.filter((record) => record.number >= fromStep && !record.discarded);
+  confirmAction({
+    title: `Retry ${taskName(task)} from step ${fromStep}?`,
+    what: [
+      `This discards ${pluralize(steps.length, 'step')}, from step ${fromStep} on, and ${
+        pluralize(pendingMessages(history).length, 'pending message')}. This cannot be undone.`,
+      'The retry pays for those model calls again, repeats those steps’ side effects with new keys, and needs new ' +
+        'messages for those waits.',
+      'Earlier steps are replayed from the history.',
+    ],
+    verb: 'Discard and retry',
+    keep: 'Cancel',
+    run: async (_, key) => {
+      const { generation } = await change('POST', at`tasks/${taskId}/retry`, { fromStep }, key);
+      return `Retrying ${taskName(task)} from step ${fromStep} as generation ${generation}.`;
+    },
+  });
+}
+
+export const historyActions = { sendMessage, retryFromStep };
