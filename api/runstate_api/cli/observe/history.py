@@ -132,7 +132,7 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
             yield f"Step {wait['number']} waits for a message on {wait['name']!r}; {deadline}. To send one:"
             yield f"  runstate send {task['id']} {shlex.quote(wait['name'])} JSON"
     elif live and task["state"] in ("FAILED", "CANCELLED") and "input" in task and "retriedAs" not in task:
-        yield "A retry replays these steps. To run them again from one of them:"
+        yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
 
 
