@@ -21,6 +21,7 @@ from runstate.units import Amount, check_count
 logger = logging.getLogger("runstate")
 
 _reporting: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_reporting", ())
+_enclosing: ContextVar[Sequence[Bill]] = call_tracking.call_variable("runstate_bills", ())  # at any depth
 
 
 class Charge(Protocol):
@@ -47,7 +48,7 @@ class Bill:
         self.name = charge.name
         self.progress = progress
         self.reported: list[int] = []
-        self.ended = False
+        self.ended = self.paused = False
         self.needs_result = cost is not None
         self._charge = charge
         self._reserved = reserved
@@ -100,7 +101,8 @@ class Bill:
         """Return the charge for a call that ended with an exception."""
         if self.progress.result:
             return self.price_logged(*self.progress.result)
-        if not call_tracking.never_started(error) and (self.progress.interrupted or call_tracking.interrupts(error)):
+        was_cut_off = not self.paused and (self.progress.interrupted or call_tracking.interrupts(error))
+        if was_cut_off and not call_tracking.never_started(error):
             return self.price_unknown()
         return sum(self.reported)
 
@@ -155,11 +157,20 @@ def reporting_to(bills: Sequence[Bill], *, block: bool = False) -> Iterator[None
         if bill.verb != own.verb or (bill.name != own.name if block else bill.progress in own.progress.outer)
     ]
     try:
-        with call_tracking.setting(_reporting, [*outer, *bills]):
+        with (
+            call_tracking.setting(_reporting, [*outer, *bills]),
+            call_tracking.setting(_enclosing, [*_enclosing.get(), *bills]),
+        ):
             yield
     finally:
         for bill in bills:
             bill.ended = True
+
+
+def note_paused() -> None:
+    """Note that the calls which enclose this one stop between two pieces of work, so their costs are known."""
+    for bill in _enclosing.get():
+        bill.paused = True
 
 
 def report_cost(amount: Amount, *, budget: str | None = None) -> None:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
+from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.rules import Kind, Match, Record
@@ -236,6 +237,8 @@ class Call:
         try:
             return await work
         except Interrupted:
+            if not self.execution.job.has_ended:
+                note_paused()
             await self._wait_for(list(self.scope.running), self.execution.stall_seconds)
             if (task := self.scope.task) is None:
                 raise

@@ -16,7 +16,7 @@ from runstate._operations.consuming.verdicts import classify
 from runstate._operations.durable import exceptions
 from runstate._operations.durable.calls import Call, Interrupted
 from runstate._operations.durable.rules import HANDLER, Record
-from runstate._operations.durable.scopes import Execution, Scope
+from runstate._operations.durable.scopes import RUNNING, Execution, Scope
 from runstate._runtime.reporting import report
 from runstate.errors import NonRetryableError
 from runstate.keys import hash_args
@@ -41,10 +41,12 @@ async def run_handler(execution: Execution, handler: Callable[[], Awaitable[T]],
     """Run a handler from its first line. Return its result, or raise what the attempt ends with."""
     call = Call(Scope(execution, None, HANDLER), blocking=blocking)
     work = call.run_scope(handler)
+    RUNNING.add(execution)
     try:
         # In a task of its own, which an interrupt can cancel.
         return await _conclude(call, work if blocking else asyncio.ensure_future(work))
     finally:
+        RUNNING.discard(execution)
         execution.closed.set()
         call.scope.cancel_running()
 

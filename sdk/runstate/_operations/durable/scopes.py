@@ -17,6 +17,7 @@ from runstate._operations.job_context import JobContext
 from runstate.signals import Flag, Signal, call_in
 
 SCOPE: ContextVar[Scope | None] = call_variable("runstate_scope", None)
+RUNNING: set[Execution] = set()  # the attempts of this process
 
 
 def outside_history(wanted: bool = True) -> AbstractContextManager[None]:
@@ -51,8 +52,8 @@ class Execution:
         """Let no further call start. The first cause counts, except that an error or a shorter wait replaces a wait."""
         with self.store.lock:
             before = self.interrupt
-            is_sooner = isinstance(before, RetryLater) and getattr(cause, "seconds", -1) < before.seconds
-            if before is None or is_sooner:
+            seconds = cause.seconds if isinstance(cause, RetryLater) else -1
+            if before is None or (isinstance(before, RetryLater) and seconds < before.seconds):
                 self.interrupt = cause
         self.closed.set()
 

@@ -79,7 +79,7 @@ class Store:
         self._messages: dict[int, Fields] = {}  # those that are pending, or whose receipts may be replayed
         self._pending: dict[str, deque[int]] = {}  # by topic
         self._writes: deque[_Write] = deque()
-        self._failure: RunstateError | None = None
+        self._failure: Exception | None = None
 
     # ------------------------------------------------------------------ reading
 
@@ -184,8 +184,9 @@ class Store:
             try:
                 if self._failure is None:  # otherwise the numbers have a gap
                     await self._write(batch)
-            except RunstateError as error:
-                self._failure = _full_error(error.message) if error.details.get("historyFull") else error
+            except Exception as error:
+                is_full = isinstance(error, RunstateError) and error.details.get("historyFull")
+                self._failure = _full_error(str(error)) if is_full else error
             with self.lock:
                 for _ in batch:
                     self._writes.popleft().done.set(self._failure)

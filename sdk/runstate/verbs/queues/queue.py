@@ -509,6 +509,11 @@ class OpenQueue(Queue[Any, Any]):
 def with_handler(queue: Queue[Any, Any], handler: Callable[[Any], Any]) -> Queue[Any, Any]:
     """Return a copy of the queue with a handler, and register it for `serve`."""
     check_function(handler, "queue")
+    if queue.settings.replay_seconds is not None and hasattr(handler, "aforget"):
+        raise ConfigError(
+            f"queue {queue.name!r}: durable=True has no effect on a handler under `once`, whose work is not recorded; "
+            "remove `once`, since the queue already shares the result of an input"
+        )
     kind: type[Queue[Any, Any]] = AsyncQueue if is_async(handler) else BlockingQueue
     created = kind(queue.run, queue.name, queue.settings, handler)
     queue.run.space.session.served[queue.run, queue.name] = created
