@@ -1,3 +1,5 @@
+"""A client with its own run, and a scene for each test."""
+
 import pytest
 
 from tests.sdk.durable.scene import Scene

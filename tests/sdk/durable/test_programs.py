@@ -336,7 +336,7 @@ def test_a_step_that_its_caller_gave_up_on_times_out_again(scene):
     async def program():
         try:
             await scene.act(await asyncio.wait_for(scene.work("slow", 1), 0.1))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             await scene.act("gave up")
         await scene.crash()
 

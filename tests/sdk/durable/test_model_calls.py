@@ -1,0 +1,242 @@
+"""How the meter records and replays responses, with its blocking and its async client."""
+
+import asyncio
+import json
+import threading
+from decimal import Decimal
+
+import httpx2
+import pytest
+
+import runstate
+from runstate import RetryLater, TaskFailedError, step
+from runstate.llm import Meter
+from tests.sdk.llm.test_formats import response_of
+from tests.sdk.support.fixtures import cases
+from tests.sdk.support.workers import serving
+
+URL = "https://api.openai.com/v1/chat/completions"
+REQUEST = {"model": "gpt-4o", "max_tokens": 100, "messages": [{"role": "user", "content": "Hello"}]}
+USAGE = {"prompt_tokens": 1000, "completion_tokens": 10}
+REPLY = {"choices": [{"message": {"role": "assistant", "content": "Hi"}, "finish_reason": "stop"}], "usage": USAGE}
+EVENTS = [
+    f"data: {json.dumps(each)}\n\n".encode()
+    for each in (
+        {"choices": [{"delta": {"content": "Hi"}}]},
+        {"choices": [{"delta": {}, "finish_reason": "stop"}]},
+        {"choices": [], "usage": USAGE},
+    )
+]
+STREAMED = {**REQUEST, "stream": True, "stream_options": {"include_usage": True}}
+
+
+class Chunks(httpx2.SyncByteStream, httpx2.AsyncByteStream):
+    """A body whose items are bytes, errors to raise, or events to wait for."""
+
+    def __init__(self, items):
+        self.items = items
+
+    def __iter__(self):
+        for item in self.items:
+            if isinstance(item, Exception):
+                raise item
+            yield item if isinstance(item, bytes) else b"" * item.wait(10)
+
+    async def __aiter__(self):
+        chunks = iter(self)
+        while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+            yield chunk
+
+
+def stream_of(*items):
+    return httpx2.Response(200, headers={"content-type": "text/event-stream"}, stream=Chunks(items))
+
+
+class World:
+    """Runs a program, written as a coroutine, in a blocking or an async handler."""
+
+    def __init__(self, client, name, blocking):
+        self.client, self.name, self.blocking = client, name, blocking
+        self.sent, self.seen = 0, []
+
+    def connect(self, respond, **options):
+        def provide(request):
+            self.sent += 1
+            return respond(request)
+
+        self.meter = Meter(self.name, runstate=self.client, **options)
+        connect = self.meter.client if self.blocking else self.meter.async_client
+        self.http = connect(transport=httpx2.MockTransport(provide))
+
+    async def chunks(self, url, body):
+        if self.blocking:
+            with self.http.stream("POST", url, json=body) as response:
+                for chunk in response.iter_bytes():
+                    yield response, chunk
+        else:
+            async with self.http.stream("POST", url, json=body) as response:
+                async for chunk in response.aiter_bytes():
+                    yield response, chunk
+
+    async def post(self, url=URL, body=REQUEST):
+        parts = [each async for each in self.chunks(url, body)]
+        return parts[0][0].status_code, parts[0][0].headers["content-type"], b"".join(chunk for _, chunk in parts)
+
+    def run(self, program, **options):
+        async def handle(_):
+            return await program()
+
+        handler = (lambda _: asyncio.run(program())) if self.blocking else handle
+        self.job = self.client.queue(self.name, handler, durable=True, backoff=0, **options).send(1)
+        with serving(self.client):
+            return self.job.result(20)
+
+    def run_twice(self, program):
+        """Return what a program saw when it ran, which must be what it saw when it was replayed."""
+
+        async def restart_once():
+            self.seen.append(await program())
+            if len(self.seen) == 1:
+                raise RetryLater(0)
+
+        self.run(restart_once)
+        assert self.seen[0] == self.seen[1]
+        return self.seen[0]
+
+    def spent(self):
+        return Decimal(self.client.scopes.create().budget(self.name).status()["spent"])
+
+
+@pytest.fixture(params=["blocking", "async"])
+def world(request, client, name):
+    return World(client, name, request.param == "blocking")
+
+
+def test_replays_every_format_byte_for_byte(world):
+    calls = [case for case in cases("llm", "calls") if case["charge"] != "cooldown"]
+    responses = iter(map(response_of, calls))
+
+    def respond(_):
+        kind, content = next(responses)
+        return httpx2.Response(200, headers={"content-type": kind}, stream=Chunks([content[:20], content[20:]]))
+
+    async def program():
+        return [await world.post(case["url"], case["request"]) for case in calls]
+
+    world.connect(respond, stream_usage=False, concurrency=10)
+    assert world.run_twice(program) == [(200, *response_of(case)) for case in calls]
+    assert world.sent == len(calls)
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_replay_is_free_and_the_history_has_the_cost(world, streams):
+    world.connect(lambda _: stream_of(*EVENTS) if streams else httpx2.Response(200, json=REPLY), budget="5", rpm=1)
+    world.run_twice(lambda: world.post(body=STREAMED if streams else REQUEST))
+    (call,) = world.job.steps()
+    assert (call.kind, call.name, call.state, call.parent) == ("model", "gpt-4o", "succeeded", None)
+    assert (call.input_tokens, call.output_tokens, call.cost) == (1000, 10, "0.0026")
+    assert (world.sent, world.spent()) == (1, Decimal("0.0026"))
+
+
+def test_a_stream_passes_through_and_ends_once_it_is_recorded(world):
+    began = threading.Event()
+    world.connect(lambda _: stream_of(EVENTS[0], began, *EVENTS[1:]), rpm=100)
+
+    async def program():
+        recorded = []
+        async for _ in world.chunks(URL, STREAMED):
+            recorded.append(len(await world.job.asteps()))
+            began.set()
+        return recorded
+
+    assert world.run(program) == [0, 1]
+
+
+def test_a_step_starts_after_the_stream_that_its_caller_left(world):
+    left = threading.Event()
+    world.connect(lambda _: stream_of(EVENTS[0], left, *EVENTS[1:]), rpm=100)
+
+    @step
+    async def act():
+        pass
+
+    async def program():
+        chunks = world.chunks(URL, STREAMED)
+        await anext(chunks)
+        await chunks.aclose()
+        threading.Timer(0.1, left.set).start()
+        await act()
+
+    world.run_twice(program)
+    assert ([each.kind for each in world.job.steps()], world.sent) == (["model", "step"], 1)
+
+
+def refuse_connection(_):
+    raise httpx2.ConnectError("refused")
+
+
+@pytest.mark.parametrize(
+    ("respond", "seen"),
+    [
+        (refuse_connection, [httpx2.ConnectError]),
+        (lambda _: stream_of(EVENTS[0], httpx2.ReadError("reset")), [EVENTS[0], httpx2.ReadError]),
+        (lambda _: httpx2.Response(529, content=b"overloaded"), [b"overloaded"]),
+    ],
+    ids=["no connection", "broken stream", "error response"],
+)
+def test_replays_a_failed_call(world, respond, seen):
+    async def program():
+        items = []
+        try:
+            async for _, chunk in world.chunks(URL, STREAMED):
+                items.append(chunk)
+        except httpx2.TransportError as error:
+            items.append(type(error))
+        return items
+
+    world.connect(respond, rpm=100)
+    assert world.run_twice(program) == seen
+    assert (world.sent, [each.state for each in world.job.steps()]) == (1, ["failed"])
+
+
+def test_a_spent_budget_fails_the_job_although_it_was_swallowed(world):
+    async def program():
+        for turn in range(5):
+            try:
+                await world.post(body={**REQUEST, "messages": [{"role": "user", "content": f"{turn} " * 500}]})
+            except BaseException:
+                return "a partial answer"
+        return "done"
+
+    world.connect(lambda _: httpx2.Response(200, json=REPLY), budget="0.01")
+    with pytest.raises(TaskFailedError) as caught:
+        world.run(program)
+    assert (caught.value.budget, world.sent) == (world.name, 3)
+    world.client.setup(budgets={world.name: {"limit": "1"}}, update=True)
+    world.connect(lambda _: httpx2.Response(200, json=REPLY), budgets={world.name: {}})
+    with serving(world.client):
+        assert world.job.retry().result(20) == "done"
+    assert world.sent == 5
+
+
+def test_nested_meters_record_a_call_once(client, name):
+    inner = Meter(f"{name} inner", rpm=100, runstate=client)
+    provider = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
+    http = Meter(name, rpm=100, runstate=client).client(transport=inner.transport(provider))
+    job = client.queue(name, lambda _: http.post(URL, json=REQUEST).status_code, durable=True).send(1)
+    with serving(client):
+        assert (job.result(20), len(job.steps())) == (200, 1)
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+def test_warns_about_a_call_that_is_not_recorded(client, name, caplog, in_step):
+    meter = Meter(name, rpm=100, runstate=client)
+
+    def generate(_):
+        with meter.call("gpt-4o", input_tokens=10):
+            pass
+
+    queue = client.queue(name, runstate.step(generate) if in_step else generate, durable=True)
+    with serving(client):
+        queue.send(1).result(20)
+    assert ("does not record meter.call" in caplog.text) is not in_step
