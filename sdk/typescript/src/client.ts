@@ -15,6 +15,7 @@ import { isPlainObject } from './json.js';
 import type { Amount } from './money.js';
 import { reportCost, reportUnits } from './operations/bills.js';
 import type { AnyFunction } from './operations/call.js';
+import { interruptible } from './operations/durable/regions.js';
 import type { Stored } from './operations/payloads.js';
 import { Session } from './session/session.js';
 import { Space } from './session/space.js';
@@ -22,6 +23,7 @@ import { budget, type BudgetOptions } from './verbs/budget.js';
 import { limit, type LimitOptions, slots, type SlotsOptions, take, type TakeOptions } from './verbs/capacity.js';
 import { context, type RunContext } from './verbs/context.js';
 import { currentRun } from './verbs/current-run.js';
+import { receive, type ReceiveMessageOptions, step, type StepOptions, type StepResult } from './verbs/durable/steps.js';
 import { emit, runEvents, type RunEvents } from './verbs/events.js';
 import { once, type OnceFunction, type OnceOptions } from './verbs/once.js';
 import { queue, type Queue, type QueueOptions } from './verbs/queues/queues.js';
@@ -103,7 +105,7 @@ export class Runstate implements AsyncDisposable {
 
   /** Takes units from an existing quota, waiting in its FIFO queue. Throws `TimeoutError` after `timeout`. */
   async take(name: string, options: TakeOptions = {}): Promise<void> {
-    return take(this.#current, name, options);
+    return interruptible(() => take(this.#current, name, options));
   }
 
   /**
@@ -174,6 +176,43 @@ export class Runstate implements AsyncDisposable {
   }
 
   /**
+   * Records the outcome of each call in the history of a durable job, so that a restart does not repeat it.
+   *
+   * Unlike `once`, a step is no cache: two equal calls run twice. Outside a durable job, it is a plain call.
+   *
+   * The arguments and the result must be JSON. An error is recorded with its name, message, cause and JSON properties,
+   * and keeps its class if that is built in, the SDK's or listed in `errors`. The caller gets the recorded form the first
+   * time too.
+   *
+   * A call that is interrupted runs again with the same `context().key`. Pass that to other systems as an idempotency key.
+   *
+   * @example
+   * const refund = runstate.step((order: string) => payments.refund(order, context()?.key), { name: 'refund' });
+   */
+  step<This, Args extends unknown[] = never[], R = unknown>(
+    fn: (this: This, ...args: Args) => R,
+    options: NoInfer<StepOptions<This, Args>>,
+  ): (this: This, ...args: Args) => Promise<StepResult<Awaited<R>>>;
+  step(fn: AnyFunction, options: StepOptions<never, never>): AnyFunction {
+    return step(fn, options);
+  }
+
+  /**
+   * Returns the next message that `Job.send` has sent to this durable job on a topic, or `null` after the timeout.
+   *
+   * If there is none yet, the whole job pauses and frees its worker. It resumes from its history when a message arrives.
+   * The paused call never settles, so no `catch` or `finally` around it runs. `context().signal` aborts instead.
+   *
+   * @throws ConfigError The caller is not in the handler of a queue with `durable: true`.
+   *
+   * @example
+   * if (await runstate.receive('approval', { timeout: '3d' })) await publish(draft);
+   */
+  receive<T = unknown>(topic: string, options: ReceiveMessageOptions = {}): Promise<T | null> {
+    return receive(topic, options) as Promise<T | null>;
+  }
+
+  /**
    * Runs a worker until the run ends, the signal aborts, or the process receives SIGTERM or Ctrl-C.
    *
    * The worker finishes its current jobs before it resolves. A second Ctrl-C returns them to the queue and exits. If a
@@ -194,9 +233,10 @@ export class Runstate implements AsyncDisposable {
   sleep(name: string, duration: Duration, options?: Abortable): Promise<void>;
   sleep(name: string, options: SleepOptions): Promise<void>;
   async sleep(name: string, duration: Duration | SleepOptions, options?: SleepOptions): Promise<void> {
-    if (!isPlainObject(duration)) return sleep(this.#current, name, duration as Duration, options ?? {});
+    if (!isPlainObject(duration))
+      return interruptible(() => sleep(this.#current, name, duration as Duration, options ?? {}));
     if (options !== undefined) throw new ConfigError('sleep: pass one options object, such as { until, signal }');
-    return sleep(this.#current, name, undefined, duration);
+    return interruptible(() => sleep(this.#current, name, undefined, duration));
   }
 
   /**
@@ -205,7 +245,7 @@ export class Runstate implements AsyncDisposable {
    * Concurrent calls in one process count separately. An arrival still counts after its call times out.
    */
   async together(name: string, count: number, options: TogetherOptions = {}): Promise<void> {
-    return together(this.#current, name, count, options);
+    return interruptible(() => together(this.#current, name, count, options));
   }
 
   /**

@@ -26,7 +26,7 @@ const UNIT_MS = new Map(
   }).flatMap(([names, ms]) => names.split(' ').map((name) => [name, ms] as const)),
 );
 
-const DELAY_MS_MAX = 365 * 86_400_000; // the cluster's limit
+export const DELAY_MS_MAX = 365 * 86_400_000; // the cluster's limit
 
 const hinted = new Set<string>();
 

@@ -189,6 +189,12 @@ export class NonRetryableError extends RunstateError {
   declare private readonly nonRetryable: true;
 }
 
+/** The handler of a durable job no longer repeats its history. The message names the record and the remedies. */
+export class DivergedError extends NonRetryableError {
+  protected static override readonly defaults = { name: 'DivergedError', code: 'DIVERGED' };
+  declare name: 'DivergedError';
+}
+
 /** A `once` function used all its attempts. The message is its last error. Its `forget` method lets it run again. */
 export class OnceFailedError extends RunstateError {
   protected static override readonly defaults = { name: 'OnceFailedError', code: 'ONCE_FAILED' };

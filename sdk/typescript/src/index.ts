@@ -15,6 +15,8 @@ export const take: Runstate['take'] = runstate.take.bind(runstate);
 export const slots: Runstate['slots'] = runstate.slots.bind(runstate);
 export const budget: Runstate['budget'] = runstate.budget.bind(runstate);
 export const queue: Runstate['queue'] = runstate.queue.bind(runstate);
+export const step: Runstate['step'] = runstate.step.bind(runstate);
+export const receive: Runstate['receive'] = runstate.receive.bind(runstate);
 export const serve: Runstate['serve'] = runstate.serve.bind(runstate);
 export const sleep: Runstate['sleep'] = runstate.sleep.bind(runstate);
 export const together: Runstate['together'] = runstate.together.bind(runstate);
@@ -48,9 +50,18 @@ export type { BudgetOptions } from './verbs/budget.js';
 export type { OptionalBudget } from './verbs/budget-settings.js';
 export type { LimitOptions, SlotsOptions, TakeOptions } from './verbs/capacity.js';
 export type { LimitDeclaration, SlotsDeclaration } from './verbs/declarations.js';
+export type { JobStep } from './verbs/durable/job-steps.js';
+export type { ReceiveMessageOptions, StepOptions, StepResult } from './verbs/durable/steps.js';
 export type { FailedOptions } from './verbs/queues/failed-jobs.js';
 export type { GatherOptions } from './verbs/queues/gather.js';
-export { Job, type ResultOptions, TaskFailedError, type TaskFailedFields } from './verbs/queues/jobs.js';
+export {
+  Job,
+  type ResultOptions,
+  type RetryJobOptions,
+  type SendMessageOptions,
+  TaskFailedError,
+  type TaskFailedFields,
+} from './verbs/queues/jobs.js';
 export type { JobStatus } from './verbs/queues/job-status.js';
 export type { OnceFunction, OnceOptions } from './verbs/once.js';
 export type { Queue, QueueOptions, SendOptions } from './verbs/queues/queues.js';

@@ -18,7 +18,7 @@ export interface Dialect {
   allowsLoneSurrogates: boolean;
 }
 
-const WIRE: Dialect = {
+export const WIRE: Dialect = {
   sortKeys: false,
   // Plain digits would be read back as a bigint.
   number: (value) => (Math.abs(value) > Number.MAX_SAFE_INTEGER ? value.toExponential() : JSON.stringify(value)),

@@ -5,6 +5,8 @@ import { ConfigError } from '../errors.js';
 import type { Lease } from '../leases/lease.js';
 import { type Acquisition, LEASE_SECONDS } from '../operations/acquire.js';
 import { holding } from '../operations/deadlocks/tracking.js';
+import { interruptible, regions, untilInterrupted } from '../operations/durable/regions.js';
+import { onAbort } from '../runtime/signals.js';
 
 export function checkLeaseSeconds(leaseSeconds: number = LEASE_SECONDS): number {
   return checkCount(leaseSeconds, 'leaseSeconds', 1, 3600);
@@ -65,6 +67,8 @@ export abstract class HeldLease extends LeaseView implements AsyncDisposable {
     super(acquisition.lease);
     this.#acquisition = acquisition;
     this.generation = acquisition.granted.generation;
+    // A durable job that pauses runs no `finally` block.
+    onAbort(regions.getStore()?.left, () => void acquisition.releaseQuietly());
   }
 
   /** Returns the secret token that proves ownership. An external system can ask the cluster whether it is valid. */
@@ -99,12 +103,14 @@ export abstract class HeldLease extends LeaseView implements AsyncDisposable {
 }
 
 /** Calls `fn` and releases the lease. If the lease was lost in the meantime, this throws `LeaseLostError`. */
-export async function runAndRelease<L extends HeldLease, T>(lease: L, fn: (lease: L) => T): Promise<Awaited<T>> {
-  try {
-    return await lease.hold(() => fn(lease));
-  } finally {
-    const lost = lease.isLost;
-    await lease[Symbol.asyncDispose]();
-    if (lost) lease.throwIfLost();
-  }
+export function runAndRelease<L extends HeldLease, T>(lease: L, fn: (lease: L) => T): Promise<Awaited<T>> {
+  return interruptible(async (): Promise<Awaited<T>> => {
+    try {
+      return await lease.hold(() => untilInterrupted(fn(lease)));
+    } finally {
+      const lost = lease.isLost;
+      await lease[Symbol.asyncDispose]();
+      if (lost) lease.throwIfLost();
+    }
+  });
 }

@@ -2,6 +2,8 @@
 
 import { BudgetExceededError } from '../errors.js';
 import { formatAmount, parseAmount } from '../money.js';
+import { HANDLER } from '../operations/durable/rules.js';
+import { scopes } from '../operations/durable/scopes.js';
 import { currentJob } from '../operations/job-context.js';
 import { currentRun } from '../verbs/current-run.js';
 import { holdDeclared } from '../verbs/holds.js';
@@ -52,6 +54,12 @@ export class Accountant {
   /** Logs a warning, unless this meter has logged one with the same key. */
   warnOnce(message: string, key = message): void {
     this.#run.space.session.warnOnce(`${this.label}: ${message}`, `${this.label}: ${key}`);
+  }
+
+  /** Warns if the handler of a durable job makes calls outside a step that its history cannot record. */
+  warnIfUnrecorded(what: string): void {
+    if (scopes.getStore()?.number !== HANDLER) return;
+    this.warnOnce(`a durable job does not record ${what}, so each restart pays again; move it into a step`);
   }
 
   /** Returns the tools and options of a request that would make its charge an estimate. */

@@ -65,3 +65,12 @@ export function observeBody(
     cancel,
   });
 }
+
+/** Returns a copy of a response with another body. */
+export function withBody(response: Response, body: ConstructorParameters<typeof Response>[0]): Response {
+  const { status, statusText, url, redirected } = response;
+  const headers = new Headers(response.headers);
+  ['content-encoding', 'content-length'].forEach((name) => headers.delete(name)); // `fetch` has decompressed the body
+  const copy = new Response(body, { status, statusText, headers });
+  return Object.defineProperties(copy, { url: { value: url }, redirected: { value: redirected } });
+}

@@ -4,6 +4,7 @@ import { type Abortable, checkCount, checkOptions } from '../arguments.js';
 import { type Duration, durationMs } from '../durations.js';
 import { ConfigError } from '../errors.js';
 import { type Amount, parseAmount } from '../money.js';
+import { untilInterrupted } from '../operations/durable/regions.js';
 import { wasNotSent } from './refusals.js';
 import type { Ticket } from './ticket.js';
 import { NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
@@ -42,17 +43,19 @@ export async function runMetered<T>(fn: (call: MeteredCall) => T, ticket: Ticket
     outcome = reported;
   };
   try {
-    return await fn({
-      reportUsage: (usage) => report('reportUsage', parseReport(usage)),
-      reportRejection(options = {}) {
-        const { retryAfter } = checkOptions(options, ['retryAfter'], 'reportRejection');
-        if (retryAfter === undefined) return report('reportRejection', REJECTED);
-        report('reportRejection', {
-          kind: 'rate-limited',
-          cooldownSeconds: durationMs(retryAfter, 'retryAfter') / 1000,
-        });
-      },
-    });
+    return await untilInterrupted(
+      fn({
+        reportUsage: (usage) => report('reportUsage', parseReport(usage)),
+        reportRejection(options = {}) {
+          const { retryAfter } = checkOptions(options, ['retryAfter'], 'reportRejection');
+          if (retryAfter === undefined) return report('reportRejection', REJECTED);
+          report('reportRejection', {
+            kind: 'rate-limited',
+            cooldownSeconds: durationMs(retryAfter, 'retryAfter') / 1000,
+          });
+        },
+      }),
+    );
   } catch (error) {
     if (outcome === UNKNOWN && wasNotSent(error)) outcome = NOT_SENT;
     throw error;

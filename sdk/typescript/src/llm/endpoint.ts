@@ -15,6 +15,8 @@ import {
   StoppedError,
   TimeoutError,
 } from '../errors.js';
+import { untilInterrupted } from '../operations/durable/regions.js';
+import { outsideHistory } from '../operations/durable/scopes.js';
 import type { Accountant } from './accounting.js';
 import { at } from './formats/fields.js';
 import { apiOf, isSigned } from './requests.js';
@@ -38,10 +40,11 @@ export async function withEndpoint<T>(
   fn: (local: ProviderUrls) => T,
 ): Promise<Awaited<T>> {
   const checked = mapUrls(providers, checkUrl);
-  const forwarder = new Forwarder(accountant, send);
+  accountant.warnIfUnrecorded('meter.endpoint');
+  const forwarder = outsideHistory(() => new Forwarder(accountant, send));
   const origin = await forwarder.listen();
   const local = mapUrls(checked, (url) => `${origin}/${forwarder.secretFor(url)}`);
-  const [outcome] = await Promise.allSettled([Promise.resolve(local).then(fn)]);
+  const [outcome] = await Promise.allSettled([Promise.resolve(local).then((urls) => untilInterrupted(fn(urls)))]);
   await forwarder.close();
   if (forwarder.refusal !== undefined) throw forwarder.refusal; // in place of whatever the agent made of it
   if (outcome.status === 'rejected') throw outcome.reason;

@@ -3,17 +3,20 @@
 import { unescape } from 'node:querystring';
 import { checkCount } from '../arguments.js';
 import { ConfigError, RunstateError } from '../errors.js';
+import { interruptible } from '../operations/durable/regions.js';
+import { type Scope, scopes } from '../operations/durable/scopes.js';
 import { currentJob } from '../operations/job-context.js';
 import { describeError } from '../runtime/log.js';
 import type { Accountant } from './accounting.js';
 import { remember, retrievalOf } from './background.js';
-import { observeBody } from './bodies.js';
+import { observeBody, withBody } from './bodies.js';
 import type { TokenEstimate } from './estimates.js';
 import { at, isSet, type Json, objectAt, parse } from './formats/fields.js';
 import { exhaustedSeconds, rateLimited } from './formats/rate-limits.js';
 import { remedyFor } from './guesses.js';
 import { readerFor } from './readers.js';
 import { refuse, unsent, wasNotSent } from './refusals.js';
+import { RecordedCall } from './replay.js';
 import { apiOf, isSigned, lacksStreamUsage, measure, paidEndpoint, withStreamUsage } from './requests.js';
 import type { Ticket } from './ticket.js';
 import { type Api, type Demand, NOT_SENT, type Outcome, REJECTED, UNKNOWN } from './usage.js';
@@ -47,9 +50,9 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
         signalOf(init, request),
       );
     if (method !== 'POST') return watch(await (settings.send ?? fetch)(input, init));
-    const attempt = new Attempt(accountant, settings, input, init, request);
+    const [attempt, scope] = [new Attempt(accountant, settings, input, init, request), scopes.getStore()];
     try {
-      return watch(await attempt.run());
+      return watch(await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope))));
     } catch (error) {
       if (!attempt.sent && init?.headers) unsent.add(init.headers);
       throw error;
@@ -97,7 +100,7 @@ class Attempt {
   readonly #url: URL;
   readonly #path: string;
   readonly #headers: Headers;
-  readonly #signal: AbortSignal | undefined;
+  #signal: AbortSignal | undefined;
   #api: Api | undefined;
   /** The body, if it was read. That of another endpoint, such as an upload, is never buffered. */
   #content: string | Buffer<ArrayBuffer> | undefined;
@@ -106,7 +109,7 @@ class Attempt {
     private readonly accountant: Accountant,
     private readonly settings: FetchSettings,
     private readonly input: Input,
-    private readonly init: RequestInit | undefined,
+    private init: RequestInit | undefined,
     private readonly request: Request | undefined,
   ) {
     this.#url = new URL(request?.url ?? input);
@@ -115,7 +118,24 @@ class Attempt {
     this.#signal = signalOf(init, request);
   }
 
-  async run(): Promise<Response> {
+  /** Like `run`, unless the history of a durable job has the response. */
+  async runRecorded(scope: Scope): Promise<Response> {
+    const content = await this.#readContent();
+    const api = apiOf(this.#path, content);
+    if (api === undefined || !isSet(objectAt(parse(content)))) return this.run();
+    const send = (signal: AbortSignal, onAdmitted: (ticket: Ticket) => void): Promise<Response> => {
+      [this.#signal, this.init] = [signal, { ...this.init, signal }];
+      return this.run(onAdmitted);
+    };
+    return new RecordedCall(scope, { api, path: this.#path, content, signal: this.#signal, send }).run();
+  }
+
+  async #readContent(): Promise<string> {
+    if (apiOf(this.#path) !== undefined) this.#content ??= await readBody(this.init?.body ?? this.request?.body);
+    return this.#content?.toString() ?? '';
+  }
+
+  async run(onAdmitted?: (ticket: Ticket) => void): Promise<Response> {
     let admitted: Admitted | undefined;
     try {
       admitted = await this.#admit();
@@ -126,6 +146,7 @@ class Attempt {
     }
     if (admitted === undefined) return this.#send(this.#content);
     const { ticket, changed } = admitted;
+    onAdmitted?.(ticket);
     try {
       this.#signal?.throwIfAborted();
       const response = await this.#send(changed ?? this.#content);
@@ -142,8 +163,7 @@ class Attempt {
   async #admit(): Promise<Admitted | undefined> {
     const { accountant, settings } = this;
     const [url, path, headers] = [this.#url, this.#path, this.#headers];
-    if (apiOf(path) !== undefined) this.#content = await readBody(this.init?.body ?? this.request?.body);
-    const content = this.#content?.toString() ?? '';
+    const content = await this.#readContent();
     const api = (this.#api = apiOf(path, content));
     if (api === undefined) return void this.#checkUnmetered();
     const body = objectAt(parse(content));
@@ -256,14 +276,6 @@ async function rejection(response: Response): Promise<Outcome> {
   if (response.status !== 429) return REJECTED;
   const copy = response.clone();
   return rateLimited(response.headers, await copy.text().catch(() => ''));
-}
-
-function withBody(response: Response, body: ReadableStream<Uint8Array>): Response {
-  const { status, statusText, url, redirected } = response;
-  const headers = new Headers(response.headers);
-  ['content-encoding', 'content-length'].forEach((name) => headers.delete(name)); // `fetch` has decompressed the body
-  const copy = new Response(body, { status, statusText, headers });
-  return Object.defineProperties(copy, { url: { value: url }, redirected: { value: redirected } });
 }
 
 /** Returns whether the cause of a failed `fetch` shows that the provider got no request. */

@@ -5,6 +5,7 @@ import { defaultClient, Runstate } from '../client.js';
 import { type Duration, timeoutMs } from '../durations.js';
 import { ConfigError, RunstateError, StoppedError } from '../errors.js';
 import type { Amount } from '../money.js';
+import { interruptible } from '../operations/durable/regions.js';
 import { currentJob } from '../operations/job-context.js';
 import { Accountant } from './accounting.js';
 import { type MeteredCall, type MeteredCallOptions, runMetered } from './calls.js';
@@ -81,7 +82,7 @@ export interface MeterOptions extends MeterLimits {
  *
  * Each request waits until the limits have room for it, and is charged the usage that the provider reports. A 429
  * pauses the meter's quotas for all workers. The cluster receives amounts and model names, never prompts or provider
- * keys. It must be at feature level 2. Creating a meter sends no request.
+ * keys. Only a durable job stores the responses. The cluster must be at feature level 2. Creating a meter sends no request.
  *
  * A meter uses only the limits that it is given. One that omits a limit bypasses it, and any pause on it, even if other
  * meters of the same name set it. Give them all the same options.
@@ -151,7 +152,9 @@ export class Meter {
   ): Promise<Awaited<T>>;
   async endpoint<T>(providerUrl: ProviderUrls, fn: (local: never) => T): Promise<Awaited<T>> {
     checkWork(fn, 'meter.endpoint');
-    return withEndpoint(this.#accountant, this.fetch, providerUrl, fn as (local: ProviderUrls) => T);
+    return interruptible(() =>
+      withEndpoint(this.#accountant, this.fetch, providerUrl, fn as (local: ProviderUrls) => T),
+    );
   }
 
   /**
@@ -179,13 +182,16 @@ export class Meter {
     const outputLimit = maxOutputTokens === undefined ? undefined : checkCount(maxOutputTokens, 'maxOutputTokens', 0);
     const demand = { model, inputTokens, inputBound: inputTokens, outputLimit, choices: 1 };
     const admission = { timeoutMs: this.#timeoutMs ?? defaultTimeoutMs(), signal };
-    const ticket = await this.#accountant.admit(demand, admission).catch((error: unknown) => {
+    this.#accountant.warnIfUnrecorded('meter.call');
+    const markUnsent = (error: unknown): never => {
       const isShared =
         error instanceof StoppedError || [signal, currentJob()?.signal].some((each) => each?.reason === error);
       if (error instanceof RunstateError && !isShared) unsent.add(error);
       throw error;
-    });
-    return runMetered(fn, ticket);
+    };
+    return interruptible<Awaited<T>>(async (): Promise<Awaited<T>> =>
+      runMetered(fn, await this.#accountant.admit(demand, admission).catch(markUnsent)),
+    );
   }
 }
 

@@ -1,6 +1,7 @@
 /** Settles the hold of one call with its outcome. */
 
 import { formatAmount } from '../money.js';
+import type { Fields } from '../operations/durable/store.js';
 import type { ResourceHold, Settlement } from '../operations/holds.js';
 import { clamp } from '../runtime/clock.js';
 import { describeError } from '../runtime/log.js';
@@ -52,6 +53,7 @@ export class Ticket {
   /** The units that the hold took from each quota, at most its limit. */
   readonly #taken: number[];
   #pauseUntil = 0;
+  #settled: Settlement | undefined;
   #settling: Promise<void> | undefined;
   #charging: Promise<void> | undefined;
   /** Set if a correction may follow. */
@@ -90,6 +92,14 @@ export class Ticket {
     return (this.#settling = this.#charging ??= this.#end(outcome));
   }
 
+  /** The model and, after the settlement, the tokens and the cost, as fields of a history's record. */
+  get summary(): Omit<Fields, 'kind'> {
+    const [{ demand, quote, reserved }, settled] = [this.#terms, this.#settled];
+    const { inputTokens, outputTokens, estimated, budgets } = settled ?? {};
+    const cost = settled && quote && (budgets?.[0]?.amount ?? formatAmount(reserved.amount));
+    return { name: demand.model, inputTokens, outputTokens, estimated, cost };
+  }
+
   get #mayBeCorrected(): boolean {
     return this.#onCharged !== undefined && this.#terms.quote !== undefined;
   }
@@ -116,8 +126,9 @@ export class Ticket {
   #end(outcome: Outcome, progress?: Progress): Promise<void> {
     this.#onCharged?.();
     if (outcome.kind === 'not-sent') return this.#hold.release();
-    if (outcome.kind === 'rate-limited') return this.#hold.settle(this.#rateLimited(outcome));
-    return this.#hold.settle(this.#withPause(this.#used(outcome, progress), this.#pauseUntil - performance.now()));
+    if (outcome.kind === 'rate-limited') return this.#hold.settle((this.#settled = this.#rateLimited(outcome)));
+    this.#settled = this.#used(outcome, progress);
+    return this.#hold.settle(this.#withPause(this.#settled, this.#pauseUntil - performance.now()));
   }
 
   /** Keeps the units taken if the provider may have fewer left than the quotas say. A refund would keep it so. */

@@ -7,6 +7,7 @@
 
 import { ConfigError, LeaseLostError, StoppedError } from '../errors.js';
 import { isError } from '../runtime/log.js';
+import { Interrupted, untilInterrupted } from './durable/regions.js';
 
 // eslint-disable-next-line @typescript-eslint/no-explicit-any -- the only type that every function is assignable to
 export type AnyFunction = (this: any, ...args: any[]) => unknown;
@@ -64,7 +65,7 @@ export class Call {
     this.started = true;
     this.onStart?.();
     try {
-      const value: unknown = await Reflect.apply(fn, receiver, args);
+      const value: unknown = await untilInterrupted(Reflect.apply(fn, receiver, args));
       if (this.holding && isStream(value)) {
         this.interrupted = this.unstorable = true;
         throw new ConfigError(
@@ -75,7 +76,7 @@ export class Call {
       this.result = { value, cancelledBy: this.#cancelledBy };
       return value;
     } catch (error) {
-      this.interrupted ||= interrupts(error) || this.cancelled;
+      this.interrupted ||= error instanceof Interrupted ? !error.paused : interrupts(error) || this.cancelled;
       throw error;
     }
   }

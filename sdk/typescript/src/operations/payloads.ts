@@ -47,7 +47,7 @@ type Parsed<T> = 0 extends 1 & T
 export type Stored<T> = T extends undefined ? null : [Parsed<T>] extends [T] ? T : Parsed<T>;
 
 /** Returns a copy of the value as other processes will read it. Throws if it is not JSON, or is too large. */
-export function copyPayload(value: unknown, what: 'input' | 'result' | 'event data'): unknown {
+export function copyPayload(value: unknown, what: 'input' | 'result' | 'event data' | 'message'): unknown {
   let text: string;
   try {
     text = stringify(value ?? null, what);

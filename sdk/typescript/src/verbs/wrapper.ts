@@ -8,6 +8,8 @@ import type { Lease } from '../leases/lease.js';
 import { type Bill, reportingTo } from '../operations/bills.js';
 import { type AnyFunction, Call, registerWrapper } from '../operations/call.js';
 import { holding } from '../operations/deadlocks/tracking.js';
+import { interruptible, regions } from '../operations/durable/regions.js';
+import { outsideHistory } from '../operations/durable/scopes.js';
 import { ALONE } from '../operations/endings.js';
 import { currentJob } from '../operations/job-context.js';
 import { withController } from '../runtime/signals.js';
@@ -94,13 +96,13 @@ export function wrap(home: Run, fn: AnyFunction, verb: Verb): AnyFunction {
     const begin: Begin = stack ? (signal) => stack.begin(layer, plan, signal) : plan.begin;
     const work = (): Promise<unknown> => inner?.entry(call, receiver, args, stack) ?? call.invoke(fn, receiver, args);
     try {
-      return await runCall(run, call, begin, work);
+      return await runCall(run, call, begin, verb.decidesOutcome ? () => outsideHistory(work) : work);
     } finally {
       if (stack !== outer) await stack?.finished();
     }
   };
   function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
-    return entry(new Call(), this, args);
+    return interruptible(() => entry(new Call(), this, args));
   }
   registerWrapper(wrapper, entry, fn);
   if (!verb.decidesOutcome) stackable.set(wrapper, { layer, entry });
@@ -136,7 +138,8 @@ export function runCall(run: Run, call: Call, begin: Begin, work: () => Promise<
 
 async function inContext(run: Run, call: Call, hold: Hold, work: () => Promise<unknown>): Promise<unknown> {
   const [outer, job, info] = [context(), currentJob(), await run.info()];
-  return withController([...call.cancellations, run.signal, outer?.signal, job?.signal], ({ signal }) => {
+  const sources = [...call.cancellations, run.signal, outer?.signal, job?.signal, regions.getStore()?.left];
+  return withController(sources, ({ signal }) => {
     call.cancellations.forEach((each) => each.throwIfAborted());
     job?.throwIfEnded();
     call.signal = signal;

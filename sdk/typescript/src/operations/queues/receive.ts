@@ -31,6 +31,8 @@ export interface Receive {
   leaseSeconds: number;
   waitMs: number;
   includeDescendants: boolean;
+  /** The format of the histories that the worker can replay, if its queue is durable. */
+  historyFormat?: number | undefined;
   signal: AbortSignal | undefined;
 }
 
@@ -99,8 +101,8 @@ async function poll(
   request: Receive,
   options: SendOptions,
 ): Promise<{ offers: Offer[]; sentAt: Instant }> {
-  const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants } = request;
-  const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants };
+  const { scopeId, mailboxId, admission, max, leaseSeconds, waitMs, includeDescendants, historyFormat } = request;
+  const fields = { ...space.identity, scopeId, leaseSeconds, waitMs, includeDescendants, historyFormat };
   const maxTasks = Math.min(max, ADMIT_MAX);
   const { status, body, sentAt } = await (!admission
     ? space.request('POST /mailboxes/{mailboxId}/recv', { params: { mailboxId }, body: fields, ...options })

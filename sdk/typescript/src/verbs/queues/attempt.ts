@@ -10,6 +10,9 @@ import { minorUnit, parseAmount } from '../../money.js';
 import { Bill } from '../../operations/bills.js';
 import { type Budget, Charge, isSplit, reserveForCall, withExact } from '../../operations/budgets.js';
 import { type Call, interrupts } from '../../operations/call.js';
+import { runHandler } from '../../operations/durable/flows.js';
+import { Execution } from '../../operations/durable/scopes.js';
+import { listedErrors } from '../../operations/durable/thrown.js';
 import { classify } from '../../operations/failures.js';
 import type { JobContext } from '../../operations/job-context.js';
 import type { LeasedMessage } from '../../operations/queues/deliveries.js';
@@ -50,8 +53,11 @@ export class Attempt {
   }
 
   /** Runs the handler and reports the outcome. After a timeout it does not wait for the handler. Throws only a refusal. */
-  async run(): Promise<void> {
-    const [{ handler, retries }, { message }, call] = [this.#queue, this.#received, this.#call];
+  async run(isStopping: () => boolean): Promise<void> {
+    const [{ handler, retries, replayMs }, { message }, call] = [this.#queue, this.#received, this.#call];
+    const isListed = (error: unknown): boolean => this.#isListed(error);
+    const durable =
+      replayMs === undefined ? undefined : new Execution(this.#job, { stallMs: replayMs, isStopping, isListed });
     const timeout = retries.timeoutMs === Infinity ? undefined : new LinkedController();
     let cancelTimer = (): void => {};
     if (timeout !== undefined) {
@@ -66,10 +72,10 @@ export class Attempt {
       call.onStart = () => (cancelTimer = startTimer(retries.timeoutMs, expire));
     }
     try {
-      const work = (): Promise<unknown> =>
-        this.#received.start(() => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]));
+      const invoke = (): Promise<unknown> => call.invoke(handler!, undefined, [unpack(message.payload, 'the input')]);
+      const work = (): Promise<unknown> => this.#received.start(durable ? () => runHandler(durable, invoke) : invoke);
       await abortable(
-        runCall(this.#run, call, () => this.#begin(), work),
+        runCall(this.#run, call, () => this.#begin(durable), work),
         timeout?.signal,
       );
     } catch (thrown) {
@@ -80,10 +86,11 @@ export class Attempt {
     }
   }
 
-  async #begin(): Promise<Hold> {
+  async #begin(durable: Execution | undefined): Promise<Hold> {
     const { lease, message } = this.#received;
     this.#received.startRenewing();
     this.#warnIfUnpartitioned();
+    if (durable) await durable.store.load();
     const bills = (this.#bills = await openBills(this.#queue, this.#run, this.#address, this.#received, this.#call));
     return {
       lease,
@@ -154,7 +161,7 @@ export class Attempt {
   #isListed(error: unknown): boolean {
     const { retries, name } = this.#queue;
     try {
-      return retries.lists(error);
+      return listedErrors.has(error as object) || retries.lists(error);
     } catch (failure) {
       this.#job.space.session.warn(`the nonRetryable function of queue '${name}' threw ${errorReport(failure)}`);
       return false;

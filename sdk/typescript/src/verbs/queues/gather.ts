@@ -8,9 +8,10 @@ import { waiting } from '../../operations/deadlocks/tracking.js';
 import { currentJob, waitingForQueue } from '../../operations/job-context.js';
 import type { Task } from '../../operations/queues/tasks.js';
 import { now, startTimer } from '../../runtime/clock.js';
-import { abortable, withController } from '../../runtime/signals.js';
+import { abortable, type LinkedController, withController } from '../../runtime/signals.js';
 import type { Space } from '../../session/space.js';
 import { isOwnSignal } from '../context.js';
+import { gatherAsStep } from '../durable/gather-step.js';
 import { GatherGroup, type Member, type Outcome } from './gather-group.js';
 import { type Address, jobResult, type JobRequest, taskFailed, TaskFailedError } from './jobs.js';
 import type { Run } from '../run.js';
@@ -37,6 +38,7 @@ export interface GatherOptions<I = unknown, R = unknown> extends Abortable {
 /** What `gather` needs from a queue. */
 interface Source {
   run: Run;
+  name: string;
   request(input: unknown): JobRequest;
   ttlMs: number | undefined;
   submitting<T>(signal: AbortSignal, submit: (address: Address) => Promise<T>): Promise<T>;
@@ -57,18 +59,19 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
   const need = wanted === 'all' ? undefined : checkCount(wanted, 'need', 1, inputs.length);
 
   const byKey = new Map<string, Member>();
-  inputs.forEach((input, index) => {
+  const keys = inputs.map((input, index) => {
     const request = queue.request(input);
     if (!byKey.has(request.taskKey)) byKey.set(request.taskKey, { request, indexes: [] });
     byKey.get(request.taskKey)!.indexes.push(index);
+    return request.taskKey;
   });
-  const [members, space, until] = [[...byKey.values()], queue.run.space.pin(), now() + ms];
+  const [members, space] = [[...byKey.values()], queue.run.space.pin()];
   const [threshold, incremental] = [need && fewestJobs(members, need), (need ?? accept ?? progress) !== undefined];
 
   const caller = currentJob();
-  if (!options.signal?.aborted) caller?.throwIfEnded();
-  return withController([options.signal, caller?.signal], async (controller) => {
-    const { signal } = controller;
+  const collect = async (controller: LinkedController, name: string | undefined): Promise<unknown[]> => {
+    if (!options.signal?.aborted) caller?.throwIfEnded();
+    const [{ signal }, until] = [controller, now() + ms];
     const cancelTimer = startTimer(ms, () => controller.abort(timeoutError(ms, name)));
     const group = new GatherGroup(space, { members, name, threshold, ttlMs: queue.ttlMs, incremental }, signal);
     const tally = new Tally(space, group, inputs, need, options, signal);
@@ -88,7 +91,11 @@ export async function gather(queue: Source, given: Iterable<unknown>, options: G
       if (options.signal?.aborted || caller?.signal.aborted) space.session.background.spawn(close);
       else await close();
     }
-  });
+  };
+  const identity = [keys, wanted, options.returnExceptions ?? false, name ?? null];
+  return gatherAsStep(space, queue.name, identity, (defaultName) =>
+    withController([options.signal, caller?.signal], (controller) => collect(controller, name ?? defaultName)),
+  );
 }
 
 /** Returns the fewest jobs that can supply `need` results. A higher threshold could fail the group too early. */

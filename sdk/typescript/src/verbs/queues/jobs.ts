@@ -4,7 +4,7 @@
  * A retry creates a new task, the job's next generation, and links the failed one to it. A handle follows those links.
  */
 
-import { type Abortable, checkOptions, show } from '../../arguments.js';
+import { type Abortable, checkCount, checkName, checkOptions, show } from '../../arguments.js';
 import { type Duration, timeoutMs } from '../../durations.js';
 import {
   ConfigError,
@@ -16,15 +16,18 @@ import {
 } from '../../errors.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import { waiting } from '../../operations/deadlocks/tracking.js';
+import { interruptible } from '../../operations/durable/regions.js';
 import { callingJob, duringAttempt, waitingForQueue } from '../../operations/job-context.js';
 import { retryTransient, type Wait } from '../../operations/long-poll.js';
 import type { ResourceRef } from '../../operations/lookup.js';
-import { isReference, unpack } from '../../operations/payloads.js';
+import { copyPayload, isReference, unpack } from '../../operations/payloads.js';
 import { isUnfinished, type Task, waitForTask } from '../../operations/queues/tasks.js';
 import { now } from '../../runtime/clock.js';
 import type { Space } from '../../session/space.js';
 import type { BodyOf, Wire } from '../../transport/routes.js';
 import { isOwnSignal } from '../context.js';
+import { sendAsStep } from '../durable/implicit-steps.js';
+import { type JobStep, readSteps } from '../durable/job-steps.js';
 import { checkAfter, type EventsOptions, type RunEvent } from '../events.js';
 import { nextJobPage, positionAfter } from './job-events.js';
 import { failureText, jobStatus, type JobStatus } from './job-status.js';
@@ -67,6 +70,19 @@ export function jobFields(
 export interface ResultOptions extends Abortable {
   /** The maximum wait. By default, there is no limit. */
   timeout?: Duration | undefined;
+}
+
+export interface RetryJobOptions extends Abortable {
+  /**
+   * The `number` of one of a durable job's `steps`. It and all later ones are discarded, so they run again with new keys.
+   * Pending messages are discarded too. Needs feature level 4.
+   */
+  fromStep?: number | undefined;
+}
+
+export interface SendMessageOptions extends Abortable {
+  /** Deduplicates messages: a later one with the same topic and key is ignored. */
+  key?: string | undefined;
 }
 
 /** A job that was sent to a queue. Producers that send the same input in the same run get the same job. */
@@ -115,11 +131,12 @@ export class Job<R = unknown> {
           'what else it waits for. Then wait again or raise timeout.',
       );
     };
-    const task = await duringAttempt(signal, async (signal) => {
+    const follow = async (signal: AbortSignal | undefined): Promise<Task> => {
       const wait = { target: () => ({ taskId: this.id }), until, signal, abortable };
       const mailboxId = await retryTransient(space, () => this.#mailboxId(signal), wait);
       return waitingForQueue(mailboxId, () => waiting(space, wait, untilEnded));
-    });
+    };
+    const task = await interruptible(() => duringAttempt(signal, follow));
     if (task.state !== 'SUCCEEDED') throw jobError(space, task);
     return jobResult(task) as R;
   }
@@ -128,24 +145,67 @@ export class Job<R = unknown> {
    * Runs a failed or cancelled job again, as a new generation with all its attempts, and returns this handle.
    *
    * Nothing changes if the job is waiting or running, for example because another process has retried it. A job of a
-   * `gather` call runs again in the run that made the call.
+   * `gather` call runs again in the run that made the call. A durable job resumes from its history.
    *
-   * @throws ConflictError The job succeeded or expired, was cancelled by its `gather`, or its run has ended.
+   * @throws ConflictError The job succeeded or expired, was cancelled by its `gather`, or its run has ended. With
+   * `fromStep`, also if it has not ended.
    * @throws ConfigError The cluster is at feature level 1.
    */
-  async retry(options: Abortable = {}): Promise<this> {
-    const [space, { signal }] = [this.#space, checkOptions(options, ['signal'], 'retry')];
+  async retry(options: RetryJobOptions = {}): Promise<this> {
+    const [space, { fromStep, signal }] = [this.#space, checkOptions(options, ['fromStep', 'signal'], 'retry')];
     await space.requireLevel(2, 'retrying a job', signal);
+    if (fromStep !== undefined) {
+      checkCount(fromStep, 'fromStep', 0);
+      await space.requireLevel(4, 'fromStep', signal);
+    }
     const task = await this.#current(signal);
-    if (isUnfinished(task)) return this;
+    if (isUnfinished(task) && fromStep === undefined) return this;
     const params = { taskId: task.id };
     const retried = await retryWhileBusy(
       space,
-      (options) => space.call('POST /tasks/{taskId}/retry', { params, body: {}, ...options }),
+      (options) => space.call('POST /tasks/{taskId}/retry', { params, body: { fromStep }, ...options }),
       signal,
     );
     this.id = retried.taskId;
     return this;
+  }
+
+  /**
+   * Sends a message to a durable job, and wakes it. Its handler gets it from `receive`. Needs feature level 4.
+   *
+   * The message is kept until it is received, also through a failure and a plain retry.
+   *
+   * @param data JSON of at most 64 KiB, except `null`, which `receive` returns at a timeout.
+   * @throws ConflictError The job has succeeded, or has ended and cannot be retried.
+   * @throws ResourceExhaustedError The job has 1,000 pending messages.
+   */
+  async send(topic: string, data: unknown, options: SendMessageOptions = {}): Promise<void> {
+    const [space, { key, signal }] = [this.#space, checkOptions(options, ['key', 'signal'], 'send')];
+    if (data === undefined || data === null) {
+      throw new ConfigError(
+        `data: must not be ${data}, because receive returns null at a timeout; send true or an object`,
+      );
+    }
+    if (key !== undefined) checkName(key, 'key');
+    const message = { topic: checkName(topic, 'topic'), data: copyPayload(data, 'message'), key };
+    await sendAsStep(`message:${topic}`, message, async (defaultKey) => {
+      await space.requireLevel(4, 'job.send()', signal);
+      await this.#mailboxId(signal);
+      const body = { ...message, key: key ?? defaultKey };
+      await space.call('POST /tasks/{taskId}/send', { params: { taskId: this.id }, body, signal });
+    });
+  }
+
+  /**
+   * Returns the model calls, steps and waits in a durable job's history, oldest first. Needs feature level 4.
+   *
+   * Those that a failure or `retry({ fromStep })` has discarded are omitted.
+   */
+  async steps(options: Abortable = {}): Promise<JobStep[]> {
+    const { signal } = checkOptions(options, ['signal'], 'steps');
+    await this.#space.requireLevel(4, 'job.steps()', signal);
+    await this.#mailboxId(signal);
+    return readSteps(this.#space, this.id, signal);
   }
 
   /** Returns the job's current state, without waiting. */

@@ -7,17 +7,19 @@
 
 import { randomUUID } from 'node:crypto';
 import { type Abortable, checkCallback, checkCount, checkName, checkOptions, show } from '../../arguments.js';
-import { delayMs, type Duration, timeoutMs } from '../../durations.js';
+import { delayMs, type Duration, durationMs, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { wellFormed } from '../../json.js';
 import { checkKey, hashArguments } from '../../keys.js';
 import { retryWhileBusy } from '../../operations/batch.js';
 import type { AnyFunction } from '../../operations/call.js';
+import { interruptible } from '../../operations/durable/regions.js';
 import { callingJob, duringAttempt } from '../../operations/job-context.js';
 import { copyPayload, pack } from '../../operations/payloads.js';
 import type { Session } from '../../session/session.js';
 import { currentRun, followsUse } from '../current-run.js';
 import { checkAttempts, declare, leaseSeconds, ttlMs } from '../declarations.js';
+import { sendAsStep } from '../durable/implicit-steps.js';
 import { type FailedOptions, listFailed, retryFailed } from './failed-jobs.js';
 import { gather, type GatherOptions } from './gather.js';
 import {
@@ -38,6 +40,7 @@ import { checkFunction } from '../wrapper.js';
 
 const PRIORITY_MAX = 1_000_000;
 const LABEL_CHARACTERS = 120;
+const REPLAY_SECONDS = 30;
 
 export interface QueueOptions<I = unknown, R = unknown>
   extends RequirementOptions<R>, RetryOptions, PartitionOptions<I> {
@@ -56,6 +59,13 @@ export interface QueueOptions<I = unknown, R = unknown>
    * shared. Producers apply it, and it needs feature level 3.
    */
   ttl?: Duration | undefined;
+  /**
+   * Gives each job a history of its model responses, `step` results and messages, from which the handler resumes after
+   * a restart. The cluster stores that content. Only workers need this option, and it needs feature level 4.
+   */
+  durable?: boolean | undefined;
+  /** How long a durable job's replay may make no progress before its attempt ends. Defaults to 30 seconds. */
+  replayTimeout?: Duration | undefined;
 }
 
 /** These options have no effect on a job that already exists. */
@@ -86,7 +96,7 @@ export interface Queue<I = unknown, R = unknown> {
    * Sends one job for each input, waits for enough results, and cancels the remaining jobs.
    *
    * Each call uses its own child run, so it does not reuse the results of earlier calls, unless it has their `name`.
-   * In a handler, the call ends with the attempt.
+   * In a handler, the call ends with the attempt. In a durable job, it is a step, and has a name by default.
    *
    * @returns The accepted results in input order. Failed jobs and rejected results are omitted.
    * @throws TaskFailedError Too many jobs failed or were rejected to reach a numeric `need`.
@@ -125,6 +135,8 @@ export class QueueDefinition {
   readonly concurrency: number;
   readonly leaseSeconds: number;
   readonly ttlMs: number | undefined;
+  /** `undefined` unless the queue is durable. */
+  readonly replayMs: number | undefined;
   readonly #attempts: number | undefined;
   readonly #key: AnyFunction | undefined;
   readonly #label: AnyFunction | undefined;
@@ -154,6 +166,8 @@ export class QueueDefinition {
         'slots',
         'limit',
         'budget',
+        'durable',
+        'replayTimeout',
       ],
       'queue',
     );
@@ -169,6 +183,13 @@ export class QueueDefinition {
     this.concurrency = checkCount(options.concurrency ?? 1, 'concurrency');
     this.leaseSeconds = leaseSeconds(options.lease);
     this.ttlMs = ttlMs(options.ttl);
+    this.replayMs = replayMs(options);
+    if (options.durable && handler && 'forget' in handler) {
+      throw new ConfigError(
+        `queue '${name}': durable has no effect on a handler under once, whose work is not recorded; ` +
+          'remove once, since the queue already shares the result of an input',
+      );
+    }
   }
 
   /** Returns a job's key and a copy of its input, which later changes to the input do not affect. */
@@ -226,8 +247,8 @@ export class QueueDefinition {
     const [request, space] = [this.request(input), this.run.space.pin()];
     if (priority !== undefined) checkCount(priority, 'priority', -PRIORITY_MAX, PRIORITY_MAX);
     const ms = delay === undefined ? 0 : delayMs(delay, 'delay');
-    const expiry = this.ttlMs !== undefined && { ttlMs: this.ttlMs, submissionId: randomUUID() };
-    return this.submitting(signal, async (address) => {
+    const submit = async (address: Address, submissionId: string): Promise<[string, string]> => {
+      const expiry = this.ttlMs !== undefined && { ttlMs: this.ttlMs, submissionId };
       const { scopeId, mailboxId } = address;
       const fields = jobFields(request, address, await space.featureLevel(signal), callingJob(space)?.retriedAt);
       const body = { ...fields, ...expiry, scopeId, mailboxId, priority, ...(ms > 0 && (await delayField(space, ms))) };
@@ -236,9 +257,23 @@ export class QueueDefinition {
         (options) => space.call('POST /tasks', { body, ...options }),
         signal,
       );
-      return new Job(space, taskId, { id: mailboxId });
-    });
+      return [taskId, mailboxId];
+    };
+    const [taskId, mailboxId] = await sendAsStep(`send:${this.name}`, request.taskKey, (key = randomUUID()) =>
+      this.submitting(signal, (address) => submit(address, key)),
+    );
+    return new Job(space, taskId, { id: mailboxId });
   }
+}
+
+function replayMs({ durable = false, replayTimeout }: QueueOptions<never, never>): number | undefined {
+  if (typeof durable !== 'boolean') throw new ConfigError(`durable: must be true or false, not ${show(durable)}`);
+  if (replayTimeout !== undefined && !durable) {
+    throw new ConfigError('replayTimeout: has no effect without durable: true; pass both, or neither');
+  }
+  const ms = durationMs(replayTimeout ?? REPLAY_SECONDS, 'replayTimeout');
+  if (ms === 0) throw new ConfigError('replayTimeout: must be more than 0');
+  return durable ? ms : undefined;
 }
 
 function checkLabel(label: unknown): string {
@@ -285,7 +320,8 @@ export function queue(
   const call = async (input: unknown, given?: ResultOptions): Promise<unknown> => {
     const wait = checkOptions(orNone(given), ['timeout', 'signal'], `queue '${name}'`);
     timeoutMs(wait.timeout); // an invalid timeout must not send the job
-    return (await duringAttempt(wait.signal, (signal) => definition.send(input, { signal }))).result(wait);
+    const send = (signal: AbortSignal | undefined): Promise<Job> => definition.send(input, { signal });
+    return (await interruptible(() => duringAttempt(wait.signal, send))).result(wait);
   };
   const created: Queue = Object.assign(Object.defineProperty(call, 'name', { value: name }), {
     send: async (input: unknown, given?: SendOptions) =>

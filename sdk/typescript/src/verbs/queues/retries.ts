@@ -38,8 +38,7 @@ export class RetryPolicy {
   constructor({ backoff, timeout, nonRetryable = [] }: RetryOptions) {
     this.timeoutMs = timeoutMs(timeout);
     if (this.timeoutMs === 0) throw new ConfigError('timeout: must be more than 0; omit it for no time limit');
-    if (backoff !== undefined)
-      this.#backoff = parseBackoff(typeof backoff === 'object' ? backoff : { initial: backoff });
+    if (backoff !== undefined) this.#backoff = parseBackoff(backoff);
     this.lists = parseNonRetryable(nonRetryable);
   }
 
@@ -49,7 +48,9 @@ export class RetryPolicy {
   }
 }
 
-function parseBackoff(backoff: Backoff): (attempt: number) => number {
+/** Returns a function that gives the delay after a failed attempt, in milliseconds. */
+export function parseBackoff(given: Backoff | Duration): (attempt: number) => number {
+  const backoff = typeof given === 'object' ? given : { initial: given };
   const {
     initial = 1,
     factor = 2,
@@ -68,9 +69,11 @@ function parseBackoff(backoff: Backoff): (attempt: number) => number {
   return (attempt) => firstMs && Math.min(firstMs * factor ** (attempt - 1), maxMs) * (jitter ? uniform(0.5, 1) : 1);
 }
 
+export function isErrorClass(value: unknown): boolean {
+  return typeof value === 'function' && (value === Error || value.prototype instanceof Error);
+}
+
 function parseNonRetryable(given: NonNullable<RetryOptions['nonRetryable']>): (error: unknown) => boolean {
-  const isErrorClass = (value: unknown): boolean =>
-    typeof value === 'function' && (value === Error || value.prototype instanceof Error);
   if (typeof given === 'function' && !isErrorClass(given)) {
     return (error) => {
       const verdict: unknown = given(error);

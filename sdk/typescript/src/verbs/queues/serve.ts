@@ -5,6 +5,7 @@ import { type Duration, timeoutMs } from '../../durations.js';
 import { ConfigError, StoppedError } from '../../errors.js';
 import { Consumer, type ConsumerSettings, StopRequest } from '../../operations/queues/consumer.js';
 import { receive } from '../../operations/queues/receive.js';
+import { FORMAT } from '../../operations/durable/store.js';
 import { HOLD_MS } from '../../operations/long-poll.js';
 import { LinkedController, withController } from '../../runtime/signals.js';
 import type { Session } from '../../session/session.js';
@@ -95,6 +96,8 @@ function serveQueue(
   settings: Omit<ConsumerSettings, 'label' | 'receive' | 'work'>,
 ): Promise<void> {
   const { leaseSeconds } = queue;
+  const historyFormat = queue.replayMs === undefined ? undefined : FORMAT;
+  const isStopping = (): boolean => settings.stop.some((signal) => signal?.aborted);
   let address: Address; // as of the last poll
   return new Consumer(run.space, {
     ...settings,
@@ -102,17 +105,19 @@ function serveQueue(
     endRequested: () => run.endRequested,
     async receive(max, signal) {
       try {
+        if (historyFormat) await run.space.requireLevel(4, `queue '${queue.name}' with durable`, signal);
         address = await queue.address(run, signal);
         const { scopeId, mailboxId } = address;
         settings.served?.add(mailboxId);
         const poll = { scopeId, mailboxId, leaseSeconds, waitMs: HOLD_MS, admission: true, includeDescendants: true };
-        return await receive(run.space, { ...poll, max, automatic: true, signal });
+        return await receive(run.space, { ...poll, historyFormat, max, automatic: true, signal });
       } catch (error) {
         if (error instanceof StoppedError && !signal.aborted) run.markStopped(error.message, error);
         else if (run.noteIfPurged(error)) run.signal.throwIfAborted();
         throw error;
       }
     },
-    work: (job, call) => runs.enter(job.delivery, (jobRun) => new Attempt(queue, jobRun, address, job, call).run()),
+    work: (job, call) =>
+      runs.enter(job.delivery, (jobRun) => new Attempt(queue, jobRun, address, job, call).run(isStopping)),
   }).run();
 }

@@ -1,0 +1,163 @@
+/** Runs a durable job's handler, one of its steps, or one of its waits. */
+
+import { randomBytes } from 'node:crypto';
+import { DELAY_MS_MAX } from '../../durations.js';
+import { LeaseLostError, NonRetryableError } from '../../errors.js';
+import { NotJson, parse } from '../../json.js';
+import { hashArguments } from '../../keys.js';
+import { sleep, startTimer } from '../../runtime/clock.js';
+import { describeError } from '../../runtime/log.js';
+import { onAbort } from '../../runtime/signals.js';
+import { classify } from '../failures.js';
+import { RetryLater } from '../queues/retry-later.js';
+import { Region, regions } from './regions.js';
+import { type CallMatch, HANDLER, type HistoryRecord } from './rules.js';
+import { type Execution, Scope } from './scopes.js';
+import { describe, type Description, listedErrors, rebuild, toJson } from './thrown.js';
+
+const ENDED = 'the attempt has ended, and the next one resumes from the history';
+const CLOCK_ERROR_SECONDS = 1; // the estimate of the cluster's time can be this far ahead
+
+/** Returns whether an error is a wait or a refusal. It is never recorded, and it discards nothing. */
+export function endsAttempt(error: unknown): boolean {
+  const { job, cause } = classify(error);
+  return job === 'postpone' || job === 'return' || cause !== undefined;
+}
+
+/** Runs a handler from its first line. Returns its result, or throws what the attempt ends with. */
+export async function runHandler(execution: Execution, handler: () => Promise<unknown>): Promise<unknown> {
+  const { job, store, settings } = execution;
+  const [scope, region] = [new Scope(execution, HANDLER), new Region(job.signal, settings.stallMs)];
+  const cancelWarning = warnIfHeldUp(execution);
+  const [outcome] = await Promise.allSettled([regions.run(region, () => scope.run(handler))]);
+  const succeeded = outcome.status === 'fulfilled' && execution.interrupt === undefined;
+  execution.closed.abort();
+  await region.drain();
+  cancelWarning();
+  if (!job.signal.aborted) await store.flushed;
+  if (succeeded) return outcome.value;
+  job.signal.throwIfAborted();
+  if (execution.interrupt !== undefined) {
+    job.interrupt(new LeaseLostError(ENDED), ENDED);
+    throw execution.interrupt as Error;
+  }
+  const error: unknown = (outcome as PromiseRejectedResult).reason;
+  if (!endsAttempt(error)) await scope.discardTails();
+  if (error instanceof RetryLater && !store.hasAppended && store.history.recordsIn(HANDLER).some(isStep)) {
+    job.space.session.warnOnce(
+      `job ${job.taskId} threw RetryLater after it had only replayed its history. A finished step returns the same ` +
+        'result every time. To poll one, throw RetryLater inside it, or call it in a loop with ' +
+        '`receive(topic, { timeout })`.',
+      `only replayed ${job.delivery.mailboxId}`,
+    );
+  }
+  throw error;
+}
+
+function isStep({ kind }: HistoryRecord): boolean {
+  return kind === 'step';
+}
+
+/** A slow step looks like one that waits for an interrupted call, so the SDK cannot end either. */
+function warnIfHeldUp({ job, closed, settings: { stallMs } }: Execution): () => void {
+  const warning =
+    `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
+    'step never finishes if it needs a lock or a promise of code that has paused, such as a caller of receive().';
+  let cancel = (): void => {};
+  onAbort(closed.signal, () => (cancel = startTimer(stallMs, () => job.space.session.warn(warning))));
+  return () => cancel();
+}
+
+/** One call of a step. */
+export interface Step {
+  name: string;
+  /** Says which calls are alike. */
+  identity: string;
+  /** Does the work, given its idempotency key. */
+  run(key: string): Promise<unknown>;
+  /** The program's error classes that are rebuilt. */
+  errors?: Parameters<typeof rebuild>[1];
+  /** Returns the delay before the next try, given an error and the number of tries so far, if there is to be one. */
+  retryDelayMs?(error: unknown, tries: number): number | undefined;
+}
+
+/** Returns a step's result, or throws its error: the recorded one, or else after running it. */
+export async function runStep(scope: Scope, step: Step): Promise<unknown> {
+  const { failed, body } = await replayOr(scope, ['step', step.identity], async ({ key, start }) => {
+    // IDs repeat across clusters and after a restore, but another system must never see one key for two effects.
+    start ??= await scope.append({ kind: 'step', name: step.name }, { key, nonce: randomBytes(4).toString('hex') });
+    return tryStep(scope, step, start, 1);
+  });
+  if (!failed) return body.isUndefined ? undefined : parse(body.value as string);
+  const error = rebuild(body.error as Description, step.errors);
+  if (body.listed && error instanceof Error) listedErrors.add(error);
+  throw error;
+}
+
+/** Replays what the history has of a step or a wait. If that is no outcome, `finish` records one. */
+async function replayOr(
+  scope: Scope,
+  identity: string[],
+  finish: (match: CallMatch) => Promise<HistoryRecord>,
+): Promise<HistoryRecord> {
+  const match = scope.replay.matchCall(hashArguments(identity));
+  if (match.start) await scope.play(match.start);
+  if (match.outcome) await scope.play(match.outcome);
+  return match.outcome ?? scope.live(() => finish(match), { afterResponses: true });
+}
+
+async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
+  const { execution } = scope;
+  const [inner, region] = [new Scope(execution, start.number), regions.getStore()!.child()];
+  const key = `${execution.store.id}/${start.number}/${start.body.nonce as string}`;
+  const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
+  const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
+  if (region.isCut || execution.job.signal.aborted) throw scope.interrupt();
+  if (outcome.status === 'fulfilled') return scope.append(fields, resultBody(scope, step, outcome.value));
+  const error: unknown = outcome.reason;
+  if (endsAttempt(error)) throw scope.interrupt(error);
+  if (execution.interrupt !== undefined) throw scope.interrupt(); // which may have caused the error
+  const ms = step.retryDelayMs?.(error, tries);
+  if (ms === undefined) {
+    const body = { error: describe(error, step.errors), listed: execution.settings.isListed(error) || undefined };
+    return scope.append({ ...fields, failed: true }, body);
+  }
+  await region.drain();
+  await inner.discardTails();
+  await sleep(ms, execution.closed.signal).catch(() => {});
+  return scope.live(() => tryStep(scope, step, start, tries + 1));
+}
+
+function resultBody(scope: Scope, { name }: Step, value: unknown): HistoryRecord['body'] {
+  try {
+    return { value: toJson(value ?? null), isUndefined: value === undefined || undefined };
+  } catch (cause) {
+    const problem = cause instanceof NotJson ? cause.message : `reading it threw ${describeError(cause)}`;
+    const message =
+      `step '${name}' has run, but its result cannot be recorded: ${problem}. ` +
+      'Return only plain objects, arrays, strings, finite numbers, bigints, booleans and null.';
+    throw scope.interrupt(new NonRetryableError(message));
+  }
+}
+
+/** Returns the data of a topic's next message, or `null` after `ms`. Until then, the attempt ends. */
+export async function runWait(scope: Scope, topic: string, ms: number): Promise<unknown> {
+  const { store } = scope.execution;
+  const receipt = await replayOr(scope, ['wait', topic], async ({ key, start }) => {
+    const now = await store.poll(topic).catch((error: unknown) => Promise.reject(scope.interrupt(error)));
+    let seconds = ms / 1000;
+    if (start === undefined) {
+      const until = ms === Infinity ? null : now - CLOCK_ERROR_SECONDS + seconds;
+      const shown = until === null ? undefined : new Date(1000 * until).toISOString();
+      start = await scope.append({ kind: 'wait', name: topic, until: shown }, { key, until });
+    } else {
+      seconds = ((start.body.until as number | null) ?? Infinity) - now;
+    }
+    const receives = store.takeMessage(topic);
+    if (receives === undefined && seconds > 0) {
+      throw scope.interrupt(new RetryLater(`${Math.min(Math.ceil(1000 * seconds), DELAY_MS_MAX)}ms`));
+    }
+    return scope.append({ kind: 'outcome', name: topic, ends: start.number, receives }, {});
+  });
+  return store.dataOf(receipt);
+}

@@ -1,0 +1,108 @@
+/**
+ * Leaves the code of a durable job after an interrupt.
+ *
+ * The SDK's own code unwinds with `Interrupted`. The program's code could catch that, so its promises never settle, and
+ * whoever called that code stops waiting for it.
+ */
+
+import { callStorage } from '../../runtime/call-state.js';
+import { startTimer } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
+import { abortable, LinkedController, onAbort } from '../../runtime/signals.js';
+
+export const regions = callStorage<Region>();
+
+export class Interrupted extends Error {
+  /** @param paused Whether the attempt ends by itself, between two pieces of work, so that their costs are known. */
+  constructor(readonly paused: boolean) {
+    super('the attempt of this durable job has ended');
+  }
+}
+
+/** One call of the program's code: the handler, a step, or a function under a wrapper such as `slots`. */
+export class Region {
+  /** Whether a call in it was interrupted, so that its result may be incomplete. */
+  isCut = false;
+  /** The unfinished steps, waits and model calls in it, at any depth. */
+  readonly #running = new Set<Promise<unknown>>();
+  readonly #left = new LinkedController();
+
+  /**
+   * @param ended The signal of the attempt, after which nothing can be recorded.
+   * @param graceMs How long code that was not interrupted may hold resources after that. It may await code that was.
+   */
+  constructor(
+    readonly ended: AbortSignal,
+    private readonly graceMs: number,
+    private readonly parent?: Region,
+  ) {}
+
+  /** Aborts once the region is cut, and the work in it has finished. */
+  get left(): AbortSignal {
+    return this.#left.signal;
+  }
+
+  child(): Region {
+    return new Region(this.ended, this.graceMs, this);
+  }
+
+  /** Cuts this region and those around it. Returns the error to throw. */
+  cut(): Interrupted {
+    if (!this.isCut) void this.drain().then(() => this.#leave());
+    this.isCut = true;
+    return this.parent?.cut() ?? new Interrupted(!this.ended.aborted);
+  }
+
+  #leave(): void {
+    this.#left.abort(new Interrupted(!this.ended.aborted));
+  }
+
+  /** Counts work as running, here and in the regions around. */
+  track<T>(work: Promise<T>): Promise<T> {
+    const ending: Promise<unknown> = work.catch(() => {}).then(() => this.#running.delete(ending));
+    this.#running.add(ending);
+    return this.parent?.track(work) ?? work;
+  }
+
+  /** Waits for the running work, but no longer than the attempt lasts. */
+  async drain(): Promise<void> {
+    while (this.#running.size > 0 && !this.ended.aborted) {
+      await abortable(Promise.all(this.#running), this.ended).catch(() => {});
+    }
+  }
+
+  /** Waits for the program's code. Throws `Interrupted` if that will never return. */
+  async waitFor<T>(result: T): Promise<Awaited<T>> {
+    let cancelTimer = (): void => {};
+    const remove = onAbort(
+      this.ended,
+      () => (cancelTimer = detach(() => startTimer(this.graceMs, () => this.#leave()))),
+    );
+    try {
+      return await abortable(Promise.resolve(result), this.left);
+    } finally {
+      remove();
+      cancelTimer();
+    }
+  }
+}
+
+/** Passes on what the program's function returned. In a durable job, it rejects if that will never settle. */
+export function untilInterrupted<T>(result: T): T | Promise<Awaited<T>> {
+  return regions.getStore()?.waitFor(result) ?? result;
+}
+
+/** Runs a call that the program makes. In a durable job, it never settles if it is interrupted. */
+export function interruptible<T>(call: () => Promise<T>): Promise<T> {
+  const region = regions.getStore()?.child();
+  if (region === undefined) return call();
+  return regions.run(region, async () => {
+    try {
+      return await call();
+    } catch (error) {
+      if (!(error instanceof Interrupted || region.ended.aborted)) throw error;
+      region.cut();
+      return new Promise<never>(() => {});
+    }
+  });
+}

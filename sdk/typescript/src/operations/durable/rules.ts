@@ -1,0 +1,215 @@
+/**
+ * Decides which record answers a call, in which order records return, and what a failure discards.
+ *
+ * This module does no I/O. sdk/fixtures/durable.json specifies it for both SDKs.
+ *
+ * A scope is the handler or one step call. It is named by the number of the step's start, or 0 for the handler.
+ */
+
+export const HANDLER = 0;
+const BAD_REQUEST: unknown[] = [400, 413, 422]; // an earlier reply may be the cause, so these are no outage
+
+/** What only workers read of a record. */
+export interface Body {
+  /** Identifies a start or a model call. */
+  key?: string;
+  conversation?: string;
+  /** The tools that a model call offered. */
+  tools?: readonly string[];
+  /** The status of its response, if there was one. */
+  status?: number;
+  /** In a note, a conversation that different requests share. */
+  ambiguous?: string;
+  [field: string]: unknown;
+}
+
+export interface HistoryRecord {
+  number: number;
+  kind: 'model' | 'step' | 'wait' | 'outcome' | 'note';
+  /** Its scope. An outcome is in the scope of its start. */
+  parent: number;
+  body: Body;
+  name?: string;
+  failed?: boolean;
+  /** For an outcome, the number of its start. */
+  ends?: number;
+  /** For the outcome of a wait, the number of its message. */
+  receives?: number;
+  /** The number of further records that its body takes in the cluster. */
+  parts: number;
+}
+
+export function isStart({ kind }: { kind: string }): boolean {
+  return kind === 'step' || kind === 'wait';
+}
+
+/** The records of a job that have not been discarded. */
+export class History {
+  readonly #scopes = new Map<number, Set<HistoryRecord>>();
+  readonly #outcomes = new Map<number, HistoryRecord>();
+
+  /** Adds the newest record. */
+  add(record: HistoryRecord): void {
+    this.#scopes.set(record.parent, (this.#scopes.get(record.parent) ?? new Set()).add(record));
+    if (record.ends) this.#outcomes.set(record.ends, record);
+  }
+
+  discard(records: readonly HistoryRecord[]): void {
+    for (const record of records) {
+      this.#scopes.get(record.parent)?.delete(record);
+      if (record.ends) this.#outcomes.delete(record.ends);
+    }
+  }
+
+  recordsIn(scope: number): HistoryRecord[] {
+    return [...(this.#scopes.get(scope) ?? [])];
+  }
+
+  outcomeOf(start: HistoryRecord): HistoryRecord | undefined {
+    return this.#outcomes.get(start.number);
+  }
+
+  /** Returns the responses and errors after the last start of a scope. No step has acted on them. */
+  tail(scope: number): HistoryRecord[] {
+    const records = this.recordsIn(scope);
+    return records.slice(records.findLastIndex(isStart) + 1).filter(({ kind, failed }) => kind === 'model' || failed);
+  }
+
+  /**
+   * Returns what a failure of a scope discards: its tail, and those of its steps that will run again.
+   *
+   * After an outage, that is only the errors at their ends. `unanswered` says that the last call has no record.
+   */
+  toDiscard(scope: number, unanswered = false): HistoryRecord[] {
+    const inOrder = (tails: HistoryRecord[][]): HistoryRecord[] => tails.flat().sort((a, b) => a.number - b.number);
+    const tails = this.#openTails(scope);
+    const last = inOrder(tails).findLast(({ kind }) => kind === 'model');
+    const isOutage = unanswered || (last?.failed && !BAD_REQUEST.includes(last.body.status));
+    return inOrder(isOutage ? tails.map((tail) => tail.slice(tail.findLastIndex(({ failed }) => !failed) + 1)) : tails);
+  }
+
+  #openTails(scope: number): HistoryRecord[][] {
+    const tail = this.tail(scope);
+    const repeated = new Set(tail.map(({ ends }) => ends));
+    const open = this.recordsIn(scope).filter(
+      ({ kind, number }) => kind === 'step' && (repeated.has(number) || !this.#outcomes.has(number)),
+    );
+    return [tail, ...open.flatMap(({ number }) => this.#openTails(number))];
+  }
+}
+
+/** What a history has for a step or a wait. */
+export interface CallMatch {
+  key: string;
+  start: HistoryRecord | undefined;
+  outcome: HistoryRecord | undefined;
+}
+
+/** What a history has for a model request. */
+export interface RequestMatch {
+  /** The fields that identify the request in a new record. */
+  body: Body;
+  record: HistoryRecord | undefined;
+  /** Whether only the conversation matched. */
+  guessed: boolean;
+  /** The body of a note that must be recorded first. */
+  note: Body | undefined;
+  /** Whether the attempt must start again after that note, because an earlier guess may have been wrong. */
+  restart: boolean;
+}
+
+/** One pass through a scope. It hands out each record once, and tracks those that have yet to be returned. */
+export class Replay {
+  readonly #history: History;
+  readonly #scope: number;
+  readonly #tail: Set<HistoryRecord>;
+  readonly #due = new Set<HistoryRecord>();
+  readonly #byKey = new Map<string, HistoryRecord>();
+  readonly #byConversation = new Map<string, HistoryRecord>();
+  readonly #ambiguous = new Set<string>();
+  readonly #occurrences = new Map<string, number>();
+  /** By conversation. */
+  readonly #firstRequests = new Map<string, string>();
+  readonly #guessed = new Set<string>();
+
+  constructor(history: History, scope: number) {
+    this.#history = history;
+    this.#scope = scope;
+    this.#tail = new Set(history.tail(scope));
+    for (const record of history.recordsIn(scope)) {
+      const { key, conversation, ambiguous } = record.body;
+      if (record.kind !== 'note') this.#due.add(record);
+      if (key !== undefined) this.#byKey.set(key, record);
+      if (conversation !== undefined) this.#byConversation.set(conversation, record);
+      if (ambiguous !== undefined) this.#ambiguous.add(ambiguous);
+    }
+  }
+
+  #count(identity: string): string {
+    const occurrence = (this.#occurrences.get(identity) ?? 0) + 1;
+    this.#occurrences.set(identity, occurrence);
+    return `${identity}#${occurrence}`;
+  }
+
+  #take(key: string): HistoryRecord | undefined {
+    const record = this.#byKey.get(key);
+    this.#byKey.delete(key);
+    return record;
+  }
+
+  /** Returns the match of a step or a wait that starts now. */
+  matchCall(identity: string): CallMatch {
+    const key = this.#count(identity);
+    const start = this.#take(key);
+    return { key, start, outcome: start && this.#history.outcomeOf(start) };
+  }
+
+  /** Returns the match of a request that starts now. The first two arguments are hashes. */
+  matchRequest(request: string, conversation: string, tools: readonly string[]): RequestMatch {
+    const body = { key: this.#count(request), conversation: this.#count(conversation), tools };
+    const first = this.#firstRequests.get(conversation) ?? request;
+    this.#firstRequests.set(conversation, first);
+    const note = first !== request && !this.#ambiguous.has(conversation) ? { ambiguous: conversation } : undefined;
+    if (note) this.#ambiguous.add(conversation);
+    const exact = this.#take(body.key);
+    const similar =
+      exact || this.#ambiguous.has(conversation) ? undefined : this.#byConversation.get(body.conversation);
+    const guessed = similar !== undefined && this.#mayGuess(similar, tools);
+    if (guessed) this.#guessed.add(conversation);
+    const record = guessed ? this.#take(similar.body.key!) : exact;
+    return { body, record, guessed, note, restart: note !== undefined && this.#guessed.has(conversation) };
+  }
+
+  /** In the tail, no later start would reveal a wrong guess. Only the tools are evidence there. */
+  #mayGuess(record: HistoryRecord, tools: readonly string[]): boolean {
+    const [offered, isFree] = [record.body.tools!, this.#byKey.get(record.body.key!) === record];
+    return isFree && offered.every((tool) => tools.includes(tool)) && (offered.length > 0 || !this.#tail.has(record));
+  }
+
+  /** The record that must be returned next. Live calls, and the scope's return, wait until there is none. */
+  get awaited(): HistoryRecord | undefined {
+    return this.#due.values().next().value;
+  }
+
+  /** Returns whether a record may be returned now or, without one, whether a live call may start. */
+  isNext(record: HistoryRecord | undefined): boolean {
+    const { awaited } = this;
+    return awaited === undefined || (record !== undefined && record.number <= awaited.number);
+  }
+
+  noteReturned(record: HistoryRecord): void {
+    this.#due.delete(record);
+  }
+
+  /** Returns the tail from the awaited record on, or nothing if a start depends on it and the job has diverged. */
+  toDiscardIfStuck(): HistoryRecord[] {
+    const { awaited } = this;
+    if (awaited === undefined || !this.#tail.has(awaited)) return [];
+    return this.#history.tail(this.#scope).filter(({ number }) => number >= awaited.number);
+  }
+
+  /** Returns the first start after the awaited record. */
+  nextStart(): HistoryRecord | undefined {
+    return [...this.#due].slice(1).find(isStart);
+  }
+}

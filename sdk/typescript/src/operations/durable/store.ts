@@ -1,0 +1,260 @@
+/**
+ * Reads a job's history from the cluster, and appends to it under the job's token.
+ *
+ * The worker numbers its records, so it can resend them through an outage. They are written in that order, one request at
+ * a time, and those that become ready meanwhile share the next one.
+ */
+
+import { deflateSync, inflateSync } from 'node:zlib';
+import { isTransient } from '../../codes.js';
+import { InternalError, isRunstateError, LeaseLostError, NonRetryableError } from '../../errors.js';
+import { wellFormed } from '../../json.js';
+import { backoff, retry } from '../../runtime/retry.js';
+import { drained } from '../../runtime/turns.js';
+import type { Space } from '../../session/space.js';
+import type { RequestParts, Wire } from '../../transport/routes.js';
+import type { LeasedMessage } from '../queues/deliveries.js';
+import { type Body, History, type HistoryRecord, isStart } from './rules.js';
+
+export const FORMAT = 1;
+// These six are the cluster's limits.
+const RECORDS_MAX = 10_000;
+const BYTES_MAX = 16 << 20;
+const NAME_CHARACTERS = 256;
+const PART_CHARACTERS = 60_000;
+const RECORDS_PER_REQUEST = 64;
+const DISCARDS_PER_REQUEST = 256;
+const CHARACTERS_PER_REQUEST = 4 * PART_CHARACTERS;
+
+type Query = RequestParts<'GET /tasks/{taskId}/steps'>['query'];
+
+/** The fields of a record that the cluster can read. */
+export type Fields = Omit<Wire<'NewRecord'>, 'number' | 'body'>;
+
+/** A record or part of one, or else numbers to discard. */
+interface Write {
+  record?: Wire<'NewRecord'>;
+  discard?: number[];
+  settle(error: unknown): void;
+}
+
+/** Returns the pages of a history. `query` has the parameters of the first. */
+export async function readPages(
+  space: Space,
+  taskId: string,
+  query?: Query,
+  signal?: AbortSignal,
+): Promise<Wire<'Steps'>[]> {
+  for (const pages = []; ;) {
+    const page = await space.call('GET /tasks/{taskId}/steps', { params: { taskId }, query, signal });
+    pages.push(page);
+    if (!page.more) return pages;
+    query = { ...query, afterRecord: page.nextRecord, afterMessage: page.nextMessage };
+  }
+}
+
+/** The history of one delivery. */
+export class Store {
+  /** The history's ID, which retries of the job share. */
+  id = '';
+  /** The records, including those that are still being written. */
+  readonly history = new History();
+  /** Whether this attempt has added a record. */
+  hasAppended = false;
+  /** Resolves when all writes so far have ended. */
+  flushed: Promise<unknown> = Promise.resolve();
+  readonly #delivery: LeasedMessage;
+  /** The data of the messages that are pending, or whose receipts may be replayed. */
+  readonly #messages = new Map<number, unknown>();
+  /** The numbers of pending messages, by topic. */
+  readonly #pending = new Map<string, number[]>();
+  readonly #writes: Write[] = [];
+  #lastRecord = 0;
+  #lastMessage = 0;
+  #count = 0;
+  #bytes = 0;
+  #failure: unknown;
+
+  constructor(delivery: LeasedMessage) {
+    this.#delivery = delivery;
+  }
+
+  /** Reads the whole history. */
+  async load(): Promise<void> {
+    const pages = await this.#read({});
+    ({ historyId: this.id, lastRecord: this.#lastRecord, recordCount: this.#count, bytes: this.#bytes } = pages[0]!);
+    const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
+    for (const row of pages.flatMap(({ records }) => records).filter(({ discarded }) => !discarded)) {
+      const last = heads.at(-1);
+      if (row.kind !== 'part') heads.push({ row, parts: [row.body!] });
+      else if (last && row.number === last.row.number + last.parts.length) last.parts.push(row.body!);
+    }
+    for (const { row, parts } of heads) {
+      const body = decode(parts.join(''));
+      // Without a body, its worker died between two parts.
+      if (body === undefined) this.#discard(parts.map((_, at) => row.number + at));
+      else this.history.add(recordOf(row, body, parts.length - 1));
+    }
+  }
+
+  /** Reads new messages, unless the topic has one. Returns the cluster's time, in seconds since the epoch. */
+  async poll(topic: string): Promise<number> {
+    if (!this.#pending.get(topic)?.length) {
+      await this.#read({ afterRecord: this.#lastRecord, afterMessage: this.#lastMessage });
+    }
+    return (await this.#delivery.space.connection.transport.clusterTime()) / 1000;
+  }
+
+  async #read(after: Query): Promise<Wire<'Steps'>[]> {
+    const { space, message, lease } = this.#delivery;
+    const query = { ...after, bodies: true, token: lease.proof.token };
+    const pages = await this.#retry(() => readPages(space, message.taskId!, query));
+    for (const { number, topic, state, data } of pages.flatMap(({ messages }) => messages)) {
+      if (number <= this.#lastMessage) continue; // two waits may have read at once
+      this.#messages.set((this.#lastMessage = number), data);
+      if (state === 'pending') this.#pending.set(topic, [...(this.#pending.get(topic) ?? []), number]);
+    }
+    return pages;
+  }
+
+  /** Returns the number of a topic's next message, if there is one. The caller appends its receipt. */
+  takeMessage(topic: string): number | undefined {
+    return this.#pending.get(topic)?.shift();
+  }
+
+  /** Returns the message that a wait received, or `null`. */
+  dataOf({ receives }: HistoryRecord): unknown {
+    return receives ? structuredClone(this.#messages.get(receives)) : null;
+  }
+
+  /** Throws `NonRetryableError` unless the history can take more. The defaults are what any call needs. */
+  requireRoom(records = 2, characters = 1000): void {
+    if (this.#count + records <= RECORDS_MAX && this.#bytes + characters <= BYTES_MAX) return;
+    throw fullError(`it has ${this.#count} records of ${this.#bytes} bytes, and needs ${characters} more`);
+  }
+
+  /** Adds a record now, and resolves with it once it is written. */
+  async append(fields: Fields, body: Body): Promise<HistoryRecord> {
+    const [text, number] = [encode(body), this.#lastRecord + 1];
+    const [first, ...rest] = text.match(new RegExp(`.{1,${PART_CHARACTERS}}`, 'g'))!;
+    this.requireRoom(1 + rest.length, text.length);
+    const name = wellFormed([...(fields.name ?? '')].slice(0, NAME_CHARACTERS).join('')) || undefined;
+    const head = { ...fields, name, number, body: first };
+    const parts = rest.map((body, at) => ({ number: number + 1 + at, kind: 'part' as const, body }));
+    const record = recordOf(head, body, parts.length);
+    this.history.add(record);
+    this.hasAppended = true;
+    this.#lastRecord += 1 + parts.length;
+    this.#count += 1 + parts.length;
+    this.#bytes += text.length;
+    const errors = [head, ...parts].map((record) => this.#enqueue({ record }));
+    const error = await errors.at(-1);
+    if (error !== undefined) throw error as Error;
+    return record;
+  }
+
+  /** Removes records. `flushed` includes the write. */
+  discard(records: readonly HistoryRecord[]): void {
+    this.history.discard(records);
+    this.#discard(records.flatMap(({ number, parts }) => Array.from({ length: parts + 1 }, (_, at) => number + at)));
+  }
+
+  /** The newest go first, so that a crash in between leaves no record without its predecessors. */
+  #discard(numbers: number[]): void {
+    this.#count -= numbers.length;
+    numbers.sort((a, b) => b - a);
+    while (numbers.length > 0) void this.#enqueue({ discard: numbers.splice(0, DISCARDS_PER_REQUEST) });
+  }
+
+  /** Resolves with the error of the write, if there is one. */
+  #enqueue(change: Omit<Write, 'settle'>): Promise<unknown> {
+    if (this.#writes.length === 0) void drained().then(() => this.#writeAll());
+    // Each caller resumes in a turn of its own, as at a replay, so that its next call precedes that of the next caller.
+    return (this.flushed = new Promise((resolve) =>
+      this.#writes.push({ ...change, settle: (error) => setImmediate(resolve, error) }),
+    ));
+  }
+
+  async #writeAll(): Promise<void> {
+    while (this.#writes.length > 0) {
+      let size = 0;
+      const batch = this.#writes
+        .slice(0, RECORDS_PER_REQUEST)
+        .filter(({ record }) => (size += record?.body.length ?? CHARACTERS_PER_REQUEST) <= CHARACTERS_PER_REQUEST);
+      try {
+        if (this.#failure === undefined) await this.#write(batch); // otherwise the numbers have a gap
+      } catch (error) {
+        this.#failure = isRunstateError(error) && error.details.historyFull ? fullError(error.message) : error;
+      }
+      this.#writes.splice(0, batch.length).forEach((write) => write.settle(this.#failure));
+    }
+  }
+
+  async #write(batch: readonly Write[]): Promise<void> {
+    const { space, message, lease } = this.#delivery;
+    const { discard } = batch[0]!;
+    const records = discard ? undefined : batch.map(({ record }) => record!);
+    const body = { token: lease.proof.token, format: FORMAT, records, discard };
+    try {
+      await this.#retry(() =>
+        space.call('POST /messages/{messageId}/steps', { params: { messageId: message.id }, body }),
+      );
+    } catch (error) {
+      const starts = batch.filter(({ record }) => record && isStart(record));
+      if (!(starts.length > 0 && isRunstateError(error) && error.details.spaceFull)) throw error;
+      // A full space takes no new work, but it must still get the results that follow. Empty notes fill the gaps.
+      for (const write of starts) {
+        write.record = { number: write.record!.number, kind: 'note', body: encode({}) };
+        write.settle(error);
+      }
+      await this.#write(batch);
+    }
+  }
+
+  /** Sends a request, and retries it through an outage for as long as the lease is valid. */
+  async #retry<T>(send: () => Promise<T>): Promise<T> {
+    const { space, lease } = this.#delivery;
+    const isFinal = (error: unknown): unknown =>
+      error instanceof InternalError ||
+      (isRunstateError(error) && (error.details.spaceFull ?? error.details.historyFull));
+    try {
+      lease.throwIfLost();
+      return await retry(send, {
+        when: (error) => isTransient(error) && !isFinal(error),
+        delayMs: backoff(1000),
+        signal: lease.signal,
+        onRetry: ({ message }) =>
+          space.session.warn(`failed to reach the history of ${lease.label}, retrying: ${message}`),
+      });
+    } catch (error) {
+      if (error instanceof LeaseLostError) lease.lose(error);
+      throw error;
+    }
+  }
+}
+
+function recordOf(row: Omit<Wire<'NewRecord'>, 'body'>, body: Body, parts: number): HistoryRecord {
+  const { number, kind, parent, name, failed, ends, receives } = row;
+  return { number, kind, parent: parent ?? 0, body, name, failed, ends, receives, parts } as HistoryRecord;
+}
+
+function encode(body: Body): string {
+  return deflateSync(JSON.stringify(body)).toString('base64');
+}
+
+/** Returns a body, or `undefined` if its last parts are missing. */
+export function decode(text: string): Body | undefined {
+  try {
+    return JSON.parse(inflateSync(Buffer.from(text, 'base64')).toString()) as Body;
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'Z_BUF_ERROR') return undefined;
+    throw error;
+  }
+}
+
+function fullError(cause: string): NonRetryableError {
+  return new NonRetryableError(
+    `the job's history is full: ${cause}. The limits are ${RECORDS_MAX} records and 16 MiB. Return references to ` +
+      'large data from steps, or split the work into several jobs.',
+  );
+}

@@ -1,0 +1,101 @@
+/** Records a thrown value as JSON, and rebuilds it. The result depends only on the record and the listed classes. */
+
+import * as errors from '../../errors.js';
+import { parse, stringify, WIRE } from '../../json.js';
+import { describeError, isError } from '../../runtime/log.js';
+
+const DEPTH_MAX = 4;
+const STACK_CHARACTERS = 4000;
+const BUILT_IN = {
+  TypeError,
+  RangeError,
+  SyntaxError,
+  ReferenceError,
+  EvalError,
+  URIError,
+  AggregateError,
+  DOMException,
+};
+
+type Class = abstract new (...args: never[]) => Error;
+
+/** An error, or else the JSON text of another thrown value. */
+export type Description =
+  | string
+  | {
+      /** Those of its classes that can be rebuilt, the most specific first. */
+      classes: string[];
+      name: string;
+      message: string;
+      stack: string;
+      /** As JSON texts. */
+      properties: Record<string, string>;
+      cause?: Description;
+      errors?: Description[];
+    };
+
+/** The rebuilt errors whose originals matched their queue's `nonRetryable`, which may test for a class that they lack. */
+export const listedErrors = new WeakSet<object>();
+
+/** Serializes a step's result or an error's property. Bodies are opaque to the cluster, so any string is valid. */
+export function toJson(value: unknown): string {
+  return stringify(value, 'result', { ...WIRE, allowsLoneSurrogates: true });
+}
+
+function tryJson(read: () => unknown): string | undefined {
+  try {
+    return toJson(read());
+  } catch {
+    return undefined;
+  }
+}
+
+/** The prefixes keep apart classes with the same name, such as a library's `NotFoundError` and the SDK's. */
+function knownClasses(listed: readonly Class[]): [string, Class][] {
+  return [
+    ...listed.map((kind) => [`listed.${kind.name}`, kind]),
+    ...Object.entries(errors).map(([name, kind]) => [`runstate.${name}`, kind]),
+    ...Object.entries(BUILT_IN),
+  ] as [string, Class][];
+}
+
+export function describe(error: unknown, listed: readonly Class[] = [], depth = 0): Description {
+  if (!isError(error)) return tryJson(() => error) ?? describe(new Error(describeError(error)));
+  const [known, classes] = [knownClasses(listed), [] as string[]];
+  for (let each: unknown = error; each !== null; each = Object.getPrototypeOf(each)) {
+    classes.push(...known.filter(([, kind]) => kind.prototype === each).map(([name]) => name));
+  }
+  const texts = Object.keys(error).map((name) => [name, tryJson(() => Reflect.get(error, name))] as const);
+  const inner = (each: unknown): Description => describe(each, listed, depth + 1);
+  return {
+    classes,
+    name: String(error.name),
+    message: String(error.message),
+    stack: String(error.stack).slice(0, STACK_CHARACTERS),
+    properties: Object.fromEntries(texts.flatMap(([name, text]) => (text === undefined ? [] : [[name, text]]))),
+    ...(depth < DEPTH_MAX && error.cause !== undefined && { cause: inner(error.cause) }),
+    ...(error instanceof AggregateError && { errors: depth < DEPTH_MAX ? error.errors.map(inner) : [] }),
+  };
+}
+
+/** Returns an instance of the first class that is still known. No constructor of the program runs. */
+export function rebuild(description: Description, listed: readonly Class[] = []): unknown {
+  if (typeof description === 'string') return parse(description);
+  const { classes, name, message, stack, properties, cause, errors: members } = description;
+  const known = new Map(knownClasses(listed));
+  const kind = classes.map((each) => known.get(each)).find(Boolean) ?? Error;
+  const error = classes.includes('DOMException') ? new DOMException(message, name) : new Error(message);
+  Object.setPrototypeOf(error, kind.prototype as object);
+  const define = (key: string, value: unknown, enumerable = false): unknown =>
+    Object.defineProperty(error, key, { value, enumerable, writable: true, configurable: true });
+  define('name', name);
+  define('stack', stack);
+  if (cause !== undefined) define('cause', rebuild(cause, listed));
+  if (members !== undefined)
+    define(
+      'errors',
+      members.map((each) => rebuild(each, listed)),
+    );
+  for (const [key, text] of Object.entries(properties)) define(key, parse(text), true);
+  return error;
+}

@@ -1,0 +1,96 @@
+/** `step` and `receive`, with which the handler of a durable job records its work and waits for messages. */
+
+import { checkCallback, checkName, checkOptions, show } from '../../arguments.js';
+import { delayMs, type Duration } from '../../durations.js';
+import { ConfigError, NonRetryableError } from '../../errors.js';
+import { checkKey, hashArguments } from '../../keys.js';
+import { type AnyFunction, Call, registerWrapper } from '../../operations/call.js';
+import { runStep, runWait } from '../../operations/durable/flows.js';
+import { interruptible } from '../../operations/durable/regions.js';
+import { scopes } from '../../operations/durable/scopes.js';
+import type { Stored } from '../../operations/payloads.js';
+import { describeError } from '../../runtime/log.js';
+import { contexts } from '../context.js';
+import { checkAttempts } from '../declarations.js';
+import { TaskFailedError } from '../queues/jobs.js';
+import { type Backoff, type ErrorClass, isErrorClass, parseBackoff } from '../queues/retries.js';
+import { checkFunction, keyArguments } from '../wrapper.js';
+
+export interface StepOptions<This = unknown, Args extends unknown[] = unknown[]> {
+  /** The name in the history. */
+  name: string;
+  /** Returns a string of 1 to 255 characters that identifies the call in place of the arguments. */
+  key?: ((this: This, ...args: Args) => string) | undefined;
+  /** How often to try a call before its error is recorded, from 1 to 100. Defaults to 1. */
+  attempts?: number | undefined;
+  /** The delay between those tries. A duration sets `initial`. */
+  backoff?: Backoff | Duration | undefined;
+  /**
+   * The error classes that callers test with `instanceof`, besides the built-in ones and the SDK's. They are recorded by
+   * their names, and rebuilt without their constructors.
+   */
+  errors?: readonly ErrorClass[] | undefined;
+}
+
+/** The type of a step's result after it was recorded. */
+export type StepResult<T> = T extends undefined ? T : Stored<T>;
+
+export interface ReceiveMessageOptions {
+  /** The maximum wait, up to 365 days. Use 0 to poll. By default, there is no limit. */
+  timeout?: Duration | undefined;
+}
+
+export function step(fn: AnyFunction, options: StepOptions<never, never>): AnyFunction {
+  checkFunction(fn, 'step');
+  if (options?.name === undefined) {
+    throw new ConfigError("step: name is required, because minifiers rename functions; pass { name: 'refund' }");
+  }
+  const { name, key, backoff = {} } = checkOptions(options, ['name', 'key', 'attempts', 'backoff', 'errors'], 'step');
+  checkName(name, 'name');
+  checkCallback(key, 'key');
+  const [attempts, delayAfter] = [checkAttempts(options.attempts ?? 1), parseBackoff(backoff)];
+  const errors = [TaskFailedError, ...checkErrors(options.errors ?? [])];
+  const retryDelayMs = (error: unknown, tries: number): number | undefined =>
+    tries >= attempts || error instanceof NonRetryableError ? undefined : delayAfter(tries);
+
+  // The wrappers around it share `call`, so that a `budget` charges no replay.
+  const entry = async (call: Call, receiver: unknown, args: unknown[]): Promise<unknown> => {
+    const [scope, outer] = [scopes.getStore(), contexts.getStore()!];
+    if (scope === undefined) return call.invoke(fn, receiver, args);
+    let id: string;
+    try {
+      id = key ? checkKey(Reflect.apply(key, receiver, args)) : hashArguments(keyArguments(args));
+    } catch (cause) {
+      // A framework would pass the error of a tool only to the model.
+      const problem = cause instanceof ConfigError ? cause.message : `its key function threw ${describeError(cause)}`;
+      throw scope.interrupt(new NonRetryableError(`step '${name}': ${problem}`, { cause }));
+    }
+    const run = (key: string): Promise<unknown> =>
+      contexts.run({ context: { ...outer.context, key }, call, outer }, () => call.invoke(fn, receiver, args));
+    return runStep(scope, { name, identity: `${name}:${id}`, run, errors, retryDelayMs });
+  };
+  function wrapper(this: unknown, ...args: unknown[]): Promise<unknown> {
+    return interruptible(() => entry(new Call(), this, args));
+  }
+  registerWrapper(wrapper, entry, fn);
+  return Object.defineProperties(wrapper, { name: { value: fn.name }, length: { value: fn.length } });
+}
+
+function checkErrors(given: readonly ErrorClass[]): readonly ErrorClass[] {
+  const isValid = Array.isArray(given) && given.every(isErrorClass);
+  if (isValid && new Set(given.map(({ name }: ErrorClass) => name)).size === given.length) return given as ErrorClass[];
+  throw new ConfigError(`errors: must be an array of error classes with different names, not ${show(given)}`);
+}
+
+export function receive(topic: string, options: ReceiveMessageOptions): Promise<unknown> {
+  return interruptible(async () => {
+    const [scope, { timeout = Infinity }] = [scopes.getStore(), checkOptions(options, ['timeout'], 'receive')];
+    if (scope === undefined) {
+      throw new ConfigError(
+        'receive: only the handler of a durable job can wait for a message. Pass durable: true to its queue, and do ' +
+          'not call this in a `once` function.',
+      );
+    }
+    return runWait(scope, checkName(topic, 'topic'), timeout === Infinity ? Infinity : delayMs(timeout, 'timeout'));
+  });
+}

@@ -1,0 +1,159 @@
+// Runs a program as a durable job with a mock provider, and replaces its worker halfway.
+
+import { setTimeout as sleep } from 'node:timers/promises';
+import { Meter, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { forever, start } from '../queues/helpers.js';
+import { eventually } from '../support/server.js';
+
+/** For programs whose replay gets stuck. */
+export const STUCK = { replayTimeout: 0.5 };
+
+export class HttpError extends Error {}
+
+const opening = (system, user) => [
+  { role: 'system', content: system },
+  { role: 'user', content: user },
+];
+
+export async function startScene(t) {
+  return new Scene(await start(t));
+}
+
+/** The world of one program. The provider numbers its replies: `draft-2` is the second, and its system prompt was `draft`. */
+class Scene {
+  /** Whether the second worker has taken over. A day has passed for it. */
+  again = false;
+  /** What the program did, with `'|'` at the change of workers. */
+  effects = [];
+  /** The paid calls of each worker. */
+  paid = [0, 0];
+  #crashing = false;
+  #seen = new Set();
+
+  constructor(started) {
+    Object.assign(this, started);
+    this.meter = new Meter('llm', { rpm: 100_000, runstate: this.rs, fetch: (_, init) => this.#provide(init) });
+  }
+
+  act = step((note) => (this.effects.push(note), `did ${note}`), { name: 'act' });
+  work = step((name, ms) => sleep(ms, name), { name: 'work' });
+  flaky = step(
+    (note) => {
+      this.effects.push(`try ${note}`);
+      if (this.firstTime('flaky')) throw new RangeError('no answer');
+    },
+    { name: 'flaky' },
+  );
+
+  get today() {
+    return this.again ? 'Today is Tuesday.' : 'Today is Monday.';
+  }
+
+  firstTime(what) {
+    return !this.#seen.has(what) && Boolean(this.#seen.add(what));
+  }
+
+  /** Stops here if this is the first worker, which is then killed. */
+  async crash() {
+    if (this.again) return;
+    this.#crashing = true;
+    await forever();
+  }
+
+  async #provide({ body, headers, signal }) {
+    const { messages, tools } = JSON.parse(body);
+    if (headers.has('down')) return Response.json({}, { status: 503 });
+    this.paid[Number(this.again)]++;
+    const text = `${messages[0].content.split(' ')[0]}-${this.paid[0] + this.paid[1]}`;
+    if (headers.has('hang')) await this.crash();
+    if (headers.has('delay')) await sleep(Number(headers.get('delay')), undefined, { signal });
+    const message = { role: 'assistant', content: text };
+    if (tools?.[0].function.name === 'act' && messages.filter(({ role }) => role === 'tool').length < 3) {
+      const called = { name: 'act', arguments: JSON.stringify({ note: text }) };
+      message.tool_calls = [{ id: `call_${text}`, type: 'function', function: called }];
+    }
+    const usage = { prompt_tokens: 5, completion_tokens: 5 };
+    return Response.json({ choices: [{ message, finish_reason: 'stop' }], usage });
+  }
+
+  /** The provider can be `down`, `hang` until the crash, or `delay` its reply. */
+  async chat(messages, { tool, path = '/v1', signal, ...headers } = {}) {
+    const tools = tool && [{ type: 'function', function: { name: tool } }];
+    const response = await this.meter.fetch(`http://provider.test${path}/chat/completions`, {
+      method: 'POST',
+      body: JSON.stringify({ model: 'gpt-4o', messages, tools }),
+      headers: Object.entries(headers).filter(([, value]) => value),
+      signal,
+    });
+    if (!response.ok) throw new HttpError(`status ${response.status}`);
+    return (await response.json()).choices[0].message;
+  }
+
+  async ask(system, user = 'ticket', options = {}) {
+    return (await this.chat(opening(system, user), options)).content;
+  }
+
+  /** Runs a tool loop that acts three times. */
+  async agent(user, { compact = false, dated = true } = {}) {
+    const date = dated ? this.today : '';
+    let messages = opening(`${user} ${date}`, user);
+    for (let message; (message = await this.chat(messages, { tool: 'act' })).tool_calls;) {
+      const [call] = message.tool_calls;
+      const content = await this.act(JSON.parse(call.function.arguments).note);
+      messages.push(message, { role: 'tool', tool_call_id: call.id, content });
+      if (compact && messages.length > 4) {
+        const summary = await this.ask(`summary ${date}`, JSON.stringify(messages.slice(1)));
+        [compact, messages] = [false, opening(`${user} ${date}`, summary)];
+      }
+    }
+  }
+
+  async start(program, options) {
+    this.job = await this.rs
+      .queue('tickets', program, { durable: true, attempts: 4, backoff: 0, ...options })
+      .send('x');
+  }
+
+  async #isDelayed() {
+    return (await this.job.status()).state === 'delayed';
+  }
+
+  /** Runs the job until it waits. */
+  async pause() {
+    const worker = this.serve();
+    await eventually(() => this.#isDelayed());
+    await worker.stop();
+  }
+
+  /** Returns the job's result, or the text of its failure. */
+  async finish() {
+    const worker = this.serve();
+    try {
+      return await this.job.result({ timeout: 20 });
+    } catch (error) {
+      if (!(error instanceof TaskFailedError)) throw error;
+      return `failed: ${error.message}`;
+    } finally {
+      await worker.stop();
+    }
+  }
+
+  /** Runs a program on one worker. */
+  async run(program, options) {
+    await this.start(program, options);
+    return this.finish();
+  }
+
+  /** Kills the first worker at `crash`, once `after` calls have ended, or when the job waits for approval. */
+  async restart(program, { after = 0, approve = false, ...options } = {}) {
+    await this.start(program, options);
+    const worker = this.serve();
+    await eventually(() => (approve ? this.#isDelayed() : this.#crashing));
+    await eventually(async () => (await this.job.steps()).filter(({ state }) => state !== 'started').length >= after);
+    await worker.stop();
+    this.again = true;
+    this.effects.push('|');
+    if (approve) await this.job.send('ok', true);
+    return this.finish();
+  }
+}
