@@ -16,12 +16,13 @@ from runstate_statemachine.primitives.budgets import reservations
 from runstate_statemachine.primitives.budgets import state as budgets
 from runstate_statemachine.primitives.calls import steps as call_steps
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.pools import handlers as pool_handlers
 from runstate_statemachine.primitives.queues import deliveries, dispatch, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
-from runstate_statemachine.primitives.tasks import admission, application_events, subscriptions
+from runstate_statemachine.primitives.tasks import admission, application_events, history_handlers, subscriptions
 from runstate_statemachine.primitives.timers import recurrence
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.work_limits import state as work_limits
@@ -102,7 +103,7 @@ def limits() -> str:
     day, hour, minute = 86_400_000, 3_600_000, 60_000
     tables = {
         "Requests": {
-            "JSON value (`payload`, `input`, `result`, `observation`)": f"{types.PAYLOAD_BYTES_MAX:,} bytes",
+            "JSON value (`payload`, `input`, `result`, `observation`, `data`)": f"{types.PAYLOAD_BYTES_MAX:,} bytes",
             "Request body": f"{http.BODY_BYTES:,} bytes, {http.NESTING} levels deep",
             "Headers": f"{http.HEADERS}, {http.HEADER_BYTES:,} bytes in total",
             "Operations in a batch": f"{http.BATCH_OPERATIONS}",
@@ -114,6 +115,8 @@ def limits() -> str:
             "Long poll duration (`waitMs`)": f"{types.WAIT_MS_MAX // 1000} s; poll again to wait longer",
             "Length of a name; of a key": "256 characters; 512 characters",
             "Data of an application event": f"{application_events.DATA_BYTES_MAX >> 10} KiB",
+            "Records in one append to a job's history": f"{history_handlers.APPENDED_MAX}, each with a body of "
+            f"{history_handlers.BODY_LENGTH_MAX:,} characters",
             "Amount of money": f"{types.MINOR_MAX:,} minor units",
         },
         "Storage and retention": {
@@ -147,6 +150,9 @@ def limits() -> str:
             "Tasks per group; undecided groups per task": f"{groups.MEMBERS_MAX:,}; {groups.GROUPS_MAX}",
             "Participants per barrier": f"{barriers.TARGET_MAX:,}",
             "Subscribers per task": f"{subscriptions.SUBSCRIBERS_MAX:,}",
+            "Records in a job's history": f"{histories.RECORDS_MAX:,}, or {histories.NUMBER_MAX:,} with discarded ones",
+            "Bodies and received messages in a job's history": f"{histories.BYTES_MAX >> 20} MiB",
+            "Pending messages per job": f"{histories.PENDING_MAX:,}",
             "Distinct sets of task requirements per queue, in one run tree": f"{dispatch.BUCKETS_MAX:,}",
             "Unacknowledged firings per timer": f"{recurrence.CATCH_UP_MAX}",
             "Partial settlements per reservation": f"{reservations.PARTS_MAX:,}",

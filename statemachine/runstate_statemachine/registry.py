@@ -48,6 +48,7 @@ _MODULES = {
         "handlers",
         "history_handlers",
         "history_query",
+        "history_restore",
         "subscriptions",
     ),
     "primitives.groups": ("state", "handlers", "members", "notifications", "upgrade"),

@@ -443,13 +443,15 @@ def _dead_letter_alert(queue: Queue, count: int, oldest: Message, newest: Messag
 
 def _no_worker_alert(stats: QueueStats, since_ms: int, now_ms: int) -> Trouble:
     queue, ready = stats.queue, sum(group.count for group in stats.ready if not group.shortages)
+    durable = any(group.durable for group in stats.ready if not group.shortages)
+    hint = " Jobs with recorded steps need a worker with `durable=True` and a current SDK." if durable else ""
     return Trouble(
         kind="NO_WORKER",
         severity="warn",
         id=queue.id,
         name=queue.name,
         message=f"No worker has polled queue {queue.name!r} for {format_duration(now_ms - since_ms)}; "
-        f"{pluralize(ready, 'job is', 'jobs are')} ready.",
+        f"{pluralize(ready, 'job is', 'jobs are')} ready.{hint}",
         since=optional_time(since_ms),
         count=ready,
     )

@@ -190,7 +190,12 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
         )
     elif not short and not queue.paused:
         text = "it is ready, but no worker has polled for it"
-        if message.suspect:
+        if message.history_format:
+            text = (
+                "it has recorded steps, so it waits for a worker whose queue has `durable=True` and whose SDK supports "
+                f"history format {message.history_format}"
+            )
+        elif message.suspect:
             text = "its last worker may have died, so it waits for a worker that is running no other such job"
         yield Reason("TAKE", text)
 

@@ -50,12 +50,14 @@ class ReadyGroup:
     Attributes:
         since_ms: Wall time at which the first of them became ready.
         shortages: The resources that block them. Empty if they can start.
+        durable: Whether some have recorded steps, so that only workers of a durable queue get them.
     """
 
     bucket_key: BucketKey
     count: int
     since_ms: int
     shortages: list[Shortage]
+    durable: bool = False
 
 
 @dataclass(slots=True)
@@ -104,6 +106,7 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
             if group is None:
                 group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
             group.count += index.count(at, bucket)
+            group.durable |= bool(rows[key].history_format)
             if (first.path[0], wants) not in counted:
                 counted.add((first.path[0], wants))
                 group.count += partitions.following(view, rows[key])

@@ -17,6 +17,7 @@ from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
 from runstate_statemachine.diagnostics.alert_types import Finding, Trouble, format_duration
 from runstate_statemachine.primitives.budgets import spending
+from runstate_statemachine.primitives.histories import records as histories
 from runstate_statemachine.primitives.once import state as once
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import ENDED_USAGE, UNSETTLED_USAGE
@@ -37,11 +38,15 @@ HELD_PERMILLE = range(850, 911)  # where the automatic purge holds the usage; it
 ALERT_MS = 7 * DAY_MS  # before the space is full
 
 Unit: TypeAlias = Literal["records", "bytes"]
-ConsumerKind: TypeAlias = Literal["QUEUE", "BACKLOG", "FUNCTION", "RUNS", "ENDED_RUNS", "SPENDING", "OTHER"]
+ConsumerKind: TypeAlias = Literal[
+    "QUEUE", "BACKLOG", "STEPS", "SENT", "FUNCTION", "RUNS", "ENDED_RUNS", "SPENDING", "OTHER"
+]
 
 _DESCRIPTIONS = {
     "QUEUE": "the finished jobs of queue {name!r} in run {run!r}",
     "BACKLOG": "the unfinished jobs of queue {name!r} in run {run!r}",
+    "STEPS": "the recorded steps of the jobs of queue {name!r} in run {run!r}",
+    "SENT": "the messages sent to the jobs of queue {name!r} in run {run!r}",
     "FUNCTION": "the results of function {name!r} in run {run!r}",
     "RUNS": "the active child runs of run {run!r}",
     "ENDED_RUNS": "the ended child runs of run {run!r}",
@@ -50,9 +55,12 @@ _DESCRIPTIONS = {
 _PURGE_DAYS = 2  # a much shorter age would also delete `once` results that are still in use
 _PURGE = f"run `runstate purge {{id}} --results-older-than {_PURGE_DAYS}d`"
 _EXPIRE = f"set or shorten its `ttl=`, or {_PURGE}"
+_END_JOBS = f"they shrink when a job succeeds, and are deleted with it; {_EXPIRE}"
 _REMEDIES = {
     "QUEUE": _EXPIRE,
     "BACKLOG": "add workers, or set a backlog limit",
+    "STEPS": _END_JOBS,
+    "SENT": _END_JOBS,
     "FUNCTION": _EXPIRE,
     "RUNS": "finish each child run, or give it a deadline",
     "ENDED_RUNS": f"to delete them before their retention is over, {_PURGE}",
@@ -75,6 +83,7 @@ class Consumer(Response, frozen=True):
 
     QUEUE: the ended tasks and messages of the queue `name`, in the top-level run `scopeId` and its descendants.
     BACKLOG: the same for those that have not ended.
+    STEPS, SENT: the records and the messages in the histories of all those tasks.
     FUNCTION: the `once` keys there that start with `name` and a colon. `name` is empty for keys without a colon.
     RUNS, ENDED_RUNS: the active or ended children of the run `scopeId`, without their contents.
     SPENDING: the totals of the top-level run `scopeId` and its descendants, by budget and model.
@@ -198,7 +207,7 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
     run = view.rows(RUNS).get(scope_id)
     if run is None or runs.is_purged(view, run):
         return None
-    queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG") else None
+    queue = view.rows(QUEUES).get(name) if kind in ("QUEUE", "BACKLOG", "STEPS", "SENT") else None
     label, active = name.removesuffix(":") if queue is None else queue.name, runs.ended(view, run) is None
     words = {"name": label, "run": run.name or run.id, "id": run.id}
     description = _DESCRIPTIONS[kind].format(**words)
@@ -212,6 +221,8 @@ def _consumer(view: View, kind: ConsumerKind, scope_id: str, name: str, usage: U
 _SOURCES: tuple[tuple[ConsumerKind, Table[Any], Breakdown[Any]], ...] = (
     ("QUEUE", MESSAGES, ENDED_USAGE),
     ("BACKLOG", MESSAGES, UNSETTLED_USAGE),
+    ("STEPS", histories.RECORDS, histories.RECORD_USAGE),
+    ("SENT", histories.SENT, histories.MESSAGE_USAGE),
     ("FUNCTION", once.ONCE, once.USAGE),
     ("SPENDING", spending.BY_RUN, spending.USAGE),
     ("RUNS", RUNS, runs.ACTIVE_USAGE),

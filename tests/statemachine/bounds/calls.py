@@ -96,6 +96,8 @@ def _variants(service, made, key):
     reservation = {"budget_id": service.total, "reservation_id": made["reservation"]["reservationId"]}
     delivery = {"messageId": made["delivery"]["messageId"], "token": made["delivery"]["token"]}
     hold = {"holdId": made["hold"]["holdId"], "token": made["hold"]["token"]}
+    durable = made["durable"]
+    leased = {"message_id": durable["messageId"], "token": durable["token"]}
     fired = {"timer_id": made["fired"]["id"]}
     waiting = [made[kind]["taskId"] for kind in ("jobs", "blocked", "full", "member")]
     waiting += [made[kind]["waiterId"] for kind in ("quota waiter", "pool waiter", "claim waiter")]
@@ -111,7 +113,15 @@ def _variants(service, made, key):
             queue["dead"],
             queue["dead"] | {"reason": "none"},
         ],
-        "tasks.retry": [{"task_id": made["failed"]["taskId"]}],
+        "tasks.retry": [
+            {"task_id": made["failed"]["taskId"]},
+            {"task_id": made["failed durable"]["taskId"], "from_step": 2},
+        ],
+        "tasks.send": [{"topic": "chat", "data": 1}, {"task_id": durable["taskId"], "topic": "chat", "data": 1}],
+        "tasks.steps": [{}, {"task_id": durable["taskId"], "bodies": True}],
+        "tasks.restore-steps": [{"history_id": "tsk_imported", "last_record": 1}],
+        "messages.append-steps": [leased | {"format": 1, "discard": [1]}],
+        "messages.complete": [{}, leased],
         "tasks.reopen": [{"task_id": made["failed"]["taskId"], "retried_at": "2999-01-01T00:00:00Z"}],
         "tasks.retry-many tasks.list-failed": [{}, run],
         "tasks.cancel tasks.get tasks.join tasks.detach": [{}, {"task_id": service.shared_task}],

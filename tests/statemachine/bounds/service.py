@@ -4,6 +4,7 @@ from collections import defaultdict
 from unittest.mock import patch
 
 from runstate_statemachine.machine import Machine
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues import dispatch
 from runstate_statemachine.schema.log_entry import FEATURE_LEVEL, decode_entry
@@ -49,6 +50,7 @@ class Service(Driver):
             self._add_jobs(run, n)
             self._add_leases(run, str(n))
             self._add_waits(run, str(n))
+        self._add_histories(min(others, histories.PENDING_MAX))
 
     def append(self, data):
         return self.observe(lambda: self.first.apply(self.first.index + 1, decode_entry(data))).outcomes
@@ -99,7 +101,7 @@ class Service(Driver):
         self.open_barrier = create("barriers.create", scope_id=self.root, target=others + 1)
         self.work_limit = create("work-limits.create", name="limit", scope_id=self.root, max_outstanding=1_000_000)
         settings = {"jobs": {"requirements": CENT}, "full": {"backlog_limit": size}}
-        names = ("jobs", "full", "approvals", "running", "failed", "dead", "steps", "blocked", "shared")
+        names = ("jobs", "full", "approvals", "running", "failed", "dead", "steps", "blocked", "shared", "durable")
         self.queues = {name: create("mailboxes.create", name=name, **settings.get(name, {})) for name in names}
         self.shared_task = self.send("shared", self.root)["taskId"]
         self.group = self._gather("", self.root, "N_ACCEPTED", threshold=1)
@@ -145,6 +147,18 @@ class Service(Driver):
         self.make("", "schedules.declare", scope_id=run, mailbox_id=queues["full"], name=key, every_seconds=3600)
         self.make("", "scopes.complete", scope_id=self.make("", "scopes.create", parent_id=self.root)["id"])
 
+    def _add_histories(self, length):
+        """Give a running and a failed task a history with this many records and messages."""
+        for kind in ("durable", "failed durable"):
+            where = {"scope_id": self.root, "mailbox_id": self.queues["durable"]}
+            task = self.make("", "tasks.submit", task_key=kind, input=1, **where)["taskId"]
+            delivery = self.take("durable", kind)
+            for number in range(1, length + 1):
+                record = {"number": number, "kind": "model", "body": "reply"}
+                self.make("", "messages.append-steps", format=1, records=[record], **delivery)
+                self.make("", "tasks.send", task_id=task, topic="chat", data=1, key=str(number))
+        self.make("", "messages.nack", retry=False, **delivery)
+
     def _add_leases(self, run, key):
         keyed = {"quotas": [{"name": "rate", "key": key}], "pools": [{"name": "slots", "key": key}]}
         self.make("hold", "holds.acquire", scope_id=run, requirements=keyed | CENT, **LEASE)
@@ -182,6 +196,7 @@ class Service(Driver):
         self.make("", "barriers.reset", barrier_id=self.barrier)
         self.make("", "barriers.arrive", barrier_id=self.open_barrier, arrival_key="last")
         self.make("", "tasks.cancel", task_id=self.shared_task)
+        self.make("", "tasks.retry", task_id=self.made["failed durable"][0]["taskId"], from_step=2)
         yield "limits change"
         for name, ms in (
             ("waiters are probed", 3_000),

@@ -15,6 +15,7 @@ from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.barriers import state as barriers
 from runstate_statemachine.primitives.budgets import keys, reservations
 from runstate_statemachine.primitives.groups import state as groups
+from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.pools import state as pools
 from runstate_statemachine.primitives.queues import backlog, dispatch
@@ -31,6 +32,7 @@ STEPS = [
     (cleanup_hooks, "BYTES_PER_RECORD", 8),
     (events, "TRIM", 2),
     (groups, "STEP_RECORDS", 2),
+    (histories, "STEP_RECORDS", 2),
     (holds, "CHANGES_MAX", 2),
     (keys, "STEP_RECORDS", 2),
     (keyed, "CHANGES_MAX", 1),

@@ -95,6 +95,11 @@ SMALL: dict[str, list[Any]] = {
         {"code": "INSUFFICIENT_BUDGET", "budget": "nightly", "key": "acme", "exhausted": True},
         {"code": "TIMEOUT"},
     ],
+    "topic": ["chat", "approval:17"],
+    "historyFormat": [1, 2, 2],
+    "fromStep": [0, 1, 2, 3],
+    "afterRecord": [0, 1],
+    "afterMessage": [0, 1],
     "originId": ["tsk_one", "tsk_two"],
     "ownerId": ["tsk_one", "tsk_two"],
     "ownerKey": ["t", "u"],
@@ -127,6 +132,12 @@ SMALL: dict[str, list[Any]] = {
         },
     ],
 }
+RECORDS = [
+    {"number": 1, "kind": "wait", "name": "chat", "body": ""},
+    {"number": 2, "kind": "outcome", "ends": 1, "body": "x" * 5_000},
+    {"number": 3, "kind": "model", "name": "gpt-5", "cost": "0.0004", "body": "reply"},
+]
+RESTORED = {"at": "2026-01-01T00:00:00Z", "attempt": 1, "generation": 1, "delivery": 2, "holder": "ann"}
 # Values for one operation, where a field of the same name means something else in the others.
 OWN: dict[str, dict[str, list[Any]]] = {
     "events.emit": {"payload": [{}, {"done": 3}, {"large": msgspec.Raw(b"1e999")}]},
@@ -140,6 +151,17 @@ OWN: dict[str, dict[str, list[Any]]] = {
             [{"name": "claude", "current": {"amount": "0.0004", "calls": 1}, "previous": {"amount": "1"}}],
             [{"tag": "customer", "name": "acme", "overall": {"amount": "-1"}}, {"tag": "customer", "others": True}],
         ],
+    },
+    "messages.append-steps": {
+        "format": [1, 1, 2],
+        "discard": [[], [], [1], [2, 1]],
+        "records": [RECORDS[:1], RECORDS[:2], RECORDS, RECORDS[2:], [{**RECORDS[1], "receives": 1}]],
+    },
+    "tasks.restore-steps": {
+        "historyId": ["tsk_one-1a"],
+        "lastRecord": [0, 3, 70],
+        "records": [[{**one, **RESTORED} for one in RECORDS[start:]] for start in (0, 1)],
+        "messages": [[{"number": 1, "topic": "chat", "at": RESTORED["at"], "state": "pending", "data": 1}]],
     },
     "budgets.list-keys": {"order": ["key", "spent"]},
     "holds.acquire": {

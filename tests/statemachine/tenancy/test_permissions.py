@@ -48,5 +48,7 @@ def test_query_requires_its_documented_permission(name: str) -> None:
         assert declared.permissions == ADMIN
     elif name.startswith(("events.", "ops.")):
         assert declared.permissions == READ
+    elif name == "tasks.steps":  # `admin` alone can read bodies
+        assert declared.permissions == WORK_OR_READ | ADMIN
     else:
         assert declared.permissions == WORK_OR_READ

@@ -55,15 +55,21 @@ use_run used verdict void_reservation waiter waiter_ids waits window_start woken
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
-    **dict.fromkeys(("data", "label", "tag", "tags", "template", "traceback"), Kind.PAYLOAD),
+    **dict.fromkeys(("label", "tag", "tags", "template", "traceback"), Kind.PAYLOAD),
     **dict.fromkeys(("members", "awaited", "spoken", "connected", "peers"), Kind.BY_NODE),
 }
+
+_HISTORY_NAMES = """
+appender cost cuts delivery delivery_floor discard discarded ended_by ending ends failed format from_step history_format
+key last_message last_record messages_cut parent received_by received_bytes receives rewound sizes swept topic until
+"""
+_HISTORY_KINDS = {**dict.fromkeys(_HISTORY_NAMES.split(), Kind.PUBLIC), "body": Kind.PAYLOAD}
 
 # Names whose meaning depends on the source. For example, `key` is a secret in the idempotency table.
 # "claims" covers both the table and the operations `claims.*`.
 _KINDS_BY_SOURCE = {
     "allowances": {"key": Kind.PUBLIC},
-    "audit": {"request": Kind.JSON, "answer": Kind.JSON},
+    "audit": {"request": Kind.JSON, "answer": Kind.JSON, "from_step": Kind.PUBLIC},
     "barrier_arrivals": {"key": Kind.PUBLIC},
     "budget_keys": {"key": Kind.PUBLIC, "of_run": Kind.PUBLIC, "cap": Kind.PUBLIC},
     "budgets": dict.fromkeys(
@@ -74,20 +80,24 @@ _KINDS_BY_SOURCE = {
     "ended_waiters": {"result": Kind.PUBLIC},
     "events": {"milestones": Kind.EVENTS, "others": Kind.EVENTS, "key": Kind.PUBLIC},
     "groups": {"outcome": Kind.PUBLIC},
+    "histories": _HISTORY_KINDS,
+    "history_messages": _HISTORY_KINDS,
+    "history_records": _HISTORY_KINDS,
     "holds": {"key": Kind.PUBLIC, "run_purged": Kind.PUBLIC},
-    "idempotency": {"body": Kind.JSON},
+    "idempotency": {"body": Kind.JSON, "duplicate": Kind.PUBLIC},
     "idempotency_acknowledged": {"bits": Kind.BINARY, "session": Kind.SECRET},
     "idempotency_fences": {"retry_from": Kind.PUBLIC},
     "key_uses": {"key": Kind.PUBLIC},
     "keys": {"keys": Kind.PUBLIC},
     "memory_ceiling": {"used_permille": Kind.PUBLIC},
-    "messages": {"key": Kind.PUBLIC, "long_reason": Kind.PUBLIC, "parked": Kind.PUBLIC},
+    "messages": _HISTORY_KINDS | dict.fromkeys(("long_reason", "parked"), Kind.PUBLIC),
     "once": {"key": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
     "purges": {"records_max": Kind.PUBLIC, "space_records": Kind.PUBLIC, "used_permille": Kind.PUBLIC},
     "reservations": {"charge_key": Kind.PUBLIC, "key": Kind.PUBLIC},
     "scopes": {"key": Kind.PUBLIC},
     "settings_histories": {"setting": Kind.PUBLIC, "values": Kind.PUBLIC},
+    "tasks": _HISTORY_KINDS,
     "unparkings": {"until": Kind.PUBLIC},
     "wait_reports": {"key": Kind.PUBLIC},
     "waits": {"key": Kind.PUBLIC},

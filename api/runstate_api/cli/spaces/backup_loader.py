@@ -1,6 +1,7 @@
 """Load the part of a backup that the export of one space needs.
 
-Messages, tasks and `once` results go to a temporary file. As on a node, memory holds only their keys and indexes.
+Messages, tasks, histories and `once` results go to a temporary file. As on a node, memory holds only their keys and
+indexes.
 """
 
 from collections import deque
@@ -19,6 +20,8 @@ from runstate_statemachine.primitives.budgets.spending import BY_MODEL, BY_TAG
 from runstate_statemachine.primitives.budgets.state import BUDGETS
 from runstate_statemachine.primitives.groups.members import MEMBERS
 from runstate_statemachine.primitives.groups.state import GROUPS
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import RECORDS, SENT
 from runstate_statemachine.primitives.once.state import ONCE
 from runstate_statemachine.primitives.pools.state import POOLS
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -33,7 +36,7 @@ from runstate_statemachine.store.snapshot import RECORD_ERRORS, Loader, Snapshot
 from runstate_statemachine.store.tables import Table
 from runstate_statemachine.tenancy.spaces import SPACES
 
-ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE)
+ON_DISK: tuple[Table[Any], ...] = (MESSAGES, ONCE, histories.HISTORIES, RECORDS, SENT)
 IN_MEMORY: tuple[Table[Any], ...] = (
     *(CLUSTER, SPACES, RUNS, LIMITS, TIMERS, FIRINGS, GROUPS, MEMBERS),
     *(QUEUES, QUOTAS, POOLS, BUDGETS, KEYS, BY_MODEL, BY_TAG, UPGRADES, HISTORIES),

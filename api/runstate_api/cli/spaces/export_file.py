@@ -25,7 +25,8 @@ REFERENCES = ("scopeId", "parentId", "mailboxId", "groupId", "taskId")  # fields
 REMEMBERED = ("run", "mailbox", "timer", "schedule", "group")
 LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "backlogLimit"}  # by line type
 OWN_RUN = "import-of-a-space"
-PAYLOADS = ("payload", "result", "outcome")  # passed through as raw JSON, because parsing numbers can lose digits
+# These are passed through as raw JSON, because parsing numbers can lose digits.
+PAYLOADS = ("payload", "result", "outcome", "messages")
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
     "run": {"key", "tags"},
@@ -34,7 +35,7 @@ LEVEL_3_FIELDS = {  # by type
     "budget": {"perRun", "byTag"},
 }
 LEVEL_3_TYPES = ("schedule", "group", "budgetKey")
-LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey", "itemized", "rows"}
+LEVEL_4_FIELDS = {"retriedAt", "originId", "cause", "resent", "byGroup", "ownerKey", "itemized", "rows", "hasHistory"}
 COPY_AGAIN = "Nothing was imported. Copy the file again, or repeat `runstate space export`"
 
 Line = dict[str, Any]
@@ -53,7 +54,7 @@ def format_of(line: Line) -> int:
 
 def is_remembered(line: Line) -> bool:
     """Return whether an import keeps the line's ID. There can be millions of other lines."""
-    return line["type"] in REMEMBERED or (line["type"] == "task" and "groupId" in line)
+    return line["type"] in REMEMBERED or (line["type"] == "task" and ("groupId" in line or "hasHistory" in line))
 
 
 def read_lines(file: Path) -> Iterator[tuple[int, Line]]:

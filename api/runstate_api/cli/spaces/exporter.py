@@ -13,7 +13,7 @@ runs with their keys, tags, once results, tasks and outcomes, messages, timers, 
 traceback, and a cancelled one its input if it kept it. A failed task of a finished, unnamed group is exported in the
 run in which it would be retried. The run of an unfinished, unnamed group becomes an ordinary child run, so the handlers
 of its `useRun` tasks work there, and not in its parent. A task keeps its `originId` and `retriedAt`, and a failed one
-its `cause`.
+its `cause`. A durable job keeps its history (`history_lines`).
 
 From feature level 4, a budget that resets is `itemized`: the `spending` lines that follow it restore its current and
 previous periods, with their totals by model and tag. The importer charges the spending of any other budget as one sum.
@@ -56,6 +56,7 @@ from runstate_api.cli.spaces.backup_loader import load_space
 from runstate_api.cli.spaces.budget_lines import budget_key_lines, has_periods, spending_lines
 from runstate_api.cli.spaces.export_file import Line, format_of
 from runstate_api.cli.spaces.group_lines import NamedGroups
+from runstate_api.cli.spaces.history_lines import with_histories
 from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
 from runstate_api.cli.spaces.message_lines import select_messages, selected_line
 from runstate_api.cli.spaces.timer_lines import timer_lines
@@ -166,7 +167,7 @@ def _contents(view: View) -> Iterator[Line]:
                 yield from spending_lines(view, budget)
             else:
                 yield line if type_ == "mailbox" else line | earlier
-    yield from _run_lines(view, settings)
+    yield from with_histories(view, _run_lines(view, settings))
 
 
 def _run_lines(view: View, mailbox_settings: list[Line]) -> Iterator[Line]:

@@ -265,6 +265,14 @@ class LineImporter:
         else:
             self._replay(line, discard | _pick(line, "cause"))
 
+    def _history(self, line: Line) -> None:
+        try:
+            self._call("POST", f"/tasks/{line['taskId']}/steps", _fields(line, "taskId"))
+        except ApiResponseError as error:
+            if error.code == "NOT_FOUND":  # the task's TTL has passed while the import was interrupted
+                raise DeadlinePassedError from None
+            raise
+
     def _link_retries(self, line: Line) -> None:
         """Retry the group members that the line's task replaces. It has their key, so it becomes their successor."""
         for member_id in filter(None, (self._ids[old] for old in line.get("retryOf", ()))):
@@ -389,6 +397,7 @@ class LineImporter:
         "workLimit": lambda self, line: self._create("/work-limits", line),
         "once": _once,
         "task": _task,
+        "history": _history,
         "message": _message,
         "mailboxSettings": _mailbox_settings,
         "timer": _timer,

@@ -483,7 +483,7 @@ export interface components {
             errorCode?: string;
         };
         Consumer: {
-            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "OTHER" | "QUEUE" | "RUNS" | "SPENDING";
+            kind: "BACKLOG" | "ENDED_RUNS" | "FUNCTION" | "OTHER" | "QUEUE" | "RUNS" | "SENT" | "SPENDING" | "STEPS";
             scopeId: string | null;
             run: string | null;
             runActive: boolean;
@@ -1471,9 +1471,43 @@ export interface components {
         ResponsesAcknowledged: {
             deleted: number;
         };
+        RestoredMessage: {
+            number: number;
+            topic: string;
+            at: string;
+            state: "discarded" | "pending" | "received";
+            key?: string | null;
+            data?: unknown;
+            receivedBy?: number;
+        };
         RestoredPeriod: {
             spent: string;
             start?: string | null;
+        };
+        RestoredRecord: {
+            number: number;
+            kind: "model" | "note" | "outcome" | "part" | "step" | "wait";
+            body: string;
+            name?: string | null;
+            parent?: number | null;
+            ends?: number | null;
+            receives?: number | null;
+            failed?: boolean;
+            until?: string | null;
+            durationMs?: number | null;
+            inputTokens?: number | null;
+            outputTokens?: number | null;
+            cost?: string | null;
+            estimated?: boolean;
+            at: string;
+            attempt: number;
+            generation: number;
+            delivery: number;
+            holder: string;
+            discarded?: boolean;
+            endedBy?: number | null;
+            ending?: ("failed" | "succeeded" | "timed_out") | null;
+            receivedBytes?: number;
         };
         RestoredRow: {
             tag?: string | null;
@@ -1867,6 +1901,13 @@ export interface components {
         TasksReopenRequest: {
             retriedAt?: string | null;
             input?: unknown;
+        };
+        TasksRestoreStepsRequest: {
+            historyId: string;
+            lastRecord: number;
+            format?: number | null;
+            records?: components["schemas"]["RestoredRecord"][];
+            messages?: components["schemas"]["RestoredMessage"][];
         };
         TasksRetryManyRequest: {
             scopeId?: string | null;
@@ -2732,6 +2773,10 @@ export interface components {
                     token?: string;
                 };
                 response: components["schemas"]["Steps"];
+            };
+            "POST /tasks/{taskId}/steps": {
+                body: components["schemas"]["TasksRestoreStepsRequest"];
+                response: components["schemas"]["StepsAppended"];
             };
             "POST /tasks/{taskId}/wake": {
                 response: components["schemas"]["TaskView"];

@@ -29,7 +29,7 @@ class History(Record, frozen=True):
     """The head of a history.
 
     Attributes:
-        id: An internal ID. The API's `historyId` is that of the first task, which an import can repeat.
+        public_id: The API's `historyId`, which an import keeps. It can therefore occur in several spaces.
         root_id: The top-level run. With `mailbox_id`, it is the same for all generations.
         message_id: The task that owns the history, which is the newest generation that inherited it.
         scope_id: That task's run.
@@ -38,6 +38,7 @@ class History(Record, frozen=True):
         sizes: For each block, their `HistoryRecord.size`.
         pending: The number of pending messages.
         appender: The lease generation of the last append, and the first number that this lease appended.
+        delivery_floor: For an imported history, its last `delivery`, because lease generations then start again.
         rewound: The message ID of the last task that was retried from a step, and that step.
         cuts: Sorted pairs of bounds, as for `range`, of discarded records that the sweep may not have reached.
         messages_cut: Messages up to this number are no longer pending.
@@ -46,6 +47,7 @@ class History(Record, frozen=True):
     """
 
     id: str
+    public_id: str
     space: str
     root_id: str
     mailbox_id: str
@@ -59,6 +61,7 @@ class History(Record, frozen=True):
     sizes: tuple[int, ...] = ()
     pending: int = 0
     appender: tuple[int, int] = (0, 0)
+    delivery_floor: int | None = None
     rewound: tuple[str, int] | None = None
     cuts: tuple[int, ...] = ()
     messages_cut: int = 0
@@ -74,7 +77,7 @@ class HistoryRecord(Record, frozen=True):
 
     Attributes:
         at_ms: The wall time of the append.
-        delivery: The lease generation of the append.
+        delivery: The lease generation of the append, plus `History.delivery_floor`.
         size: What it counts against the history's limit: its body, and the data of the message that it receives.
         ended_by: For a start, the number of its outcome. `ending` and `duration_ms` then come from that.
     """

@@ -183,7 +183,8 @@ def rewind(context: Context, history: History, first: int) -> History:
 def succeed(context: Context, history_id: str) -> None:
     """Drop what only a replay needs: bodies, the data of messages, and the records that are not listed."""
     if (history := find(context, history_id)) is not None:
-        context.rows(HISTORIES).put(_start_sweep(context, replace(history, state=SUCCEEDED, sizes=())))
+        history = replace(history, state=SUCCEEDED, sizes=(0,) * len(history.sizes))
+        context.rows(HISTORIES).put(_start_sweep(context, history))
 
 
 def delete_with(context: Context, history_id: str, message_id: str) -> None:
@@ -196,7 +197,7 @@ def _start_sweep(context: Context, history: History) -> History:
     return replace(history, pending=0, messages_cut=history.last_message, swept=0, sweep_at_ms=context.lease_now_ms)
 
 
-def _sweep(context: Context, history: History, budget: int = STEP_RECORDS) -> int:
+def _sweep(context: Context, history: History, budget: int) -> int:
     """Store the effective form of the next records and messages. Return the budget spent."""
     number, last, spent = history.swept, max(history.last_record, history.last_message), 0
     while number < last and spent < budget:
@@ -228,7 +229,7 @@ def _sweep_row(
 
 
 def _on_sweep_due(context: Context, history: History) -> None:
-    _sweep(context, history)
+    _sweep(context, history, STEP_RECORDS)
 
 
 def _remove(context: Context, scope_id: str, budget: int) -> int:

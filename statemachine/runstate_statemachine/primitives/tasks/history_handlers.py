@@ -12,8 +12,6 @@ from runstate_statemachine.core.declarations import operation
 from runstate_statemachine.core.steps import ITEMS_MAX
 from runstate_statemachine.primitives.histories import state as histories
 from runstate_statemachine.primitives.histories.records import (
-    BY_KEY,
-    SENT,
     STARTS,
     History,
     HistoryMessage,
@@ -130,7 +128,8 @@ def append(context: Context, request: AppendSteps) -> StepsAppended:
     if not task.task:
         raise ApiError(CONFLICT, f"failed to append to {task.id}: a plain message has no history; submit a task")
     assert task.lease is not None
-    history, delivery = task_histories.find_or_new(context, task), task.lease.generation
+    history = task_histories.find_or_new(context, task)
+    delivery = (history.delivery_floor or 0) + task.lease.generation
     first_own = history.appender[1] if history.appender[0] == delivery else history.last_record + 1
     new = [record for record in request.records if not first_own <= record.number <= history.last_record]
     if any(record.kind in STARTS for record in new) and (full := spaces.full_error(context)) is not None:
@@ -195,10 +194,9 @@ def send(context: Context, request: SendToTask) -> SentToTask:
     RESOURCE_EXHAUSTED if 1,000 messages are pending.
     """
     *_, task = task_histories.generations(context, lifecycle.find_task(context, request.task_id))
-    if (known := histories.find(context, task.history_id)) is not None and request.key is not None:
-        found = context.rows(SENT).find_key(BY_KEY, (known.id, request.topic, request.key))
-        if found is not None:
-            return SentToTask(found[1], duplicate=True)
+    known = histories.find(context, task.history_id)
+    if known is not None and (number := task_histories.find_key(context, known, request.topic, request.key)):
+        return SentToTask(number, duplicate=True)
     task = lifecycle.catch_up(context, task)
     if task.state not in UNSETTLED and (task.retried_as is not UNSET or retries.obstacle(context, task) is not None):
         state = state_of(context, task)

@@ -85,8 +85,9 @@ class SentView(Response, frozen=True):
 class Steps(Response, frozen=True, kw_only=True):
     """A page of a history.
 
-    `historyId` is the same for all generations, and after an import. `recordCount` and `bytes` are what counts against
-    the limits. While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
+    `historyId` is the same for all generations and after an import, and differs between clusters. `recordCount` and
+    `bytes` count against the limits.
+    While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
     """
 
     history_id: str
@@ -134,7 +135,7 @@ def get(view: View, request: GetSteps) -> Steps:
         if message := effective_message(history, sent):
             messages.append(_sent_view(message, bodies=request.bodies))
     return Steps(
-        history_id=task.origin_id or task.task_id,
+        history_id=history.public_id if history else task_histories.public_id(view, task),
         format=history.format if history and history.format else UNSET,
         last_record=last_record,
         record_count=sum(history.counts) if history else 0,

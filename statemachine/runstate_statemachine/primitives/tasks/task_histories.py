@@ -7,13 +7,15 @@ dispatch index reads nothing but the task.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2b
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from runstate_statemachine.core.cluster_record import CLUSTER
 from runstate_statemachine.core.context import Context, View
 from runstate_statemachine.primitives.histories import state as histories
-from runstate_statemachine.primitives.histories.records import History
+from runstate_statemachine.primitives.histories.records import BY_KEY, SENT, History
 from runstate_statemachine.primitives.histories.state import HISTORIES
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import Message
@@ -42,8 +44,26 @@ def generations(view: View, task: Message) -> Iterator[Message]:
 
 def find_or_new(context: Context, task: Message) -> History:
     """Return the history of a task that has no successor, or an empty one that is not stored yet."""
-    found = histories.find(context, task.history_id)
-    return found or History(context.new_id("hst"), task.space, task.path[0], task.mailbox_id, task.id, task.scope_id)
+    if (found := histories.find(context, task.history_id)) is not None:
+        return found
+    owner = task.space, task.path[0], task.mailbox_id, task.id, task.scope_id
+    return History(context.new_id("hst"), public_id(context, task), *owner)
+
+
+def public_id(view: View, task: Message) -> str:
+    """Return the `historyId` that a task's first record or message will get.
+
+    Workers derive idempotency keys for other systems from it. Task IDs repeat across clusters, and an import brings
+    another cluster's `originId`, so the suffix keeps two jobs from sharing those keys.
+    """
+    job = f"{view.rows(CLUSTER)['cluster'].cluster_id} {task.key}"
+    return f"{task.origin_id or task.task_id}-{blake2b(job.encode(), digest_size=6).hexdigest()}"[-64:]
+
+
+def find_key(view: View, history: History, topic: str, key: str | None) -> int:
+    """Return the number of the topic's message with this key, or 0."""
+    found = None if key is None else view.rows(SENT).find_key(BY_KEY, (history.id, topic, key))
+    return 0 if found is None else int(found[1])
 
 
 def store(context: Context, task: Message, history: History) -> Message:

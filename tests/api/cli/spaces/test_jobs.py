@@ -26,7 +26,7 @@ def move(tmp_path, monkeypatch):
     def interrupted(self, method, path, body=None, of=None):
         response = call(self, method, path, body, of)
         if method == "POST" and path.startswith(("/task", "/schedules", "/messages")):
-            request = path, *(body.get(name) for name in ("scopeId", "taskKey", "taskId", "name"))
+            request = path, *(body.get(name) for name in ("scopeId", "taskKey", "taskId", "name", "lastRecord"))
             if request not in seen:
                 seen.add(request)
                 raise Interrupted
@@ -279,3 +279,72 @@ async def test_each_job_with_one_key_keeps_its_own_group(api, move, first_is_pur
     public, _ = await gather(api, "a")
     assert states(await members(api, public)) == {"a": "tsk_third" if first_is_purged else "tsk_first"}
     assert (await own_group("tsk_new"))[1]
+
+
+async def record_steps(api, taken):
+    """Give a running task a received, a pending and a discarded message, and more records than fit into a line."""
+    task, delivery = f"/tasks/{taken['taskId']}", f"/messages/{taken['messageId']}/steps"
+    for key in "abc":
+        await post(api, f"{task}/send", topic="chat", key=key, data={"id": 2**64 + 1})
+    records = [
+        {"kind": "wait", "name": "chat", "until": "2030-01-01T00:00:00Z"},
+        {"kind": "outcome", "ends": 1, "receives": 1},
+        {"kind": "wait", "name": "chat"},
+        {"kind": "outcome", "ends": 3, "receives": 2},
+        *[{"kind": "model", "name": "gpt-4o", "cost": "0.0004", "inputTokens": 9, "body": '"' * 60_000}] * 10,
+        {"kind": "step", "name": "refund"},
+        {"kind": "outcome", "ends": 15, "failed": True},
+    ]
+    for number, record in enumerate(records, 1):
+        api.replica.advance(5)
+        await post(api, delivery, token=taken["token"], format=1, records=[{"number": number, "body": "b"} | record])
+    await post(api, delivery, token=taken["token"], format=1, discard=[4])
+
+
+async def history(api, task_id):
+    admin, after, rows = await api.make_key("admin"), "", []
+    while True:
+        page = await api.call("GET", f"/tasks/{task_id}/steps?bodies=true{after}", key=admin)
+        rows += page["records"] + page["messages"]
+        if not page["more"]:
+            return page["historyId"], page["lastRecord"], page["bytes"], page.body.get("format"), rows
+        after = f"&afterRecord={page['nextRecord']}&afterMessage={page['nextMessage']}"
+
+
+@served
+async def test_histories_keep_their_ids_numbers_and_messages(api, move):
+    where = await locate(api)
+    for key, action, fields in (
+        ("succeeded", "complete", {}),
+        ("failed", "nack", {"retry": False}),
+        ("waiting", "postpone", {"delayMs": HOUR_MS}),
+        ("rewound", "nack", {"retry": False}),
+    ):
+        await post(api, "/tasks", where, taskKey=key)
+        await record_steps(api, taken := await admit(api, where))
+        await end(api, taken, action, **fields)
+        if key == "waiting":  # its messages have woken it
+            taken = await post(api, "/tasks/admit", where | HOLDER, historyFormat=1)
+            await end(api, taken, action, **fields)
+    await post(api, f"/tasks/{taken['taskId']}/retry", fromStep=16)
+    before = {key: await history(api, task["id"]) for key, task in (await tasks(api)).items()}
+    await move(api, format_=4)
+
+    found, where = await tasks(api), await locate(api)
+    assert {key: await history(api, task["id"]) for key, task in found.items()} == before
+    assert (await admit(api, where)).status == 204
+    sent = [await post(api, f"/tasks/{found['waiting']['id']}/send", topic="chat", key=key, data=1) for key in "cd"]
+    assert [(one["number"], one["duplicate"]) for one in sent] == [(3, True), (4, False)]
+
+
+@served
+async def test_a_resent_member_keeps_the_history_that_it_inherited(api, move):
+    where = await locate(api)
+    group, _ = await gather(api, "ab")
+    await record_steps(api, taken := await admit(api, where))
+    await end(api, taken, "nack", retry=False)
+    await post(api, f"/tasks/{taken['taskId']}/reopen", input="a", retriedAt="2999-01-01T00:00:00Z")
+    before = await history(api, taken["taskId"])
+    await move(api, format_=4)
+    group, _ = await gather(api, "ab")
+    assert await history(api, (await members(api, group))["a"]["id"]) == before

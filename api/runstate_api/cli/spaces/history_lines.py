@@ -1,0 +1,79 @@
+"""Export the history of a durable job, as the `history` lines that follow its task.
+
+Each line is one request of `POST /tasks/{taskId}/steps`. Only the generation that owns a history exports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+from msgspec import Raw
+
+from runstate_api.cli.spaces.export_file import Line
+from runstate_api.cli.spaces.line_fields import plain, without_none
+from runstate_statemachine.core.context import View
+from runstate_statemachine.primitives.histories import state as histories
+from runstate_statemachine.primitives.histories.records import History
+from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
+from runstate_statemachine.primitives.tasks.history_handlers import APPENDED_MAX
+from runstate_statemachine.primitives.tasks.history_query import step_view
+from runstate_statemachine.schema.types import time_text
+
+LINE_BYTES = 256 << 10  # a line takes no further row; even with the largest one, it fits into a request
+
+
+def with_histories(view: View, lines: Iterable[Line]) -> Iterator[Line]:
+    """Yield the lines. A task that has a history is marked with `hasHistory`, so that an import remembers its ID."""
+    for line in lines:
+        task = view.rows(MESSAGES)[line["id"]] if line["type"] == "task" else None
+        history = None if task is None else histories.find(view, task.history_id)
+        if task is None or history is None or history.message_id != task.id:
+            yield line
+            continue
+        yield line | {"hasHistory": True}
+        head = {"type": "history", "taskId": task.id, "historyId": history.public_id}
+        head |= without_none(format=history.format or None)
+        for batch in _batches(_messages(view, history)):
+            yield head | {"lastRecord": 0, "messages": batch}
+        last = 0
+        for batch in _batches(_records(view, history)):
+            last = batch[-1]["number"]
+            yield head | {"lastRecord": last, "records": batch}
+        if last < history.last_record:  # success has deleted the last records
+            yield head | {"lastRecord": history.last_record}
+
+
+def _records(view: View, history: History) -> Iterator[Line]:
+    for number in range(1, history.last_record + 1):
+        if (record := histories.find_record(view, history, number)) is not None:
+            shown = {name: value for name, value in plain(step_view(record, bodies=True)).items() if name != "state"}
+            received_bytes = record.size - len(record.body) if record.body is not msgspec.UNSET else 0
+            added = {"endedBy": record.ended_by, "ending": record.ending, "receivedBytes": received_bytes}
+            yield {"body": ""} | shown | {name: value for name, value in added.items() if value}
+
+
+def _messages(view: View, history: History) -> Iterator[Line]:
+    for number in range(1, history.last_message + 1):
+        if (message := histories.find_message(view, history, number)) is not None:
+            yield without_none(
+                number=number,
+                topic=message.topic,
+                at=time_text(message.at_ms),
+                state=message.state,
+                key=message.key or None,
+                data=Raw(message.data) if message.data else None,
+                receivedBy=message.received_by or None,
+            )
+
+
+def _batches(rows: Iterable[Line]) -> Iterator[list[Line]]:
+    batch, size = list[Line](), 0
+    for row in rows:
+        batch.append(row)
+        size += len(msgspec.json.encode(row))
+        if len(batch) == APPENDED_MAX or size >= LINE_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
