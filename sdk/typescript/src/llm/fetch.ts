@@ -52,12 +52,19 @@ export function meteredFetch(accountant: Accountant, settings: FetchSettings): t
     if (method !== 'POST') return watch(await (settings.send ?? fetch)(input, init));
     const [attempt, scope] = [new Attempt(accountant, settings, input, init, request), scopes.getStore()];
     try {
-      return watch(await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope))));
+      return watch(
+        await (scope === undefined ? attempt.run() : interruptible(() => attempt.runRecorded(scope), stalled)),
+      );
     } catch (error) {
       if (!attempt.sent && init?.headers) unsent.add(init.headers);
       throw error;
     }
   };
+}
+
+/** The response to an interrupted call has a body that never arrives. Without one, a client's timer would keep running. */
+function stalled(): Response {
+  return new Response(new ReadableStream());
 }
 
 /** Returns the response. If it is a remembered background response, the usage in its body corrects the charge. */

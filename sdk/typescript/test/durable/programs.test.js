@@ -2,15 +2,14 @@
 
 import assert from 'node:assert/strict';
 import { randomUUID } from 'node:crypto';
-import { describe, it } from 'node:test';
+import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
 import { deferred, range } from '../support/server.js';
-import { HttpError, startScene, STUCK } from './scene.js';
+import { HttpError, STUCK, test } from './scene.js';
 
 const DIVERGED = 'failed: DivergedError: the handler did not repeat';
 
-const test = (name, run) => it(name, async (t) => run(await startScene(t)));
 const startsWith = (text, start) => assert.equal(String(text).slice(0, start.length), start);
 const saw = (scene, paid, effects) => assert.deepEqual([scene.paid, scene.effects], [paid, effects]);
 const personas = (replies) => replies.map((reply) => reply.split('-')[0]);
@@ -328,13 +327,20 @@ describe('with parallel calls', () => {
 
   test('a heartbeat beside a model call resumes', async (scene) => {
     const program = async () => {
-      let beating = true;
+      const [stop, thirdBeat] = [new AbortController(), deferred()];
       const beat = async () => {
-        for (; beating; await sleep(100)) await scene.work('beat', 0);
+        for (let count = 1; ; count++) {
+          await scene.work('beat', 0);
+          if (count === 3) thirdBeat.resolve();
+          // A beat that starts just as the handler stops the heartbeat would not be repeated, and the job would diverge.
+          await sleep(count < 3 ? 100 : 60_000, undefined, { signal: stop.signal });
+        }
       };
-      void beat();
+      const beating = assert.rejects(beat(), { name: 'AbortError' });
       await scene.act(await scene.ask('draft', 'x', { delay: 250 }));
-      beating = false;
+      await thirdBeat.promise;
+      stop.abort();
+      await beating;
       await scene.crash();
     };
     assert.equal(await scene.restart(program), null);

@@ -1,9 +1,11 @@
 // Runs a program as a durable job with a mock provider, and replaces its worker halfway.
 
+import assert from 'node:assert/strict';
+import { it } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Meter, step, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, Meter, receive, RetryLater, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { forever, start } from '../queues/helpers.js';
-import { eventually } from '../support/server.js';
+import { aborted, deferred, eventually } from '../support/server.js';
 
 /** For programs whose replay gets stuck. */
 export const STUCK = { replayTimeout: 0.5 };
@@ -15,8 +17,9 @@ const opening = (system, user) => [
   { role: 'user', content: user },
 ];
 
-export async function startScene(t) {
-  return new Scene(await start(t));
+/** Defines a test that gets a new scene. */
+export function test(name, run) {
+  it(name, async (t) => run(new Scene(await start(t)), t));
 }
 
 /** The world of one program. The provider numbers its replies: `draft-2` is the second, and its system prompt was `draft`. */
@@ -27,6 +30,8 @@ class Scene {
   effects = [];
   /** The paid calls of each worker. */
   paid = [0, 0];
+  /** Resolves when `approval` has interrupted the attempt. */
+  interrupted = deferred();
   #crashing = false;
   #seen = new Set();
 
@@ -51,6 +56,12 @@ class Scene {
 
   firstTime(what) {
     return !this.#seen.has(what) && Boolean(this.#seen.add(what));
+  }
+
+  /** Waits for a message, in a wrapper whose signal shows the interrupt while other work is still running. */
+  approval() {
+    const wait = () => (aborted(context().signal).then(this.interrupted.resolve), receive('ok'));
+    return this.rs.slots('approvals', wait, { max: 1 })();
   }
 
   /** Stops here if this is the first worker, which is then killed. */
@@ -120,14 +131,14 @@ class Scene {
 
   /** Runs the job until it waits. */
   async pause() {
-    const worker = this.serve();
+    const worker = this.serve({}, this.rs);
     await eventually(() => this.#isDelayed());
     await worker.stop();
   }
 
   /** Returns the job's result, or the text of its failure. */
   async finish() {
-    const worker = this.serve();
+    const worker = this.serve({}, this.rs);
     try {
       return await this.job.result({ timeout: 20 });
     } catch (error) {
@@ -144,10 +155,21 @@ class Scene {
     return this.finish();
   }
 
+  /** Returns what a program saw when it ran, which must be what it saw when it was replayed. */
+  async runTwice(program) {
+    const seen = [];
+    const restartOnce = async () => {
+      if (seen.push(await program()) === 1) throw new RetryLater(0);
+    };
+    assert.equal(await this.run(restartOnce, { attempts: 1 }), null);
+    assert.deepEqual(seen[1], seen[0]);
+    return seen[0];
+  }
+
   /** Kills the first worker at `crash`, once `after` calls have ended, or when the job waits for approval. */
   async restart(program, { after = 0, approve = false, ...options } = {}) {
     await this.start(program, options);
-    const worker = this.serve();
+    const worker = this.serve({}, this.rs);
     await eventually(() => (approve ? this.#isDelayed() : this.#crashing));
     await eventually(async () => (await this.job.steps()).filter(({ state }) => state !== 'started').length >= after);
     await worker.stop();

@@ -1,4 +1,14 @@
-import runstate, { type Job, limit, once, type Queue, queue, serve, TaskFailedError } from 'runstate-cluster-sdk';
+import runstate, {
+  type Job,
+  limit,
+  once,
+  type Queue,
+  queue,
+  receive,
+  serve,
+  step,
+  TaskFailedError,
+} from 'runstate-cluster-sdk';
 import { typeOf } from './assertions.js';
 
 export interface Verdict {
@@ -86,3 +96,8 @@ queue('reviews', check, { key: (id: number) => String(id) });
 serve({ queues: ['reviews'] });
 // @ts-expect-error: nor their handlers
 serve({ queues: [check] });
+
+// Unlike a job's result, that of a step keeps `undefined`.
+const find = step(async (id: number) => (id > 0 ? 'found' : undefined), { name: 'find', key: (id) => id.toFixed() });
+typeOf(find).is<(this: unknown, id: number) => Promise<'found' | undefined>>();
+typeOf(receive<Verdict>('approval', { timeout: '3d' })).is<Promise<Verdict | null>>();

@@ -92,8 +92,12 @@ export function untilInterrupted<T>(result: T): T | Promise<Awaited<T>> {
   return regions.getStore()?.waitFor(result) ?? result;
 }
 
-/** Runs a call that the program makes. In a durable job, it never settles if it is interrupted. */
-export function interruptible<T>(call: () => Promise<T>): Promise<T> {
+/**
+ * Runs a call that the program makes. In a durable job, it never settles if it is interrupted.
+ *
+ * @param stalled Returns a result whose use never ends, to take the place of such a promise.
+ */
+export function interruptible<T>(call: () => Promise<T>, stalled?: () => T): Promise<T> {
   const region = regions.getStore()?.child();
   if (region === undefined) return call();
   return regions.run(region, async () => {
@@ -102,7 +106,7 @@ export function interruptible<T>(call: () => Promise<T>): Promise<T> {
     } catch (error) {
       if (!(error instanceof Interrupted || region.ended.aborted)) throw error;
       region.cut();
-      return new Promise<never>(() => {});
+      return stalled?.() ?? new Promise<never>(() => {});
     }
   });
 }

@@ -1,0 +1,220 @@
+// How the meter records and replays responses.
+
+import assert from 'node:assert/strict';
+import { describe } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
+import OpenAI from 'openai';
+import { context, Meter, refusalOf, step } from 'runstate-cluster-sdk';
+import { cases } from '../support/fixtures.js';
+import { frame } from '../support/providers.js';
+import { aborted, deferred } from '../support/server.js';
+import { test } from './scene.js';
+
+const URL = 'http://provider.test/v1/chat/completions';
+const REQUEST = { model: 'gpt-4o', max_tokens: 100, messages: [{ role: 'user', content: 'Hello' }] };
+const STREAMED = { ...REQUEST, stream: true, stream_options: { include_usage: true } };
+const USAGE = { prompt_tokens: 1000, completion_tokens: 10 };
+const REPLY = { choices: [{ message: { role: 'assistant', content: 'Hi' }, finish_reason: 'stop' }], usage: USAGE };
+const sse = (event) => `data: ${event === '[DONE]' ? event : JSON.stringify(event)}\n\n`;
+const EVENTS = [
+  { choices: [{ delta: { content: 'Hi' } }] },
+  { choices: [{ delta: {}, finish_reason: 'stop' }] },
+  { choices: [], usage: USAGE },
+].map(sse);
+
+/** Returns a response whose items are texts, errors to throw, or promises to wait for. */
+function streamOf(...items) {
+  async function* chunks() {
+    for (const item of items) {
+      if (item instanceof Error) throw item;
+      if (typeof item === 'string') yield Buffer.from(item);
+      else await item;
+    }
+  }
+  return new Response(ReadableStream.from(chunks()), { headers: { 'content-type': 'text/event-stream' } });
+}
+
+/** Returns a function that posts through a meter to a provider, which counts its calls in `scene.paid`. */
+function connect(scene, respond, options = { rpm: 100 }) {
+  const provider = async (_, init) => (scene.paid[0]++, respond(init));
+  scene.meter = new Meter('openai', { ...options, fetch: provider, runstate: scene.rs });
+  return (body, { url = URL, signal } = {}) =>
+    scene.meter.fetch(url, { method: 'POST', body: JSON.stringify(body), signal });
+}
+
+const states = async ({ job }) => (await job.steps()).map(({ kind, state }) => `${kind} ${state}`);
+
+describe('a replay', () => {
+  test('returns the responses of every format byte for byte, streamed or not', async (scene) => {
+    const calls = cases('llm', 'calls').filter(({ charge }) => charge !== 'cooldown');
+    const responses = calls.map(({ json, sse: events, frames }) => {
+      if (frames) return ['application/vnd.amazon.eventstream', Buffer.concat(frames.map(frame))];
+      if (events) return ['text/event-stream', Buffer.from(events.map(sse).join(''))];
+      return ['application/json', Buffer.from(JSON.stringify(json))];
+    });
+    const respond = ([type, content]) =>
+      new Response(ReadableStream.from([content.subarray(0, 20), content.subarray(20)]), {
+        headers: { 'content-type': type },
+      });
+    const post = connect(scene, () => respond(responses[scene.paid[0] - 1]), { streamUsage: false, concurrency: 10 });
+    const program = async () => {
+      const seen = [];
+      for (const { url, request } of calls) {
+        const response = await post(request, { url });
+        seen.push([response.headers.get('content-type'), Buffer.from(await response.arrayBuffer())]);
+      }
+      return seen;
+    };
+    assert.deepEqual(await scene.runTwice(program), responses);
+    assert.equal(scene.paid[0], calls.length);
+  });
+
+  for (const [what, request, respond] of [
+    ['a response', REQUEST, () => Response.json(REPLY)],
+    ['a stream', STREAMED, () => streamOf(...EVENTS)],
+  ]) {
+    test(`of ${what} takes no quota or money, and the history has its cost`, async (scene) => {
+      const post = connect(scene, respond, { budget: '5', rpm: 1 });
+      await scene.runTwice(async () => (await post(request)).text());
+      const [{ kind, name, inputTokens, outputTokens, cost }] = await scene.job.steps();
+      assert.deepEqual([kind, name, inputTokens, outputTokens, cost], ['model', 'gpt-4o', 1000, 10, '0.0026']);
+      const { spent } = await scene.rs
+        .scope(await scene.rs.runId())
+        .budget('openai')
+        .status();
+      assert.deepEqual([scene.paid[0], Number(spent)], [1, 0.0026]);
+    });
+  }
+
+  const reset = new TypeError('terminated', { cause: new Error('reset') });
+  for (const [what, respond, seen] of [
+    ['a failed connection', () => Promise.reject(reset), [reset]],
+    ['a broken stream', () => streamOf(EVENTS[0], reset), [EVENTS[0], reset]],
+    ['an error response', () => new Response('overloaded', { status: 529 }), ['overloaded']],
+  ]) {
+    test(`repeats ${what}`, async (scene) => {
+      const post = connect(scene, respond);
+      const program = async () => {
+        const items = [];
+        try {
+          for await (const chunk of (await post(STREAMED)).body) items.push(Buffer.from(chunk).toString());
+        } catch (error) {
+          items.push(error);
+        }
+        return items;
+      };
+      assert.deepEqual(await scene.runTwice(program), seen);
+      assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model failed']]);
+    });
+  }
+
+  test("repeats a meter's timeout", async (scene) => {
+    const post = connect(scene, () => Response.json(REPLY), { rpm: 1, timeout: 0 });
+    const program = async () => [(await post(REQUEST)).status, refusalOf(await post(REQUEST)).name];
+    assert.deepEqual(await scene.runTwice(program), [200, 'TimeoutError']);
+    assert.deepEqual(await states(scene), ['model succeeded', 'model failed']);
+  });
+
+  test("repeats a client's timeout, and then its retry", async (scene) => {
+    const hang = async (signal) => Promise.reject(await aborted(signal));
+    connect(scene, ({ signal }) => (scene.firstTime('call') ? hang(signal) : Response.json(REPLY)));
+    const client = new OpenAI({
+      apiKey: 'test',
+      baseURL: 'http://provider.test/v1',
+      fetch: scene.meter.fetch,
+      timeout: 1000,
+    });
+    assert.deepEqual(await scene.runTwice(() => client.chat.completions.create(REQUEST)), REPLY);
+    assert.deepEqual([scene.paid[0], await states(scene)], [2, ['model failed', 'model succeeded']]);
+  });
+});
+
+describe('a live call', () => {
+  test('passes a stream through, and ends it once it is recorded', async (scene) => {
+    const began = deferred();
+    const post = connect(scene, () => streamOf(EVENTS[0], began.promise, ...EVENTS.slice(1)));
+    const program = async () => {
+      const recorded = [];
+      for await (const { length } of (await post(STREAMED)).body) {
+        if (length > 0) recorded.push((await scene.job.steps()).length);
+        began.resolve();
+      }
+      return [recorded[0], recorded[1]];
+    };
+    assert.deepEqual(await scene.run(program), [0, 1]);
+  });
+
+  test('whose caller has left the stream is recorded before the next step starts', async (scene) => {
+    const left = deferred();
+    const post = connect(scene, () => streamOf(EVENTS[0], left.promise, ...EVENTS.slice(1)));
+    await scene.runTwice(async () => {
+      await (await post(STREAMED)).body.cancel();
+      left.resolve(sleep(100));
+      await scene.act('x');
+    });
+    assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model succeeded', 'step succeeded']]);
+  });
+
+  test('ends with the reason of its signal', async (scene) => {
+    const post = connect(scene, ({ signal }) => streamOf(EVENTS[0], aborted(signal), ...EVENTS.slice(1)));
+    const program = async () => {
+      const controller = new AbortController();
+      const reader = (await post(STREAMED, { signal: controller.signal })).body.getReader();
+      await reader.read();
+      controller.abort();
+      return reader.read().catch((error) => error === controller.signal.reason);
+    };
+    assert.equal(await scene.runTwice(program), true);
+  });
+
+  test('ignores its signal after an interrupt', async (scene) => {
+    const controller = new AbortController();
+    const post = connect(scene, async ({ signal }) => {
+      await scene.interrupted.promise;
+      controller.abort();
+      signal.throwIfAborted();
+      return Response.json(REPLY);
+    });
+    await scene.start(() => Promise.all([post(REQUEST, { signal: controller.signal }), scene.approval()]));
+    await scene.pause();
+    assert.deepEqual(await states(scene), ['wait started', 'model succeeded']);
+  });
+
+  test('is aborted when its job is cancelled', async (scene) => {
+    const sent = deferred();
+    const post = connect(scene, async ({ signal }) => (sent.resolve(signal), Promise.reject(await aborted(signal))));
+    await scene.start(() => post(REQUEST, { signal: context().signal }));
+    scene.serve();
+    const signal = await sent.promise;
+    await scene.job.cancel();
+    assert.match((await aborted(signal)).message, /the job was cancelled/);
+  });
+
+  test('is recorded once by nested meters, also from a Request', async (scene) => {
+    connect(scene, () => Response.json(REPLY));
+    const outer = new Meter('outer', { rpm: 100, fetch: scene.meter.fetch, runstate: scene.rs });
+    const request = () => new Request(URL, { method: 'POST', body: JSON.stringify(REQUEST) });
+    assert.deepEqual(await scene.runTwice(async () => (await outer.fetch(request())).json()), REPLY);
+    assert.deepEqual([scene.paid[0], await states(scene)], [1, ['model succeeded']]);
+  });
+
+  for (const [where, wrap, warnings] of [
+    ['warns once outside', (fn) => fn, 1],
+    ['does not warn inside', (fn) => step(fn, { name: 'generate' }), 0],
+  ]) {
+    test(`through meter.call or meter.endpoint is not recorded, and ${where} a step`, async (scene) => {
+      connect(scene, () => Response.json(REPLY));
+      const post = (url) => fetch(`${url}/chat/completions`, { method: 'POST', body: JSON.stringify(REQUEST) });
+      const generate = async () => {
+        await scene.meter.call('gpt-4o', () => {}, { inputTokens: 10 });
+        return scene.meter.endpoint('http://provider.test/v1', async (url) => (await post(url)).json());
+      };
+      assert.deepEqual(await scene.runTwice(wrap(generate)), REPLY);
+      assert.deepEqual(
+        ['call', 'endpoint'].map((what) => scene.warned(`not record meter.${what}`)),
+        [warnings, warnings],
+      );
+      assert.ok(!(await states(scene)).includes('model succeeded'));
+    });
+  }
+});
