@@ -62,8 +62,8 @@ export class Call {
   async invoke(fn: AnyFunction, receiver: unknown, args: unknown[]): Promise<unknown> {
     const entry = wrappers.get(fn)?.entry;
     if (entry !== undefined) return entry(this, receiver, args);
+    if (!this.started) this.onStart?.(); // a step may try several times
     this.started = true;
-    this.onStart?.();
     try {
       const value: unknown = await untilInterrupted(Reflect.apply(fn, receiver, args));
       if (this.holding && isStream(value)) {

@@ -6,7 +6,7 @@ import { describe } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { NonRetryableError, receive, RetryLater, step } from 'runstate-cluster-sdk';
 import { deferred, range } from '../support/server.js';
-import { HttpError, STUCK, test } from './scene.js';
+import { HttpError, STUCK, test } from '../durable/scene.js';
 
 const DIVERGED = 'failed: DivergedError: the handler did not repeat';
 
