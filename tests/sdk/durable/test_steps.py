@@ -390,6 +390,25 @@ def test_a_wait_lets_its_siblings_finish_although_a_framework_cancels_them(clien
     assert (finish(client, job), effects) == ([None, True], ["began", "ended"])
 
 
+def test_a_wait_in_a_thread_of_an_async_handler_looks_like_a_cancellation(client, name):
+    seen = []
+
+    def tool():
+        try:
+            return runstate.receive("ok")
+        except BaseException as error:
+            seen.append(type(error))
+            raise
+
+    async def program(_):
+        return await asyncio.to_thread(tool)
+
+    job = start(client, name, program)
+    pause(client, job)
+    job.send("ok", "approved")
+    assert (finish(client, job), seen) == ("approved", [asyncio.CancelledError])
+
+
 def test_a_step_that_swallows_a_wait_is_not_recorded(client, name):
     @step
     def sub_agent(_):

@@ -244,9 +244,7 @@ class Call:
                 raise
             if self.blocking or task is not asyncio.current_task():
                 call_in(task.get_loop(), task.cancel)  # a framework may run the call in a task that nobody awaits
-            if self.blocking:
-                raise
-        raise asyncio.CancelledError
+        raise asyncio.CancelledError  # in a thread too, because frameworks log any other BaseException of a tool
 
 
 def _describe(record: Record) -> str:
