@@ -143,10 +143,10 @@ class RecordedCall:
         """Read a body to its end. With a `reader`, pass it on up to the event that finishes the reply."""
 
         def take(chunk: bytes) -> None:
-            if self._call.execution.job.has_ended:
-                raise self._call.interrupt()
             self._content += chunk
             if reader is not None:
+                if self._call.execution.job.has_ended:  # any other body is complete, and has the call's exact cost
+                    raise self._call.interrupt()
                 reader.feed(chunk)
                 if not (reader.finished or reader.failed):
                     self._passed = len(self._content)
