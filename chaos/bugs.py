@@ -40,7 +40,7 @@ from runstate_statemachine.primitives.queues.records import Message
 from runstate_statemachine.primitives.queues.state import QUEUES
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas.state import QUOTAS
-from runstate_statemachine.primitives.tasks import retries, submission
+from runstate_statemachine.primitives.tasks import history_handlers, retries, submission
 from runstate_statemachine.primitives.timers import scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.runs import handlers as run_handlers
@@ -420,6 +420,20 @@ def submit_a_time_twice() -> None:
 def ignore_an_early_wake() -> None:
     """A wake has no effect while the job's handler is running."""
     replace(lifecycle, "wake", lambda old: lambda context, task: task if task.state == "LEASED" else old(context, task))
+
+
+@bug
+def append_without_fencing() -> None:
+    """Any token can append to the history of a running job."""
+
+    def make(find: Callable[[View, str, str], Message]) -> Callable[[View, str, str], Message]:
+        def found(view: View, message_id: str, token: str) -> Message:
+            task = view.rows(MESSAGES).get(message_id)
+            return find(view, message_id, task.lease.token if task and task.lease else token)
+
+        return found
+
+    replace(history_handlers, "find_leased", make)
 
 
 @bug

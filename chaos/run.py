@@ -27,7 +27,7 @@ from chaos.testbed.leadership import LeadershipMonitor, RoleSample
 from chaos.testbed.proxied_cluster import ProxiedCluster
 from chaos.workloads.evidence import Evidence
 from chaos.workloads.processes import WorkerProcesses
-from chaos.workloads.registry import RECOVERY_SECONDS
+from chaos.workloads.registry import LEVELS, RECOVERY_SECONDS
 
 WORKERS, LOAD_GENERATORS = 3, 2
 WARM_UP_RESPONSES = 60  # before the first fault
@@ -102,8 +102,8 @@ def run(plan: Plan, directory: Path, progress: Callable[[str], None]) -> Outcome
         agents, requests = cluster.space("agents"), cluster.space("requests")
         _keep_all_events(agents)
         level = cluster.nodes[0].operator_call("GET", "/cluster").body["featureLevel"]
-        if level < 3:
-            outcome.skipped.append(f"the workloads of feature level 3: the cluster uses level {level}")
+        if level < max(LEVELS.values()):
+            outcome.skipped.append(f"the workloads of higher feature levels: the cluster uses level {level}")
         with (
             WorkerProcesses(
                 agents,

@@ -12,6 +12,7 @@ from pathlib import Path
 from chaos.workloads import (
     admission,
     cancel,
+    durable,
     expiry,
     gather,
     groups,
@@ -29,7 +30,7 @@ from chaos.workloads.worker import EXPECTED_ERRORS, RUN, Worker
 
 # Concurrent loops per worker. The default is 2.
 LANES = dict.fromkeys(("forget", "once-ttl", "task-ttl", "children", "gather", "groups", "timers"), 1)
-LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes"), 1)
+LANES |= dict.fromkeys(("ledgers", "tenants", "schedules", "wakes", "durable"), 1)
 PAUSE_SECONDS = 0.15
 
 
@@ -53,6 +54,8 @@ async def main(name: str, folder: str, resource_address: str, seed: str, feature
     if int(feature_level) >= 3:
         for workload in (partitions, schedules, wakes):
             workload.declare_queues(worker)
+    if int(feature_level) >= 4:
+        durable.declare_queues(worker)
     await prepare(worker)
     always = [asyncio.create_task(worker.verbs.aserve()), asyncio.create_task(watch.watch(worker))]
     rounds = [

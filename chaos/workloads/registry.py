@@ -11,6 +11,7 @@ from chaos.workloads import (
     caps,
     children,
     claims,
+    durable,
     expiry,
     gather,
     groups,
@@ -58,20 +59,12 @@ ROUNDS: dict[str, Callable[[Worker], Awaitable[None]]] = {
     "tenants": partial(partitions.work, cap=2),
     "schedules": schedules.work,
     "wakes": wakes.work,
+    "durable": durable.work,
 }
-# The rounds and workloads that need feature level 3.
-LEVEL_3 = (
-    "once-ttl",
-    "task-ttl",
-    "expiry",
-    "children",
-    "ledgers",
-    "tenants",
-    "partitions",
-    "schedules",
-    "wakes",
-    "caps",
-)
+# The feature level of the rounds and workloads that need more than level 2.
+LEVELS = dict.fromkeys(("once-ttl", "task-ttl", "expiry", "children", "caps"), 3)
+LEVELS |= dict.fromkeys(("ledgers", "tenants", "partitions", "schedules", "wakes"), 3)
+LEVELS |= dict.fromkeys(("durable", "durable-messages", "durable-steps"), 4)
 RECOVERY_SECONDS = 15.0  # how long the clients continue after the last fault
 ROUND_SECONDS = 10.0  # the maximum duration of a round during recovery, on an idle machine
 
@@ -98,6 +91,9 @@ INVARIANTS: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "partitions": ("each partition keeps its order and its cap", partitions.check),
     "schedules": ("each scheduled time submits one job, or has a reason to be skipped", schedules.check),
     "wakes": ("no wake is lost, even during a running handler", wakes.check),
+    "durable": ("a replaced worker cannot append to a job's history", durable.check_fencing),
+    "durable-messages": ("a durable job receives each message once, in its topic's order", durable.check_messages),
+    "durable-steps": ("a step never runs again after its outcome is recorded", durable.check_steps),
 }
 # What a workload must have exercised. Otherwise its checker would pass without evidence.
 COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
@@ -105,12 +101,13 @@ COVERAGE: dict[str, tuple[str, Callable[[Evidence], Iterator[str]]]] = {
     "partitions": ("jobs wait for their partitions in every way", partitions.check_coverage),
     "schedules": ("schedules skip times, are updated and outlive the faults", schedules.check_coverage),
     "wakes": ("workers wake both delayed and running jobs", wakes.check_coverage),
+    "durable": ("durable jobs are replaced and replayed, and try stale tokens", durable.check_coverage),
 }
 
 
 def at_level(table: dict[str, T], feature_level: int) -> dict[str, T]:
     """Return the entries of a table above that a cluster at this feature level supports."""
-    return {name: entry for name, entry in table.items() if feature_level >= 3 or name not in LEVEL_3}
+    return {name: entry for name, entry in table.items() if feature_level >= LEVELS.get(name, 0)}
 
 
 def check_expected_errors(evidence: Evidence) -> Iterator[str]:

@@ -91,7 +91,8 @@ def test_a_job_continues_when_it_is_woken(steps, delay_ms, violation):
 
 
 def test_a_run_must_exercise_the_workloads_of_its_feature_level():
-    at_2, at_3 = (
-        {one.invariant for one in check_workers(evidence(feature_level=level)) if not one.passed} for level in (2, 3)
+    at_2, at_3, at_4 = (
+        {one.invariant for one in check_workers(evidence(feature_level=level)) if not one.passed} for level in (2, 3, 4)
     )
-    assert at_3 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
+    assert at_4 - at_2 == {invariant for invariant, _ in COVERAGE.values()}
+    assert at_4 - at_3 == {COVERAGE["durable"][0]}
