@@ -3,9 +3,14 @@
 Each function defines its inner queues, and returns the handler of a request. `app.ask(step, *inputs)` is a paid step,
 `app.once` the same under `once`, and `app.once_limited` one that sets its own `attempts`. `app.once_agent` calls
 through an endpoint, and returns a partial answer if that refuses.
+
+The request of `durable` is a durable job. `app.stream` is a streamed model call, and `app.step(name)` is a step with a
+side effect, which then asks the model, or calls the function that it is given.
 """
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 import runstate
 
@@ -65,6 +70,23 @@ class Sync:
             if not app.is_approved(question):
                 raise runstate.RetryLater("3d")
             return app.once("publish", draft)
+
+        return request
+
+    @staticmethod
+    def durable(app):
+        def research(plan):
+            with ThreadPoolExecutor() as threads:
+                notes = [threads.submit(copy_context().run, app.step(topic), plan) for topic in "ab"]
+            return " ".join(note.result() for note in notes)
+
+        read = app.queue("steps", lambda job: app.ask(*job))
+
+        def request(question):
+            notes = app.step("research", research)(app.ask("plan", question))
+            facts = read(["lookup", runstate.receive("approval")])
+            pages = read.gather([[page, facts] for page in "xy"], need=2)
+            return app.step("publish", lambda text: text)(app.stream("write", notes, *pages))
 
         return request
 
@@ -139,5 +161,23 @@ class Async:
             if not app.is_approved(question):
                 raise runstate.RetryLater("3d")
             return await app.once("publish", draft)
+
+        return request
+
+    @staticmethod
+    def durable(app):
+        async def research(plan):
+            return " ".join(await asyncio.gather(*(app.step(topic)(plan) for topic in "ab")))
+
+        async def publish(text):
+            return text
+
+        read = app.queue("steps", lambda job: app.ask(*job))
+
+        async def request(question):
+            notes = await app.step("research", research)(await app.ask("plan", question))
+            facts = await read.acall(["lookup", await runstate.areceive("approval")])
+            pages = await read.agather([[page, facts] for page in "xy"], need=2)
+            return await app.step("publish", publish)(await app.stream("write", notes, *pages))
 
         return request

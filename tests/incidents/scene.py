@@ -28,8 +28,9 @@ class Call:
     attempt: str
     reservation: Decimal
     reply: str | None  # None for an error
+    streams: bool
     released: Future = field(default_factory=Future, repr=False)
-    cut_off: bool = False  # its client left before the reply
+    cut_off: bool = False  # its client left before the end of the reply
     unusable: bool = False  # the incident may keep its reply from being recorded
 
     @property
@@ -50,9 +51,10 @@ class HoldingProvider(Provider):
         self._holds, self._mid_step, self._resumed = holds, mid_step, Future()
 
     def behavior_for(self, body, behavior):
-        prompt, size = body["messages"][0]["content"], int(self.requests[-1]["headers"]["content-length"])
+        prompt, headers = body["messages"][0]["content"], self.requests[-1]["headers"]
         # The reservation as the manual states it, at $2.50 and $10 for a million tokens.
-        call = Call(prompt, body["user"], ((size + 256) * Decimal("2.5") + body["max_tokens"] * 10) / 10**6, prompt)
+        reservation = ((int(headers["content-length"]) + 256) * Decimal("2.5") + body["max_tokens"] * 10) / 10**6
+        call = Call(prompt, headers["x-attempt"], reservation, prompt, "stream" in body)
         self.calls.append(call)
         customer = call.attempt.split()[0]
         struck = (customer, call.step) == ("acme", self._holds[0])
@@ -100,6 +102,7 @@ class Scene(ExitStack):
         self.ended, self.job_ids, self._worker = {}, {}, ExitStack()
         self.provider = HoldingProvider(row.step.holds, mid_step=row.mid_step)
         (folder / "journal").touch()
+        (folder / "effects").touch()
 
     def open(self):
         with ExitStack() as closing, _shared:
@@ -112,14 +115,18 @@ class Scene(ExitStack):
         self.enter_context(self._worker)
         self.callback(self.provider.release)
 
-    def deploy(self, *, bug=None, **options):
-        """Replace the worker. `options` are those of its queues."""
-        self._worker.close()
-        server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": self.server.url}
+    def deploy(self, *, bug=None, url=None, shutdown_timeout="1s", **options):
+        """Replace the worker. It reaches the server at `url`, and `options` are those of its queues."""
+        self.stop_worker()
+        server = {"api_key": self.server.api_key, "space_id": self.server.space_id, "endpoints": url or self.server.url}
         settings = {"server": server, "provider": f"{self.provider.url}/v1", "folder": str(self.folder), "bug": bug}
         settings |= {"program": self.row.program, "options": {"backoff": 0, **options}}
+        settings |= {"shutdown_timeout": shutdown_timeout}
         with _shared:
-            self._worker.enter_context(self._start_worker(settings))
+            self.signal_worker = self._worker.enter_context(self._start_worker(settings))
+
+    def stop_worker(self):
+        self._worker.close()
 
     def advance(self, seconds):
         with _shared:
@@ -139,10 +146,15 @@ class Scene(ExitStack):
         return self.requests.job(self.job_ids[customer])
 
     def approve(self, customer):
-        """Approve a request if it is waiting for that. No other job is delayed, because the backoff is 0."""
-        if (job := self.job(customer)).status().state == "delayed":
+        """Approve a request and return True if it is waiting. No other job is delayed, because the backoff is 0."""
+        if (job := self.job(customer)).status().state != "delayed":
+            return False
+        if self.row.program == "durable":
+            job.send("approval", customer)
+        else:
             (self.folder / f"approved-{customer}").touch()
             job.wake()
+        return True
 
     def outcome(self, customer):
         """Wait for a request to end, and return its result or error."""
@@ -161,11 +173,23 @@ class Scene(ExitStack):
         """Deploy a worker, and let acme's request run until the provider holds its calls. Nothing else is running."""
         self.deploy(**release)
         self.job("acme")
-        self.wait(lambda: self.provider.holding.wait(POLL_SECONDS) or self.approve("acme"), "the calls to hold")
+
+        def is_held():
+            self.approve("acme")
+            return self.provider.holding.wait(POLL_SECONDS)
+
+        self.wait(is_held, "the calls to hold")
 
     def journal(self):
         """Return the workers' entries: an attempt, `started`, `signal` or `exited`, and the reason or error."""
-        return [json.loads(line) for line in (self.folder / "journal").read_text().split("\n")[:-1]]
+        return self._read("journal")
+
+    def effects(self):
+        """Return each run of a durable job's step: its attempt, name and idempotency key."""
+        return self._read("effects")
+
+    def _read(self, name):
+        return [json.loads(line) for line in (self.folder / name).read_text().split("\n")[:-1]]
 
     def running(self, prefix="acme"):
         """Return the attempts whose handler has not exited."""
@@ -188,8 +212,11 @@ class Scene(ExitStack):
         blocked = set()
         for call in self.provider.held.values():
             if call.attempt in attempts and not call.released.done():
-                call.unusable, call.cut_off = True, self.row.kind == "async"
-                blocked |= set() if call.cut_off else {call.attempt}
+                # Any other call waits for its reply, but does not read a stream.
+                is_durable = self.row.program == "durable" and " requests " in call.attempt
+                is_cancelled = self.row.kind == "async" or (self.row.kind == "typescript" and is_durable)
+                call.unusable, call.cut_off = True, is_cancelled or call.streams
+                blocked |= set() if is_cancelled else {call.attempt}
         self.wait(lambda: self.running() & attempts <= blocked, f"the waits of {attempts - blocked} to end")
 
     def check_reasons(self, texts, reason):

@@ -9,7 +9,6 @@ function like those below, and list it in INCIDENTS.
 
 import logging
 import math
-import shutil
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -24,8 +23,7 @@ import pytest
 import runstate.testing
 from chaos.harness import node_sdk
 from tests.incidents.scene import Scene
-from tests.incidents.workers import AsyncApp, SyncApp, node_worker, python_worker
-from tests.typescript.peers import NODE_PROGRAMS, Peer
+from tests.incidents.workers import worker_starters
 
 CONCURRENT_ROWS = 8  # enough to overlap the waits; with more, a healthy attempt could time out on a busy machine
 
@@ -56,6 +54,10 @@ PROGRAMS = {
     "call": ("write(lookup(plan(@)))", [Step("plan"), Step("lookup", "steps"), Step("write")]),
     "agent": ("write(research(@))", [Step("research")]),
     "approval": ("publish(draft(@))", [Step("draft"), Step("publish")]),
+    "durable": (
+        "write(a(plan(@)) b(plan(@)) x(lookup(@)) y(lookup(@)))",
+        [Step("plan"), Step("a", beside="b"), Step("lookup", "steps"), Step("x", "steps", beside="y"), Step("write")],
+    ),
 }
 KINDS = ["sync", "async", "typescript"]
 
@@ -133,6 +135,16 @@ def timeout(scene):
     scene.provider.release()
 
 
+def stopped_worker(scene):
+    scene.start(shutdown_timeout="30s")
+    calls = len(scene.provider.calls)
+    scene.signal_worker()
+    scene.provider.release()
+    scene.stop_worker()
+    assert scene.provider.calls[calls:] == [], "a call began during the shutdown"
+    scene.deploy()
+
+
 def cancelled_request(scene):
     scene.start()
     attempts = scene.running("acme requests")
@@ -163,7 +175,9 @@ def cancelled_step(scene):
 
 def expect_failure(scene, cause):
     """Release the struck call, and return the error with which the request fails, once all its handlers have exited."""
-    scene.provider.release(scene.row.step.name)
+    step = scene.row.step
+    is_awaited = scene.row.program == "durable" and step.queue == "requests"  # the job lets its other steps finish
+    scene.provider.release(*(step.holds if is_awaited else [step.name]))
     error = scene.outcome("acme")
     assert isinstance(error, runstate.TaskFailedError), f"the request did not fail: {error}"
     assert cause in f"{error} {error.traceback}"
@@ -193,6 +207,7 @@ INCIDENTS = {
     lost_lease: ENDING,
     timeout: ENDING,
     cancelled_request: ENDING,
+    stopped_worker: ENDING,
 }
 
 
@@ -227,13 +242,24 @@ SAMPLE = (
     "agent-research-cap-sync",
     "approval-draft-short_outage-sync",
     "approval-publish-lost_lease-async",
+    "durable-plan-cancelled_request-sync",
+    "durable-a-bad_deploy-typescript",
+    "durable-write-stopped_worker-async",
 )
+
+
+def applies(incident, program, step):
+    if incident is stopped_worker:  # other handlers run to their end
+        return program == "durable" and step.queue == "requests"
+    return incident is not cancelled_step or step.queue != "requests"
 
 
 def rows():
     steps = [(program, step) for program, (_, steps) in PROGRAMS.items() for step in steps]
     for (s, (program, step)), (i, incident), (k, kind) in product(*map(enumerate, (steps, INCIDENTS, KINDS))):
-        if incident is not cancelled_step or step.queue != "requests":
+        # Durable rows are slow, so the kinds take turns, unless the incident applies to only a few steps.
+        takes_turns = program == "durable" and incident not in (cancelled_step, stopped_worker)
+        if applies(incident, program, step) and not (takes_turns and (s + i) % len(KINDS) != k):
             variants = INCIDENTS[incident]
             row = Row(program, step, incident, kind, **variants[(s + i + k) % len(variants)])
             yield pytest.param(row, id=str(row), marks=() if str(row).startswith(SAMPLE) else pytest.mark.slow)
@@ -242,7 +268,9 @@ def rows():
 def check_other_customer(scene):
     assert scene.outcome("globex") == scene.row.result("globex")
     seen = [text for attempt, _, text in scene.journal() if attempt.startswith("globex")]
-    assert [text for text in seen if text and "RetryLater" not in text] == [], "globex saw an error or a signal"
+    waits = ("RetryLater", "Interrupted", "CancelledError") if scene.row.program == "durable" else ("RetryLater",)
+    errors = [text for text in seen if text and not any(wait in text for wait in waits)]
+    assert errors == [], "globex saw an error or a signal"
 
 
 def check_no_step_repeated(scene):
@@ -255,6 +283,14 @@ def check_no_step_repeated(scene):
     keys = [event["aggregate"]["id"] for event in scene.api("GET", "/events?types=once.completed")["events"]]
     keys += [task["taskKey"] for task in scene.api("GET", "/tasks?state=SUCCEEDED")["tasks"]]
     assert [key for key, count in Counter(keys).items() if count > 1] == [], "recorded twice"
+
+
+def check_no_effect_repeated(scene):
+    """Only a struck step and its caller may run again, and with the same key."""
+    runs = Counter((attempt.split()[0], step, key) for attempt, step, key in scene.effects())
+    assert len(runs) == len({run[:2] for run in runs}) == len({run[2] for run in runs}), "each step needs its own key"
+    struck = {("acme", step) for step in ("research", "a", "b")} if scene.row.step.name == "a" else set()
+    assert {run[:2] for run, count in runs.items() if count > 1} <= struck
 
 
 def check_ended_attempts_paid_no_more(scene):
@@ -280,6 +316,7 @@ def play(row, folder, start_worker):
             scene.wait(lambda: not scene.running(""), "all handlers to exit")
             check_ended_attempts_paid_no_more(scene)
             check_no_step_repeated(scene)
+            check_no_effect_repeated(scene)
             check_charges(scene)
         except Exception as error:
             error.add_note("\n".join([*map(" | ".join, scene.journal()), *map(str, scene.provider.calls)]))
@@ -290,14 +327,8 @@ def play(row, folder, start_worker):
 def outcomes(request, tmp_path_factory):
     """Start all selected rows, each on its own server, and return their futures. With xdist, use `--dist loadfile`."""
     selected = [item.callspec.params["row"] for item in request.session.items if item.module is request.module]
-    workers = {"sync": partial(python_worker, SyncApp), "async": partial(python_worker, AsyncApp)}
     with ExitStack() as stack:
-        if node_sdk.has_node() and any(row.kind == "typescript" for row in selected):
-            node_sdk.ensure_built()
-            command = [shutil.which("node"), str(NODE_PROGRAMS / "incident-worker.js")]
-            node = Peer("node", command, tmp_path_factory.mktemp("node") / "log")
-            stack.callback(node.close)
-            workers["typescript"] = partial(node_worker, node.wait_for("listening")[0]["url"])
+        workers = stack.enter_context(worker_starters({row.kind for row in selected}, tmp_path_factory.mktemp("node")))
         # The rows' servers close in any order, so this one restores the environment.
         stack.enter_context(runstate.testing.server())
         # Pytest would mix the warnings of all rows. A failure shows its own row's journal instead.

@@ -1,25 +1,31 @@
 """Workers that serve one program for the duration of a `with` block. Each logs its attempts to a journal file.
 
 Their `settings` are `server` (the client's options), `provider` (a URL), `folder`, `program`, `options` (of every
-queue) and `bug`, a step that fails for acme after it has paid.
+queue), `shutdown_timeout` and `bug`, a step that fails for acme after it has paid. The block gets a function that
+begins the shutdown.
 """
 
 import asyncio
 import json
-import threading
+import shutil
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 
 import httpx2
 
 import runstate
 import runstate.llm
-from chaos.harness import http
+from chaos.harness import http, node_sdk
+from runstate.signals import Flag
 from tests.incidents import programs
+from tests.typescript.peers import NODE_PROGRAMS, Peer
 
 ATTEMPT = ContextVar[str]("attempt")
+# With this option, the meter leaves the request as it is, so the provider can compute its reservation.
+STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 
 
 class App:
@@ -29,7 +35,9 @@ class App:
         self.settings, self.folder = settings, Path(settings["folder"])
         self.rs = runstate.Runstate(**settings["server"], run="service")
         prices = {"gpt-4o": {"input": "2.50", "output": "10"}}
-        self.meter = runstate.llm.Meter("openai", budgets={"per-customer": {}}, prices=prices, runstate=self.rs)
+        self.meter = runstate.llm.Meter(
+            "openai", budgets={"per-customer": {}}, prices=prices, stopped_streams="reservation", runstate=self.rs
+        )
         # The provider has no TLS, and loading the trust store would take a sixth of a row's time.
         self.connection = {"base_url": settings["provider"], "trust_env": False, "verify": False, "timeout": 600}
         self.once = self.rs.once(self.ask, name="step")
@@ -37,8 +45,9 @@ class App:
         self.once_agent = self.rs.once(self.run_agent, name="agent")
 
     def define(self, kind):
-        request = getattr(kind, self.settings["program"])(self)
-        self.queue("requests", request, non_retryable=runstate.TaskFailedError)
+        program = self.settings["program"]
+        request = getattr(kind, program)(self)
+        self.queue("requests", request, non_retryable=runstate.TaskFailedError, durable=program == "durable")
 
     def queue(self, name, handler, **options):
         return self.rs.queue(name, self.logged(name, handler), concurrency=8, **self.settings["options"], **options)
@@ -46,9 +55,15 @@ class App:
     def is_approved(self, customer):
         return (self.folder / f"approved-{customer}").exists()
 
-    def body(self, step, inputs):
+    def call(self, step, inputs, **fields):
+        """Return the arguments of a model call. Its attempt is in a header, so that a replay has the same body."""
         messages = [{"role": "user", "content": f"{step}({' '.join(inputs)})"}]
-        return {"model": "gpt-4o", "messages": messages, "max_tokens": 500, "user": ATTEMPT.get()}
+        body = {"model": "gpt-4o", "messages": messages, "max_tokens": 500, **fields}
+        return {"url": "/chat/completions", "json": body, "headers": {"x-attempt": ATTEMPT.get()}}
+
+    def act(self, step):
+        with (self.folder / "effects").open("a") as effects:
+            effects.write(json.dumps([ATTEMPT.get(), step, runstate.context().key]) + "\n")
 
     def endpoint(self):
         return self.meter.endpoint(self.settings["provider"], transport=httpx2.AsyncHTTPTransport(verify=False))
@@ -57,7 +72,11 @@ class App:
         """Return a reply's text, or None if the model wants another turn."""
         if response.is_client_error:
             return "PARTIAL"
-        text = response.raise_for_status().json()["choices"][0]["message"]["content"]
+        if response.raise_for_status().text.startswith("data: "):
+            events = [json.loads(line[6:]) for line in response.text.splitlines() if line.startswith("data: {")]
+            text = "".join(choice["delta"].get("content") or "" for event in events for choice in event["choices"])
+        else:
+            text = response.json()["choices"][0]["message"]["content"]
         if step == self.settings["bug"] and ATTEMPT.get().startswith("acme"):
             raise KeyError("a bug in this release")
         return None if text == "CONTINUE" else text
@@ -90,14 +109,24 @@ class SyncApp(App):
     def ask(self, step, *inputs):
         return self.converse(self.http, step, inputs)
 
+    def stream(self, step, *inputs):
+        return self.converse(self.http, step, inputs, **STREAM)
+
+    def step(self, name, function=None):
+        def run(text):
+            self.act(name)
+            return (function or partial(self.ask, name))(text)
+
+        return runstate.step(run, name=name)
+
     def run_agent(self, step, *inputs):
         with self.endpoint() as url, httpx2.Client(**self.connection | {"base_url": url}) as own:
             return self.converse(own, step, inputs)
 
-    def converse(self, client, step, inputs):
+    def converse(self, client, step, inputs, **fields):
         """An agent's loop. Like a framework's, it does not read the signal."""
         while True:
-            if text := self.parse(step, client.post("/chat/completions", json=self.body(step, inputs))):
+            if text := self.parse(step, client.post(**self.call(step, inputs, **fields))):
                 return text
 
     def logged(self, queue, handler):
@@ -112,20 +141,30 @@ class SyncApp(App):
     def serve(self, stop):
         self.define(programs.Sync)
         with self.rs, self.meter.client(**self.connection) as self.http:
-            self.rs.serve(signal=stop, shutdown_timeout="1s")
+            self.rs.serve(signal=stop, shutdown_timeout=self.settings["shutdown_timeout"])
 
 
 class AsyncApp(App):
     async def ask(self, step, *inputs):
         return await self.converse(self.http, step, inputs)
 
+    async def stream(self, step, *inputs):
+        return await self.converse(self.http, step, inputs, **STREAM)
+
+    def step(self, name, function=None):
+        async def run(text):
+            self.act(name)
+            return await (function or partial(self.ask, name))(text)
+
+        return runstate.step(run, name=name)
+
     async def run_agent(self, step, *inputs):
         async with self.endpoint() as url, httpx2.AsyncClient(**self.connection | {"base_url": url}) as own:
             return await self.converse(own, step, inputs)
 
-    async def converse(self, client, step, inputs):
+    async def converse(self, client, step, inputs, **fields):
         while True:
-            if text := self.parse(step, await client.post("/chat/completions", json=self.body(step, inputs))):
+            if text := self.parse(step, await client.post(**self.call(step, inputs, **fields))):
                 return text
 
     def logged(self, queue, handler):
@@ -140,7 +179,7 @@ class AsyncApp(App):
     def serve(self, stop):
         async def main():
             async with self.meter.async_client(**self.connection) as self.http:
-                await self.rs.aserve(signal=stop, shutdown_timeout="1s")
+                await self.rs.aserve(signal=stop, shutdown_timeout=self.settings["shutdown_timeout"])
 
         self.define(programs.Async)
         with self.rs:
@@ -150,9 +189,9 @@ class AsyncApp(App):
 @contextmanager
 def python_worker(app, settings):
     with ThreadPoolExecutor(1) as thread:
-        serving = thread.submit(app(settings).serve, stop := threading.Event())
+        serving = thread.submit(app(settings).serve, stop := Flag())
         try:
-            yield
+            yield stop.set
         finally:
             stop.set()
             serving.result()
@@ -168,6 +207,19 @@ def node_worker(url, settings):
 
     post("/start")
     try:
-        yield
+        yield partial(post, "/signal")
     finally:
         post("/stop")
+
+
+@contextmanager
+def worker_starters(kinds, folder):
+    """Yield the function that starts a worker, by kind. Node runs only if `kinds` has TypeScript."""
+    starters = {"sync": partial(python_worker, SyncApp), "async": partial(python_worker, AsyncApp)}
+    if "typescript" not in kinds or not node_sdk.has_node():
+        yield starters
+        return
+    node_sdk.ensure_built()
+    command = [shutil.which("node"), str(NODE_PROGRAMS / "incident-worker.js")]
+    with closing(Peer("node", command, folder / "log")) as node:
+        yield starters | {"typescript": partial(node_worker, node.wait_for("listening")[0]["url"])}

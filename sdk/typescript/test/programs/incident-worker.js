@@ -5,7 +5,7 @@ import { appendFileSync, existsSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
 import OpenAI from 'openai';
-import { context, Meter, RetryLater, Runstate, TaskFailedError } from 'runstate-cluster-sdk';
+import { context, Meter, receive, RetryLater, Runstate, step, TaskFailedError } from 'runstate-cluster-sdk';
 import { report } from './output.js';
 
 const byText = (job) => job[1];
@@ -58,43 +58,74 @@ const PROGRAMS = {
       return app.once('publish', draft);
     };
   },
+
+  durable(app) {
+    const research = async (plan) => (await Promise.all([...'ab'].map((topic) => app.step(topic)(plan)))).join(' ');
+    const read = app.queue('steps', (job) => app.ask(...job));
+    return async (question) => {
+      const notes = await app.step('research', research)(await app.ask('plan', question));
+      const facts = await read(['lookup', await receive('approval')]);
+      const jobs = [...'xy'].map((page) => [page, facts]);
+      const pages = await read.gather(jobs, { need: 2 });
+      return app.step('publish', (text) => text)(await app.stream('write', notes, ...pages));
+    };
+  },
 };
+
+// With this option, the meter leaves the request as it is, so the provider can compute its reservation.
+const STREAM = { stream: true, stream_options: { include_usage: true } };
 
 const attempt = new AsyncLocalStorage();
 
-/** Starts a worker, and returns the function that stops it. */
-function start({ server, provider, folder, program, options, bug }) {
+/** Starts a worker, and returns the functions that begin and finish its shutdown. */
+function start({ server, provider, folder, program, options, shutdown_timeout: shutdownTimeout, bug }) {
   const { api_key: apiKey, space_id: spaceId, endpoints } = server;
   const rs = new Runstate({ apiKey, spaceId, endpoints, proxy: 'none', run: 'service', logger: { warn() {} } });
   const prices = { 'gpt-4o': { input: '2.50', output: '10' } };
-  const meter = new Meter('openai', { budgets: { 'per-customer': {} }, prices, runstate: rs });
+  const budgets = { 'per-customer': {} };
+  const meter = new Meter('openai', { budgets, prices, stoppedStreams: 'reservation', runstate: rs });
   const llm = new OpenAI({ baseURL: provider, apiKey: 'test', maxRetries: 0, fetch: meter.fetch });
 
-  const ask = (step, ...inputs) => converse(llm, step, inputs);
-  const runAgent = (step, ...inputs) =>
+  const ask = (name, ...inputs) => converse(llm, name, inputs);
+  const runAgent = (name, ...inputs) =>
     meter.endpoint(provider, (baseURL) =>
-      converse(new OpenAI({ baseURL, apiKey: 'test', maxRetries: 0 }), step, inputs).catch((error) => {
+      converse(new OpenAI({ baseURL, apiKey: 'test', maxRetries: 0 }), name, inputs).catch((error) => {
         if (error.status < 500) return 'PARTIAL';
         throw error;
       }),
     );
 
-  async function converse(client, step, inputs) {
-    const messages = [{ role: 'user', content: `${step}(${inputs.join(' ')})` }];
-    const body = { model: 'gpt-4o', messages, max_tokens: 500, user: attempt.getStore() };
+  async function converse(client, name, inputs, fields) {
+    const messages = [{ role: 'user', content: `${name}(${inputs.join(' ')})` }];
+    const body = { model: 'gpt-4o', messages, max_tokens: 500, ...fields };
     for (;;) {
-      const text = (await client.chat.completions.create(body)).choices[0].message.content;
-      if (step === bug && body.user.startsWith('acme')) throw new TypeError('a bug in this release');
+      const reply = await client.chat.completions.create(body, { headers: { 'x-attempt': attempt.getStore() } });
+      let text = body.stream ? '' : reply.choices[0].message.content;
+      if (body.stream) for await (const chunk of reply) text += chunk.choices[0]?.delta.content ?? '';
+      if (name === bug && attempt.getStore().startsWith('acme')) throw new TypeError('a bug in this release');
       if (text !== 'CONTINUE') return text;
     }
   }
 
+  function acting(name, work = (text) => ask(name, text)) {
+    const run = async (text) => {
+      appendFileSync(`${folder}/effects`, `${JSON.stringify([attempt.getStore(), name, context().key])}\n`);
+      return work(text);
+    };
+    return step(run, { name });
+  }
+
+  const isDurable = (queue) => program === 'durable' && queue === 'requests';
   const logged = (queue, handler) => async (job) => {
     const { run, jobId, attempt: number, signal } = context();
     const name = `${run.tags.customer} ${queue} ${jobId} ${number}`;
     const log = (event, detail = '') =>
       appendFileSync(`${folder}/journal`, `${JSON.stringify([name, event, detail])}\n`);
-    const onSignal = () => log('signal', signal.reason.message);
+    const onSignal = () => {
+      const { message } = signal.reason;
+      if (!message.includes('resumes from the history')) log('signal', message);
+      if (isDurable(queue)) log('exited', 'Interrupted'); // its next call never settles
+    };
     let outcome;
     log('started');
     signal.addEventListener('abort', onSignal);
@@ -114,28 +145,33 @@ function start({ server, provider, folder, program, options, bug }) {
   const app = {
     rs,
     ask,
+    stream: (name, ...inputs) => converse(llm, name, inputs, STREAM),
+    step: acting,
     once: rs.once(ask, { name: 'step' }),
     onceLimited: rs.once(ask, { name: 'limited', attempts: 4 }),
     onceAgent: rs.once(runAgent, { name: 'agent' }),
     queue: (name, handler, more) => rs.queue(name, logged(name, handler), { concurrency: 8, ...options, ...more }),
     isApproved: (customer) => existsSync(`${folder}/approved-${customer}`),
   };
-  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError] });
+  app.queue('requests', PROGRAMS[program](app), { nonRetryable: [TaskFailedError], durable: isDurable('requests') });
 
   const stopping = new AbortController();
-  const serving = rs.serve({ signal: stopping.signal, shutdownTimeout: '1s', handleSignals: false });
-  return async () => {
-    stopping.abort();
-    await serving;
-    await rs.close();
+  const serving = rs.serve({ signal: stopping.signal, shutdownTimeout, handleSignals: false });
+  return {
+    signal: () => stopping.abort(),
+    async stop() {
+      stopping.abort();
+      await serving;
+      await rs.close();
+    },
   };
 }
 
-const stops = new Map();
+const workers = new Map();
 const control = createServer(async (request, response) => {
   const settings = await json(request);
-  if (request.url === '/start') stops.set(settings.folder, start(settings));
-  else await stops.get(settings.folder)();
+  if (request.url === '/start') workers.set(settings.folder, start(settings));
+  else await workers.get(settings.folder)[request.url.slice(1)]();
   response.end('{}');
 });
 control.listen(0, '127.0.0.1', () => report('listening', { url: `http://127.0.0.1:${control.address().port}` }));
