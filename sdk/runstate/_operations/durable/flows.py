@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
-import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime, timezone
@@ -131,13 +130,12 @@ async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | No
     key, start, outcome = await _replay(call, "step", step.identity)
     if outcome is not None:
         return outcome, None
-    # IDs repeat across clusters and after a restore, but another system must never see one key for two effects.
-    start = start or await call.append("step", {"key": key, "nonce": secrets.token_hex(4)}, name=step.name)
+    start = start or await call.append("step", {"key": key}, name=step.name)
     return await call.start(_run(call, step, start))
 
 
 async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception | None]:
-    execution, key = call.execution, f"{call.store.id}/{start.number}/{start.body['nonce']}"
+    execution, key = call.execution, f"{call.store.id}/{start.number}"
     for tries in itertools.count(1):
         inner = Call(Scope(execution, call.scope, start.number), blocking=call.blocking)
         try:

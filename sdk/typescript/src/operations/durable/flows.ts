@@ -1,6 +1,5 @@
 /** Runs a durable job's handler, one of its steps, or one of its waits. */
 
-import { randomBytes } from 'node:crypto';
 import { DELAY_MS_MAX } from '../../durations.js';
 import { LeaseLostError, NonRetryableError } from '../../errors.js';
 import { NotJson, parse } from '../../json.js';
@@ -84,8 +83,7 @@ export interface Step {
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(scope: Scope, step: Step): Promise<unknown> {
   const { failed, body } = await replayOr(scope, ['step', step.identity], async ({ key, start }) => {
-    // IDs repeat across clusters and after a restore, but another system must never see one key for two effects.
-    start ??= await scope.append({ kind: 'step', name: step.name }, { key, nonce: randomBytes(4).toString('hex') });
+    start ??= await scope.append({ kind: 'step', name: step.name }, { key });
     return tryStep(scope, step, start, 1);
   });
   if (!failed) return body.isUndefined ? undefined : parse(body.value as string);
@@ -109,7 +107,7 @@ async function replayOr(
 async function tryStep(scope: Scope, step: Step, start: HistoryRecord, tries: number): Promise<HistoryRecord> {
   const { execution } = scope;
   const [inner, region] = [new Scope(execution, start.number), regions.getStore()!.child()];
-  const key = `${execution.store.id}/${start.number}/${start.body.nonce as string}`;
+  const key = `${execution.store.id}/${start.number}`;
   const fields = { kind: 'outcome', name: step.name, ends: start.number } as const;
   const [outcome] = await Promise.allSettled([regions.run(region, () => inner.run(() => step.run(key)))]);
   if (region.isCut || execution.job.signal.aborted) throw scope.interrupt();
