@@ -346,16 +346,14 @@ def test_a_step_that_its_caller_gave_up_on_times_out_again(scene):
 
 def test_a_heartbeat_beside_a_model_call_resumes(scene):
     async def beat():
-        while True:
+        for _ in range(3):
             await scene.work("beat", 0)
             await asyncio.sleep(0.1)
 
     async def program():
-        task = asyncio.ensure_future(beat())
-        try:
-            await scene.act(await scene.ask("draft", delay=0.25))
-        finally:
-            task.cancel()
+        beating = asyncio.ensure_future(beat())
+        await scene.act(await scene.ask("draft", delay=0.25))
+        await beating
         await scene.crash()
 
     assert scene.restart(program) is None
