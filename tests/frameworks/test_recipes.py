@@ -1,6 +1,8 @@
 """Run the recipes of `ops/docs/frameworks.md`, and their variants in `reference/llm.md`, with the real frameworks."""
 
+import asyncio
 import inspect
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
@@ -125,7 +127,7 @@ def test_agents_are_charged_the_bill_and_share_one_tool_call(recipe, run, provid
         assert (Decimal(budget["spent"]), Decimal(budget["reserved"])) == (provider.bill, 0), kind
     assert provider.bill > 0
     assert capsys.readouterr().out.count("researching acme") == 1
-    (tool,) = provider.requests[0]["body"]["tools"]
+    tool = provider.requests[0]["body"]["tools"][0]
     tool = tool.get("function", tool)
     assert (tool["name"], tool["description"]) == ("research", "Look up a company.")
     properties = (tool.get("parameters") or tool["input_schema"])["properties"]
@@ -165,3 +167,32 @@ def test_a_stopped_run_ends_the_agent(run, provider, framework, capsys) -> None:
             run(kind)
     assert len(provider.requests) == 1
     assert "researching" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("framework", "api"), MODELS)
+def test_a_durable_agent_waits_for_approval_in_a_tool_and_pays_once(recipe, provider, loop) -> None:
+    provider.configure(tool="refund", tool_arguments={"order": "17"})
+
+    async def approve():
+        job = await recipe.solve.asend("Refund order 17.")
+        worker = asyncio.ensure_future(runstate.aserve(queues=[recipe.solve], signal=(stop := asyncio.Event())))
+        await asyncio.to_thread(eventually, lambda: job.status().state == "delayed", within_seconds=30, what="the wait")
+        await job.asend("approval:17", {"amount": 12})
+        result = await job.aresult(30)
+        stop.set()
+        await worker
+        return result, [each.kind for each in await job.asteps()]
+
+    assert loop.run_until_complete(approve()) == ("refunded 12", ["model", "step", "wait", "model"])
+    assert (len(provider.requests), Decimal(status(recipe.meter.name)["spent"])) == (2, provider.bill)
+
+
+@pytest.mark.parametrize(("framework", "api"), [each for each in MODELS if each[1] == "responses"])
+def test_retry_later_in_a_tool_reaches_the_handler_of_any_job(run, provider, monkeypatch) -> None:
+    def postpone(*_):
+        raise runstate.RetryLater("3d")
+
+    monkeypatch.setitem(vars(sys.modules["recipe"]), "print", postpone)  # which the tool calls
+    with pytest.raises(runstate.RetryLater):
+        run("async")
+    assert len(provider.requests) == 1

@@ -51,6 +51,24 @@ def test_examples_print_the_answer_and_are_charged_the_bill(tmp_path: Path) -> N
         assert Decimal(rs.scope(rs.run_id()).budget("openai").status()["spent"]) == provider.bill > 0
 
 
+def test_ai_sdk_recipe_passes_retry_later_on_in_a_job_that_is_not_durable(tmp_path):
+    (block,) = (block for block in blocks(DOCS / "frameworks.md") if block.note == NOTE)
+    block.text = (
+        block.text.replace("{ durable: true }", "{ attempts: 1 }")
+        .replace("async function research", "let calls = 0;\nasync function research")
+        .replace("  return `${name} has", "  if (++calls === 1) throw new RetryLater(0);\n  return `${name} has")
+    )
+    block.printed = "acme has 120 employees"
+    (tmp_path / "node_modules").mkdir()
+    for name in ("ai", "@ai-sdk"):
+        (tmp_path / "node_modules" / name).symlink_to(PACKAGE / "node_modules" / name)
+    compile_typescript({"examples": [block]}, tmp_path)
+    with runstate.testing.server() as server, Provider() as provider:
+        mock = {"OPENAI_BASE_URL": f"{provider.url}/v1", "OPENAI_API_KEY": "test"}
+        run([block], reader({**server.environ(), **mock}, "default"), tmp_path / "examples", warns=MOCK_HOST_WARNING)
+        assert len(provider.requests) == 3
+
+
 def test_endpoint_example_meters_a_subprocess(tmp_path):
     (block,) = (block for block in blocks(DOCS / "endpoint.md") if block.note == NOTE)
     (tmp_path / "claude").write_text(STAND_IN_FOR_CLAUDE)
