@@ -73,11 +73,9 @@ def caller_and_worker(
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[tuple[Program, Program]]:
     """Start both roles of a module in `programs/`, wait until they are ready, and kill them on exit."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(_CONFIGURATION)}
-    variables = {**inherited, **(environment or {})}
     with (
-        _program(module, "caller", arguments, variables) as caller,
-        _program(module, "worker", [*arguments, *worker_flags], variables) as worker,
+        start_program(module, "caller", arguments, environment) as caller,
+        start_program(module, "worker", [*arguments, *worker_flags], environment) as worker,
     ):
         caller.read()
         worker.read()
@@ -85,7 +83,12 @@ def caller_and_worker(
 
 
 @contextmanager
-def _program(module: str, role: str, arguments: Sequence[str], variables: Mapping[str, str]) -> Iterator[Program]:
+def start_program(
+    module: str, role: str, arguments: Sequence[str] = (), environment: Mapping[str, str] | None = None
+) -> Iterator[Program]:
+    """Start one role of a module in `programs/`, and kill it on exit. Its first `read` waits until it is ready."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(_CONFIGURATION)}
+    variables = {**inherited, **(environment or {})}
     command = [sys.executable, "-m", f"ops.bench.jobs.programs.{module}", role, *arguments]
     with scratch_directory(role) as directory, (directory / "log").open("wb") as log:
         process = subprocess.Popen(

@@ -5,6 +5,7 @@
 PARTS = {
     "calls": "ops.bench.parts.calls",
     "jobs": "ops.bench.jobs.part",
+    "durable": "ops.bench.parts.durable",
     "service": "ops.bench.service.part",
     "tasks": "ops.bench.parts.tasks",
     "claims": "ops.bench.parts.claims",
