@@ -226,7 +226,7 @@ class Call:
             execution.stop(cause)
         for scope in self.scope.lineage():
             scope.is_cut_short = True
-        return Interrupted(f"the attempt has ended: {execution.interrupt or 'its handler has returned'}")
+        return Interrupted("this attempt of the durable job has ended; let this exception pass")
 
     async def guard(self, work: Awaitable[T]) -> T:
         """Surround a whole call. An interrupt reaches the user's code only after the call's siblings have finished.
