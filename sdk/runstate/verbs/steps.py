@@ -77,8 +77,8 @@ def step(
     Args:
         function: A synchronous or async function.
         name: The name in the history. Defaults to the function's.
-        key: Computes a string that identifies a call, from its arguments. By default, all arguments do, except for an
-            agent framework's context.
+        key: Computes a string that identifies a call, from its arguments. By default, all arguments do, except for
+            `self` and an agent framework's context.
         ignore: The names of parameters that do not identify a call, such as `["db"]`.
         attempts: How often to try a call before its error is recorded, from 1 to 100.
         backoff: The delay between those tries, as a `Backoff` or as the first delay. Defaults to 1 second.

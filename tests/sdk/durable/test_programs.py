@@ -7,7 +7,7 @@ import httpx2
 import pytest
 
 from runstate import NonRetryableError, RetryLater, areceive, step
-from tests.sdk.durable.scene import STUCK
+from tests.sdk.durable.scene import STUCK, wait_for
 
 DIVERGED = "failed: DivergedError: the handler did not repeat"
 
@@ -74,7 +74,7 @@ def test_a_request_that_is_repeated_until_it_is_valid_resumes(scene):
     assert (scene.paid, scene.effects) == ([3, 0], ["json-3", "|"])
 
 
-def test_an_unfinished_step_with_a_random_prompt_asks_again(scene):
+def test_an_unfinished_step_with_a_random_prompt_asks_again(scene, caplog):
     @step
     async def summarize():
         text = await scene.ask("sum", secrets.token_hex(4))
@@ -86,6 +86,7 @@ def test_an_unfinished_step_with_a_random_prompt_asks_again(scene):
 
     assert scene.restart(program, **STUCK) is None
     assert (scene.paid, scene.effects) == ([1, 1], ["|", "sum-2"])
+    assert "pays again from the call of model 'gpt-4o' (record 2) on" in caplog.text
 
 
 # ---------------------------------------------------------------------- approvals
@@ -344,6 +345,29 @@ def test_a_step_that_its_caller_gave_up_on_times_out_again(scene):
     assert scene.effects == ["gave up", "|"]
 
 
+def test_a_timeout_fires_again_although_its_step_finished_before_the_next_call(scene):
+    async def program():
+        try:
+            price = await asyncio.wait_for(scene.work(100, 0.3), 0.1)
+        except TimeoutError:
+            price = 50
+        await asyncio.to_thread(wait_for, lambda: [each.state for each in scene.job.steps()][:1] == ["succeeded"])
+        await areceive("ok")
+        return price
+
+    assert scene.restart(program, approve=True) == 50
+
+
+def test_a_step_that_was_cancelled_with_a_failed_sibling_returns_its_result_to_the_retry(scene):
+    async def program():
+        async with asyncio.TaskGroup() as group:
+            slow = group.create_task(scene.work("slow", 0.2))
+            group.create_task(scene.flaky("card"))
+        return slow.result()
+
+    assert (scene.run(program), scene.effects) == ("slow", ["try card", "try card"])
+
+
 def test_a_heartbeat_beside_a_model_call_resumes(scene):
     async def beat():
         for _ in range(3):
@@ -384,7 +408,7 @@ def test_a_handled_error_stands_after_a_later_failure(scene):
     assert scene.effects == ["try card", "invoice"]
 
 
-def test_a_compensated_error_is_final(scene):
+def test_a_compensated_error_is_final(scene, caplog):
     async def program():
         await scene.act("reserve")
         try:
@@ -395,6 +419,7 @@ def test_a_compensated_error_is_final(scene):
 
     assert scene.run(program).endswith("TimeoutError: no answer")
     assert scene.effects == ["reserve", "try charge", "release"]
+    assert caplog.text.count("failed after it had only replayed its history") == 3
 
 
 def test_an_error_is_final_once_a_parallel_step_has_started(scene):

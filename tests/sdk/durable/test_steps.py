@@ -113,6 +113,20 @@ def test_an_error_looks_the_same_when_it_is_replayed(client, name):
     assert seen_twice(client, name, program) == [("declined with 51", {"code": 51})] * 2
 
 
+def test_a_method_raises_an_os_error_with_its_file(client, name):
+    class Workspace:
+        @step
+        def read(self, path):
+            os.stat(path)
+
+    def program():
+        with pytest.raises(FileNotFoundError) as caught:
+            Workspace().read("/no/such/file")
+        return caught.value.errno, caught.value.filename
+
+    assert seen_twice(client, name, program) == [(2, "/no/such/file")] * 2
+
+
 def test_an_error_whose_class_cannot_be_found_keeps_its_base_class(client, name):
     class Refused(NonRetryableError):
         pass

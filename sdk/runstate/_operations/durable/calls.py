@@ -18,11 +18,14 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.rules import Kind, Match, Record
 from runstate._operations.durable.scopes import SCOPE, Scope
 from runstate._runtime.loop import run_async, run_sync
+from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
 from runstate.errors import DivergedError, RunstateError
 from runstate.signals import AnyOf, Flag, Signal, call_in, wait_async, wait_blocking
 
 T = TypeVar("T")
+
+TIMEOUT_MARGIN_SECONDS = 1.0  # by which a caller's timeout may fire later than it did the first time
 
 logger = logging.getLogger("runstate")
 
@@ -42,13 +45,19 @@ def run_blocking(call: Coroutine[Any, Any, T]) -> T:
 
 
 class Call:
-    """A call in a scope. If it is `blocking`, so are its waits. Its methods raise Interrupted."""
+    """A call in a scope. If it is `blocking`, so are its waits. Its methods raise Interrupted.
+
+    Attributes:
+        abandoned_after: The seconds after which its caller was cancelled although the attempt went on, or None.
+    """
 
     def __init__(self, scope: Scope, *, blocking: bool) -> None:
         self.scope = scope
         self.blocking = blocking
         self.execution = scope.execution
         self.store = scope.execution.store
+        self.abandoned_after: float | None = None
+        self._began_at = time.monotonic()
 
     async def wait(self, signal: Signal, seconds: float | None = None) -> None:
         """Wait for a signal, but no longer than the attempt lasts."""
@@ -93,10 +102,18 @@ class Call:
             for record in left:
                 self._note_returned(record)
 
+    async def outlast(self, seconds: float) -> None:
+        """Let a caller that was cancelled after `seconds` be cancelled again, instead of taking another branch."""
+        until = self._began_at + seconds + TIMEOUT_MARGIN_SECONDS
+        self.execution.progress_at = max(self.execution.progress_at, until)
+        await self.wait(self.execution.closed, max(until - time.monotonic(), 0))
+        if self.execution.closed.is_set():
+            raise self.interrupt()
+
     def _note_returned(self, record: Record) -> None:
         scope = self.scope
         with self.store.lock:
-            self.execution.progress_at = time.monotonic()
+            self.execution.progress_at = max(self.execution.progress_at, time.monotonic())
             scope.replay.note_returned(record)
             if (turn := scope.waiting.pop(scope.replay.awaited, None)) is not None:
                 turn.set()
@@ -117,18 +134,22 @@ class Call:
             await self.wait(AnyOf([turn, execution.closed]), seconds)
 
     def _end_stuck_replay(self) -> Exception:
-        replay = self.scope.replay
+        replay, job_id = self.scope.replay, self.execution.job.delivery.message["taskId"]
         if tail := replay.to_discard_if_stuck():
             self.store.discard(tail)
+            report(
+                f"job {job_id} restarts and pays again from {_describe(tail[0])} on, because its handler did not "
+                "repeat that call. Its prompt or its code has changed."
+            )
             return RetryLater(0)
         awaited, then = replay.awaited, replay.next_start()
         assert awaited is not None
-        job_id, first = self.execution.job.delivery.message["taskId"], awaited.ends or awaited.number
+        first = awaited.ends or awaited.number
         after = "" if then is None else f", and {_describe(then)} comes after it"
         return DivergedError(
             f"the handler did not repeat {_describe(awaited)} within {self.execution.stall_seconds:g} s{after}. Its "
             "code or its prompt has changed, or it depends on a value that no step returned, such as the time. Restore "
-            "that and retry the job. To repeat all work from there instead, including side effects, run "
+            "that and retry the job. To repeat all work from there instead, including side effects and approvals, run "
             f"`runstate retry {job_id} --from-step {first}`. If the handler is only slow, raise replay_timeout=."
         )
 
@@ -160,12 +181,13 @@ class Call:
             raise self.interrupt(written.reason)
         return record
 
-    async def discard_tails(self) -> None:
-        """Discard what a failure of the scope makes doubtful."""
+    async def discard_tails(self) -> bool:
+        """Discard what a failure of the scope makes doubtful, and return whether there was anything."""
         with self.store.lock:
             doubtful = self.store.history.to_discard(self.scope.number, unanswered=self.execution.unanswered)
             written = self.store.discard(doubtful)
         await self.wait(written)
+        return bool(doubtful)
 
     async def start(self, work: Coroutine[Any, Any, T], *, cancellable: bool = False) -> T:
         """Run a step or a model call. It finishes even if its caller is cancelled, as a framework cancels siblings.
@@ -182,8 +204,10 @@ class Call:
         try:
             await asyncio.wait([task])
         except asyncio.CancelledError:
-            if cancellable and self.execution.interrupt is None:
-                task.cancel()
+            if self.execution.interrupt is None:
+                self.abandoned_after = time.monotonic() - self._began_at
+                if cancellable:
+                    task.cancel()
             raise
         return task.result()
 

@@ -17,10 +17,13 @@ def describe(error: BaseException) -> dict[str, Any]:
     text = type(error).__name__
     with suppress(Exception):  # from a faulty `__str__`
         text = str(error)
+    args = error.args
+    if isinstance(error, OSError) and error.filename is not None:  # which `args` omits
+        args = (error.errno, error.strerror, str(error.filename))
     return {
         "classes": [[kind.__module__, kind.__qualname__] for kind in type(error).__mro__],
         "text": text,
-        "args": list(error.args) if all(map(_is_json, error.args)) else [text],
+        "args": list(args) if all(map(_is_json, args)) else [text],
         "attributes": {name: value for name, value in vars(error).items() if _is_json(value)},
     }
 

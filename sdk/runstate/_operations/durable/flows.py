@@ -73,16 +73,22 @@ async def _conclude(call: Call, work: Awaitable[T]) -> T:
 
 
 async def _note_failure(call: Call, error: BaseException) -> None:
-    delivery, store = call.execution.job.delivery, call.store
-    if not ends_attempt(error):
-        await call.discard_tails()
-    only_replayed = not store.has_appended and any(each.kind == "step" for each in store.history.records_in(HANDLER))
-    if isinstance(error, RetryLater) and only_replayed and delivery.queue_id not in _warned_queues:
+    """Discard the tails. Warn if the attempt changed nothing, because the next one may then end the same way."""
+    delivery, store, is_failure = call.execution.job.delivery, call.store, not ends_attempt(error)
+    job_id, changed = delivery.message["taskId"], is_failure and await call.discard_tails()
+    if changed or store.has_appended or not any(each.kind == "step" for each in store.history.records_in(HANDLER)):
+        return
+    if is_failure:
+        report(
+            f"job {job_id} failed after it had only replayed its history. A response or an error that a step follows "
+            f"is final. If one is the cause, find it with `runstate explain {job_id}`, and retry with --from-step."
+        )
+    elif isinstance(error, RetryLater) and delivery.queue_id not in _warned_queues:
         _warned_queues.add(delivery.queue_id)
         report(
-            f"job {delivery.message['taskId']} raised RetryLater after it had only replayed its history. A finished "
-            "step returns the same result every time. To poll one, raise RetryLater inside it, or call it in a loop "
-            "with `runstate.receive(topic, timeout=...)`."
+            f"job {job_id} raised RetryLater after it had only replayed its history. A finished step returns the same "
+            "result every time. To poll one, raise RetryLater inside it, or call it in a loop with "
+            "`runstate.receive(topic, timeout=...)`."
         )
 
 
@@ -129,6 +135,8 @@ async def _replay(call: Call, *identity: str) -> tuple[str, Record | None, Recor
 async def _replay_or_run(call: Call, step: Step) -> tuple[Record, Exception | None]:
     key, start, outcome = await _replay(call, "step", step.identity)
     if outcome is not None:
+        if "abandonedAfter" in outcome.body:
+            await call.outlast(outcome.body["abandonedAfter"])
         return outcome, None
     start = start or await call.append("step", {"key": key}, name=step.name)
     return await call.start(_run(call, step, start))
@@ -151,8 +159,7 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
             if execution.interrupt is not None:  # which may have caused the error
                 raise call.interrupt() from None
             if (seconds := step.retry_delay(error, tries)) is None:
-                body = {"error": exceptions.describe(error)}
-                return await call.append("outcome", body, name=step.name, ends=start.number, failed=True), error
+                return await _end(call, start, {"error": exceptions.describe(error)}), error
         await inner.drain()
         await inner.discard_tails()
         await call.wait(execution.closed, seconds)
@@ -165,7 +172,13 @@ async def _run(call: Call, step: Step, start: Record) -> tuple[Record, Exception
         unstorable = NonRetryableError(f"step {step.name!r} has run, but its result cannot be recorded: {error}")
         unstorable.__cause__ = error
         raise call.interrupt(unstorable) from None
-    return await call.append("outcome", {"value": text}, name=step.name, ends=start.number), None
+    return await _end(call, start, {"value": text}), None
+
+
+async def _end(call: Call, start: Record, body: dict[str, Any]) -> Record:
+    if call.abandoned_after is not None:
+        body["abandonedAfter"] = call.abandoned_after
+    return await call.append("outcome", body, name=start.name, ends=start.number, failed="error" in body or None)
 
 
 # ---------------------------------------------------------------------- waits

@@ -35,7 +35,7 @@ class Execution:
         closed: Set when no further call may start: after an interrupt, or once the handler has ended.
         unanswered: Whether the last model call was cancelled before its response.
         has_guessed: Whether a request has been matched by its conversation.
-        progress_at: When a record was last returned, by `time.monotonic`.
+        progress_at: When a record was last returned, or will be, by `time.monotonic`.
     """
 
     def __init__(self, job: JobContext, stall_seconds: float, stopping: Signal) -> None:

@@ -67,7 +67,7 @@ class KeyMaker:
     def identity(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return what identifies a step's call. Raises ConfigError.
 
-        Arguments that have their defaults are left out, so that a deploy can add an optional parameter.
+        A method's object is left out. So are arguments that have their defaults, so that a deploy can add a parameter.
         """
         if self._custom is not None or self._signature is None:
             return work_key(self.name, args, self._custom, kwargs)
@@ -76,7 +76,7 @@ class KeyMaker:
             parameter = self._parameters[name]
             if parameter.kind is parameter.VAR_KEYWORD:
                 kept.update(value)
-            elif not _is_default(value, parameter.default):
+            elif name not in ("self", "cls") and not _is_default(value, parameter.default):
                 kept[name] = value
         given = {
             name: each for name, each in kept.items() if not (name in self._ignored or frameworks.is_context(each))

@@ -89,6 +89,7 @@ describe('with changed prompts', () => {
     const program = async () => void (await scene.act(await step(summarize, { name: 'summarize' })()));
     assert.equal(await scene.restart(program, STUCK), null);
     saw(scene, [1, 1], ['|', 'sum-2']);
+    assert.ok(scene.warned("pays again from the call of model 'gpt-4o' (record 2) on"));
   });
 });
 
@@ -375,6 +376,7 @@ describe('with failures', () => {
     };
     assert.match(await scene.run(program), /RangeError: no answer$/);
     assert.deepEqual(scene.effects, ['reserve', 'try charge', 'release']);
+    assert.ok(scene.warned('failed after it had only replayed its history'));
   });
 
   test('an error is final once a parallel step has started', async (scene) => {

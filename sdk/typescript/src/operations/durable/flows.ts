@@ -41,8 +41,21 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
     throw execution.interrupt as Error;
   }
   const error: unknown = (outcome as PromiseRejectedResult).reason;
-  if (!endsAttempt(error)) await scope.discardTails();
-  if (error instanceof RetryLater && !store.hasAppended && store.history.recordsIn(HANDLER).some(isStep)) {
+  await noteFailure(scope, error);
+  throw error;
+}
+
+/** Discards the tails. Warns if the attempt changed nothing, because the next one may then end the same way. */
+async function noteFailure(scope: Scope, error: unknown): Promise<void> {
+  const [{ job, store }, isFailure] = [scope.execution, !endsAttempt(error)];
+  const changed = isFailure && (await scope.discardTails());
+  if (changed || store.hasAppended || !store.history.recordsIn(HANDLER).some(({ kind }) => kind === 'step')) return;
+  if (isFailure) {
+    job.space.session.warn(
+      `job ${job.taskId} failed after it had only replayed its history. A response or an error that a step follows is ` +
+        `final. If one is the cause, find it with \`runstate explain ${job.taskId}\`, and retry with --from-step.`,
+    );
+  } else if (error instanceof RetryLater) {
     job.space.session.warnOnce(
       `job ${job.taskId} threw RetryLater after it had only replayed its history. A finished step returns the same ` +
         'result every time. To poll one, throw RetryLater inside it, or call it in a loop with ' +
@@ -50,11 +63,6 @@ export async function runHandler(execution: Execution, handler: () => Promise<un
       `only replayed ${job.delivery.mailboxId}`,
     );
   }
-  throw error;
-}
-
-function isStep({ kind }: HistoryRecord): boolean {
-  return kind === 'step';
 }
 
 /** A slow step looks like one that waits for an interrupted call, so the SDK cannot end either. */

@@ -104,13 +104,19 @@ export class Scope {
   #endStuckReplay(): Error {
     const [{ store, job, settings }, tail] = [this.execution, this.replay.toDiscardIfStuck()];
     store.discard(tail);
-    if (tail.length > 0) return new RetryLater(0);
+    if (tail[0] !== undefined) {
+      job.space.session.warn(
+        `job ${job.taskId} restarts and pays again from ${describe(tail[0])} on, because its handler did not repeat ` +
+          'that call. Its prompt or its code has changed.',
+      );
+      return new RetryLater(0);
+    }
     const [awaited, then] = [this.replay.awaited!, this.replay.nextStart()];
     const after = then ? `, and ${describe(then)} comes after it` : '';
     return new DivergedError(
       `the handler did not repeat ${describe(awaited)} within ${settings.stallMs / 1000} s${after}. Its code or its ` +
         'prompt has changed, or it depends on a value that no step returned, such as the time. Restore that and retry ' +
-        'the job. To repeat all work from there instead, including side effects, run ' +
+        'the job. To repeat all work from there instead, including side effects and approvals, run ' +
         `\`runstate retry ${job.taskId} --from-step ${awaited.ends ?? awaited.number}\`. If the handler is only slow, ` +
         'raise replayTimeout.',
     );
@@ -140,11 +146,13 @@ export class Scope {
       });
   }
 
-  /** Discards what a failure of the scope makes doubtful. */
-  async discardTails(): Promise<void> {
+  /** Discards what a failure of the scope makes doubtful, and returns whether there was anything. */
+  async discardTails(): Promise<boolean> {
     const { store } = this.execution;
-    store.discard(store.history.toDiscard(this.number));
+    const doubtful = store.history.toDiscard(this.number);
+    store.discard(doubtful);
     await store.flushed;
+    return doubtful.length > 0;
   }
 
   /** Ends the attempt with `cause`, or with the one that it has. Returns the error to throw. */
