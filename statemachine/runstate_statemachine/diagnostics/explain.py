@@ -134,6 +134,8 @@ def message_reasons(view: View, message: Message) -> tuple[int, list[Reason]]:
         reason = Reason("DELAYED", f"it is delayed and becomes ready at {until}", until)
         if message.postponed and message.task:
             text = f"its handler postponed it; it becomes ready at {until}, or earlier with `runstate wake`"
+            if message.history_format:
+                text = f"its handler waits for a message or has postponed it, until {until} at the latest"
             reason = Reason("POSTPONED", text, until)
         return 0, [reason, *_pause_reasons(queue)]
     if status.state == LEASED:
