@@ -131,14 +131,14 @@ class Scene {
 
   /** Runs the job until it waits. */
   async pause() {
-    const worker = this.serve({}, this.rs);
+    const worker = this.serve({ shutdownTimeout: 20 }, this.rs);
     await eventually(() => this.#isDelayed());
     await worker.stop();
   }
 
   /** Returns the job's result, or the text of its failure. */
   async finish() {
-    const worker = this.serve({}, this.rs);
+    const worker = this.serve({ shutdownTimeout: 20 }, this.rs);
     try {
       return await this.job.result({ timeout: 20 });
     } catch (error) {
