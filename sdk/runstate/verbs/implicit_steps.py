@@ -3,36 +3,54 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.flows import Step, run_step
-from runstate._operations.durable.scopes import SCOPE
+from runstate._operations.durable.scopes import SCOPE, Scope
 from runstate._runtime.loop import run_async, run_sync
 from runstate.keys import hash_args
 
 T = TypeVar("T")
 
-# Runs on the private loop, and returns JSON. It gets a key with which the cluster recognizes a repeated step, or "".
-Request = Callable[[str], Coroutine[Any, Any, T]]
 
+@dataclass(frozen=True)
+class Sending(Generic[T]):
+    """A request whose result is JSON. Both functions run on the private loop.
 
-def send_blocking(name: str, identity: Any, request: Request[T]) -> T:
-    """Make a request. `name` and `identity` are those of its step."""
-    return run_sync(request("")) if SCOPE.get() is None else run_blocking(_send(name, identity, request, True))
+    Attributes:
+        name: The name of its step.
+        identity: What says which of those steps are alike.
+        request: Sends it, given the key by which the cluster recognizes a repeated step, or "".
+        find: Looks its result up again, because an import has changed the IDs in the recorded one.
+    """
 
+    name: str
+    identity: Any
+    request: Callable[[str], Coroutine[Any, Any, T]]
+    find: Callable[[], Coroutine[Any, Any, T]] | None = None
 
-async def send_async(name: str, identity: Any, request: Request[T]) -> T:
-    """Async version of `send_blocking`."""
-    return await (run_async(request("")) if SCOPE.get() is None else _send(name, identity, request, False))
+    def send(self) -> T:
+        """Make the request, or replay it."""
+        scope = SCOPE.get()
+        return run_sync(self.request("")) if scope is None else run_blocking(self._run_step(scope, blocking=True))
 
+    async def asend(self) -> T:
+        """Async version of `send`."""
+        scope = SCOPE.get()
+        return await (run_async(self.request("")) if scope is None else self._run_step(scope, blocking=False))
 
-async def _send(name: str, identity: Any, request: Request[T], blocking: bool) -> T:
-    async def work(key: str) -> T:
-        sending = request(hash_args([key]))
-        return run_sync(sending) if blocking else await run_async(sending)
+    async def _run_step(self, scope: Scope, *, blocking: bool) -> T:
+        async def call(work: Coroutine[Any, Any, T]) -> T:
+            return run_sync(work) if blocking else await run_async(work)
 
-    scope = SCOPE.get()
-    assert scope is not None
-    result: T = await run_step(scope, Step(name, hash_args([name, identity]), work), blocking=blocking)
-    return result
+        find = self.find
+        step = Step(
+            self.name,
+            hash_args([self.name, self.identity]),
+            lambda key: call(self.request(hash_args([key]))),
+            after_import=None if find is None else lambda _: call(find()),
+        )
+        result: T = await run_step(scope, step, blocking=blocking)
+        return result

@@ -104,6 +104,7 @@ class Step:
         function: Does the work, given its idempotency key.
         encode: Returns its result as JSON data.
         retry_delay: Returns the seconds until the next try, given an error and the number of tries so far, or None.
+        after_import: Corrects the JSON data of a result that has IDs, if an import has changed those.
     """
 
     name: str
@@ -111,6 +112,7 @@ class Step:
     function: Callable[[str], Awaitable[Any]]
     encode: Callable[[Any], Any] = lambda value: value
     retry_delay: Callable[[Exception, int], float | None] = lambda error, tries: None
+    after_import: Callable[[Any], Awaitable[Any]] | None = None
 
 
 async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
@@ -119,7 +121,8 @@ async def run_step(scope: Scope, step: Step, *, blocking: bool) -> Any:
     outcome, cause = await call.guard(_replay_or_run(call, step))
     if outcome.failed:
         raise exceptions.rebuild(outcome.body["error"]) from cause
-    return json.loads(outcome.body["value"])
+    data = json.loads(outcome.body["value"])
+    return await step.after_import(data) if step.after_import and outcome.number in call.store.imported else data
 
 
 async def _replay(call: Call, *identity: str) -> tuple[str, Record | None, Record | None]:

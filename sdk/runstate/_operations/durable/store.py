@@ -66,6 +66,7 @@ class Store:
     Attributes:
         id: The history's ID, which retries of the job share.
         history: The records, including those that are still being written.
+        imported: The numbers of the records that were appended before an import.
         has_appended: Whether this attempt has added a record.
     """
 
@@ -73,6 +74,7 @@ class Store:
         self.lock = _native.Lock()
         self.id = ""
         self.history = History()
+        self.imported: set[int] = set()
         self.has_appended = False
         self._job = job
         self._last_record = self._last_message = self._count = self._bytes = 0
@@ -92,6 +94,8 @@ class Store:
         for row in (row for page in pages for row in page["records"] if not row.get("discarded")):
             if row["kind"] != "part":
                 heads.append((row, [row["body"]]))
+                if row["delivery"] <= first.get("importedDelivery", 0):
+                    self.imported.add(row["number"])
             elif heads and row["number"] == heads[-1][0]["number"] + len(heads[-1][1]):
                 heads[-1][1].append(row["body"])
         with self.lock:

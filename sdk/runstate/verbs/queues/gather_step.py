@@ -35,5 +35,16 @@ async def gather_as_step(
         error.job, error.input = error.job_id and job(error.job_id), inputs[index]  # such a list has every input
         return error
 
-    step = Step(f"gather:{queue}", hash_args(["gather", identity]), collect, lambda items: list(map(encode, items)))
+    async def drop_ids(items: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        for item in (each for each in items if "error" in each):
+            item["error"]["attributes"]["job_id"] = None
+        return items
+
+    step = Step(
+        f"gather:{queue}",
+        hash_args(["gather", identity]),
+        collect,
+        lambda items: list(map(encode, items)),
+        after_import=drop_ids,
+    )
     return [decode(*each) for each in enumerate(await run_step(scope, step, blocking=False))]

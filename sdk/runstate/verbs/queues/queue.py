@@ -38,7 +38,7 @@ from runstate.errors import ConfigError, StoppedError, TaskFailedError
 from runstate.keys import check_name, work_key
 from runstate.units import Duration, check_count
 from runstate.verbs.declarations import declare
-from runstate.verbs.implicit_steps import send_async, send_blocking
+from runstate.verbs.implicit_steps import Sending
 from runstate.verbs.jobs import Address, Job, JobCodecs, Locate, ajob_error
 from runstate.verbs.queues import failed_jobs, schedules
 from runstate.verbs.queues.gather import GatherCall
@@ -147,16 +147,14 @@ class Queue(Generic[I, R]):
         """
         order, task = _parse_order(priority, delay), self.task(input)
         with (run := self.run.current()).monitor():
-            submit = functools.partial(self._submit, run, task, *order)
-            job_id, queue_id = send_blocking(f"send:{self.name}", task["taskKey"], submit)
+            job_id, queue_id = self._sending(run, task, order).send()
         return Job(run.space, job_id, queue_id, self.codecs)
 
     async def asend(self, input: I, *, priority: int = 0, delay: Duration | None = None) -> Job[R]:
         """Async version of `send`."""
         order, task = _parse_order(priority, delay), await self._atask(input)
         with (run := self.run.current()).monitor():
-            submit = functools.partial(self._submit, run, task, *order)
-            job_id, queue_id = await send_async(f"send:{self.name}", task["taskKey"], submit)
+            job_id, queue_id = await self._sending(run, task, order).asend()
         return Job(run.space, job_id, queue_id, self.codecs)
 
     def job(self, id: str) -> Job[R]:
@@ -432,6 +430,17 @@ class Queue(Generic[I, R]):
         if self.settings.partitioning is not None:
             await run.space.require_feature_level(3, f"partition= of queue {self.name!r}")
         return await self.address(run, may_have_ended=may_have_ended)
+
+    def _sending(self, run: Run, task: dict[str, Any], order: tuple[int, float]) -> Sending[list[str]]:
+        key, submit = task["taskKey"], functools.partial(self._submit, run, task, *order)
+        return Sending(f"send:{self.name}", key, submit, functools.partial(self._find, run, key))
+
+    async def _find(self, run: Run, key: str) -> list[str]:
+        """Like `_submit`, for a job that an import has moved. If it is gone, its handle raises NotFoundError."""
+        address = await self.address(run, may_have_ended=True)
+        query = {"scopeId": address.run.id, "mailboxId": address.mailbox_id, "taskKey": key}
+        tasks = (await run.space.request("GET", "/tasks", query=query)).body["tasks"]
+        return [tasks[0]["id"] if tasks else "tsk_not_imported", address.mailbox_id]
 
     async def _submit(
         self, run: Run, task: dict[str, Any], priority: int, delay_seconds: float, submission_id: str

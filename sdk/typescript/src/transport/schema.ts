@@ -1744,6 +1744,7 @@ export interface components {
         Steps: {
             historyId: string;
             format?: number;
+            importedDelivery?: number;
             lastRecord: number;
             recordCount: number;
             bytes: number;
@@ -2715,6 +2716,7 @@ export interface components {
                     cursor?: string;
                     order?: "newest" | "oldest";
                     includeDescendants?: boolean;
+                    taskKey?: string;
                 };
                 response: components["schemas"]["Tasks"];
             };

@@ -19,6 +19,7 @@ from runstate_statemachine.primitives.queues import backlog, lifecycle
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
+    BY_KEY,
     CANCELLED_BY_CALLER,
     GROUP_FINALIZED,
     RUNNING,
@@ -105,6 +106,7 @@ class ListTasks(Request, frozen=True):
     cursor: Cursor | None = None
     order: Literal["oldest", "newest"] = "oldest"
     include_descendants: bool = False
+    task_key: Key | None = None
 
 
 class CancelTask(Request, frozen=True):
@@ -351,8 +353,12 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
 
     Filter by run (`scopeId`, and its descendants with `includeDescendants`), by queue (`mailboxId`) and by `state`. A
     page has fewer than `limit` tasks if their inputs or results are large, or if few tasks match.
+
+    `taskKey` selects the task that has this key in the run `scopeId` itself.
     """
     mailbox_id = request.mailbox_id
+    if request.task_key is not None and request.scope_id is None:
+        raise ApiError(VALIDATION_FAILED, "taskKey: a key is unique only in its run; pass scopeId too")
     if mailbox_id is not None:
         queues.find(view, mailbox_id)
     index, group = TASKS_IN_SPACE, view.space
@@ -375,6 +381,9 @@ def list_tasks(view: View, request: ListTasks) -> Tasks:
         in_run = root is None or root in task.path
         return in_run and runs.is_visible(view, task) and (state is None or state_of(view, task) == state)
 
+    if request.task_key is not None:
+        holder = rows.find(BY_KEY, (root, request.task_key))
+        return Tasks([task_view(view, holder)] if holder and may_match(holder.id) and matches(holder) else [], None)
     limit, after, newest = request.limit, request.cursor, request.order == "newest"
     found, cursor = page(
         rows, index, group, limit, after, matches, may_match=may_match, reverse=newest, more_groups=below or ()

@@ -86,12 +86,14 @@ class Steps(Response, frozen=True, kw_only=True):
     """A page of a history.
 
     `historyId` is the same for all generations and after an import, and differs between clusters. `recordCount` and
-    `bytes` count against the limits.
+    `bytes` count against the limits. Records with a `delivery` up to `importedDelivery` were appended before an import,
+    so the IDs in their bodies are invalid.
     While `more` is true, continue after `nextRecord` and `nextMessage`, even if this page is empty.
     """
 
     history_id: str
     format: int | UnsetType = UNSET
+    imported_delivery: int | UnsetType = UNSET
     last_record: int
     record_count: int
     bytes: int
@@ -137,6 +139,7 @@ def get(view: View, request: GetSteps) -> Steps:
     return Steps(
         history_id=history.public_id if history else task_histories.public_id(view, task),
         format=history.format if history and history.format else UNSET,
+        imported_delivery=(history and history.delivery_floor) or UNSET,
         last_record=last_record,
         record_count=sum(history.counts) if history else 0,
         bytes=sum(history.sizes) if history else 0,

@@ -5,6 +5,7 @@ import { LeaseLostError, NonRetryableError } from '../../errors.js';
 import { NotJson, parse } from '../../json.js';
 import { hashArguments } from '../../keys.js';
 import { sleep, startTimer } from '../../runtime/clock.js';
+import { detach } from '../../runtime/detached.js';
 import { describeError } from '../../runtime/log.js';
 import { onAbort } from '../../runtime/signals.js';
 import { classify } from '../failures.js';
@@ -70,8 +71,9 @@ function warnIfHeldUp({ job, closed, settings: { stallMs } }: Execution): () => 
   const warning =
     `job ${job.taskId} has waited ${stallMs / 1000} s for its running steps and model calls, to end its attempt. A ` +
     'step never finishes if it needs a lock or a promise of code that has paused, such as a caller of receive().';
+  const warn = (): unknown => job.signal.aborted || job.space.session.warn(warning);
   let cancel = (): void => {};
-  onAbort(closed.signal, () => (cancel = startTimer(stallMs, () => job.space.session.warn(warning))));
+  onAbort(closed.signal, () => (cancel = detach(() => startTimer(stallMs, warn))));
   return () => cancel();
 }
 
@@ -86,15 +88,20 @@ export interface Step {
   errors?: Parameters<typeof rebuild>[1];
   /** Returns the delay before the next try, given an error and the number of tries so far, if there is to be one. */
   retryDelayMs?(error: unknown, tries: number): number | undefined;
+  /** Corrects a result that has IDs, if an import has changed those. */
+  afterImport?: ((result: unknown) => unknown) | undefined;
 }
 
 /** Returns a step's result, or throws its error: the recorded one, or else after running it. */
 export async function runStep(scope: Scope, step: Step): Promise<unknown> {
-  const { failed, body } = await replayOr(scope, ['step', step.identity], async ({ key, start }) => {
+  const { number, failed, body } = await replayOr(scope, ['step', step.identity], async ({ key, start }) => {
     start ??= await scope.append({ kind: 'step', name: step.name }, { key });
     return tryStep(scope, step, start, 1);
   });
-  if (!failed) return body.isUndefined ? undefined : parse(body.value as string);
+  if (!failed) {
+    const result = body.isUndefined ? undefined : parse(body.value as string);
+    return step.afterImport && scope.execution.store.imported.has(number) ? step.afterImport(result) : result;
+  }
   const error = rebuild(body.error as Description, step.errors);
   if (body.listed && error instanceof Error) listedErrors.add(error);
   throw error;

@@ -59,6 +59,8 @@ export class Store {
   id = '';
   /** The records, including those that are still being written. */
   readonly history = new History();
+  /** The numbers of the records that were appended before an import. */
+  readonly imported = new Set<number>();
   /** Whether this attempt has added a record. */
   hasAppended = false;
   /** Resolves when all writes so far have ended. */
@@ -86,6 +88,7 @@ export class Store {
     const heads: { row: Wire<'StepView'>; parts: string[] }[] = [];
     for (const row of pages.flatMap(({ records }) => records).filter(({ discarded }) => !discarded)) {
       const last = heads.at(-1);
+      if (row.delivery <= (pages[0]!.importedDelivery ?? 0)) this.imported.add(row.number);
       if (row.kind !== 'part') heads.push({ row, parts: [row.body!] });
       else if (last && row.number === last.row.number + last.parts.length) last.parts.push(row.body!);
     }

@@ -19,14 +19,17 @@ export async function gatherAsStep(
 ): Promise<unknown[]> {
   const [scope, errors] = [scopes.getStore(), [TaskFailedError]];
   if (scope === undefined) return collect();
+  let isImported = false;
+  const afterImport = (items: unknown): unknown => ((isImported = true), items);
   const encode = (item: unknown): Item =>
     item instanceof TaskFailedError ? { error: describe(item, errors) } : { result: item };
   const decode = (item: Item): unknown => {
     if ('result' in item) return item.result;
     const error = rebuild(item.error, errors) as TaskFailedError;
-    return Object.assign(error, { job: new Job(space, error.jobId!, { name: queue }) });
+    const jobId = isImported ? undefined : error.jobId;
+    return Object.assign(error, { jobId, job: jobId && new Job(space, jobId, { name: queue }) });
   };
   const run = async (key: string): Promise<Item[]> => (await collect(key)).map(encode);
-  const step = { name: `gather:${queue}`, identity: hashArguments(['gather', identity]), run, errors };
+  const step = { name: `gather:${queue}`, identity: hashArguments(['gather', identity]), run, errors, afterImport };
   return ((await interruptible(() => runStep(scope, step))) as Item[]).map(decode);
 }

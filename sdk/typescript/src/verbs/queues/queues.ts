@@ -259,8 +259,19 @@ export class QueueDefinition {
       );
       return [taskId, mailboxId];
     };
-    const [taskId, mailboxId] = await sendAsStep(`send:${this.name}`, request.taskKey, (key = randomUUID()) =>
-      this.submitting(signal, (address) => submit(address, key)),
+    // If an import has not moved the job, its handle throws `NotFoundError`.
+    const find = async ({ scopeId, mailboxId }: Address): Promise<[string, string]> => {
+      const { tasks } = await space.call('GET /tasks', {
+        query: { scopeId, mailboxId, taskKey: request.taskKey },
+        signal,
+      });
+      return [tasks[0]?.id ?? 'tsk_not_imported', mailboxId];
+    };
+    const [taskId, mailboxId] = await sendAsStep(
+      `send:${this.name}`,
+      request.taskKey,
+      (key = randomUUID()) => this.submitting(signal, (address) => submit(address, key)),
+      () => this.submitting(signal, find),
     );
     return new Job(space, taskId, { id: mailboxId });
   }

@@ -1,0 +1,78 @@
+"""A durable job of either SDK resumes after an import, which gives its child jobs new IDs."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from chaos.harness import node_sdk
+from tests.api.cli.spaces.test_jobs import move as move
+from tests.api.support.server import served
+
+pytestmark = pytest.mark.slow
+
+PYTHON = """
+import json, sys, threading, time
+import runstate
+
+@runstate.queue("child", attempts=1)
+def child(n):
+    print("child", n)
+    return 1 // n
+
+@runstate.queue("parent", durable=True)
+def parent(_):
+    result, (error,) = child(1), child.gather([0], return_exceptions=True)
+    return [result, runstate.receive("ok"), error.job is not None]
+
+threading.Thread(target=runstate.serve, kwargs={"signal": (stop := threading.Event())}).start()
+job = parent.send("a")
+if sys.argv[-1] == "approve":
+    job.send("ok", "yes")
+    print(json.dumps(job.result(20)))
+while job.status().state in ("waiting", "running"):
+    time.sleep(0.02)
+stop.set()
+"""
+TYPESCRIPT = """
+import { setTimeout as sleep } from 'node:timers/promises';
+import runstate from 'runstate-cluster-sdk';
+
+const divide = (n) => (console.log(`child ${n}`), Number(1n / BigInt(n)));
+const child = runstate.queue('child', divide, { attempts: 1 });
+async function handle() {
+  const [result, [error]] = [await child(1), await child.gather([0], { returnExceptions: true })];
+  return [result, await runstate.receive('ok'), error.job !== undefined];
+}
+const [parent, stop] = [runstate.queue('parent', handle, { durable: true }), new AbortController()];
+const [worker, job] = [runstate.serve({ signal: stop.signal }), await parent.send('a')];
+if (process.argv.at(-1) === 'approve') {
+  await job.send('ok', 'yes');
+  console.log(JSON.stringify(await job.result({ timeout: 20 })));
+}
+while (['waiting', 'running'].includes((await job.status()).state)) await sleep(20);
+stop.abort();
+await worker;
+"""
+
+
+@pytest.mark.parametrize("language", ["python", "typescript"])
+@served
+async def test_a_replay_finds_its_child_job_by_its_key(api, move, language):
+    if language == "typescript" and (problem := node_sdk.node_problem()):
+        pytest.skip(problem)
+    command = (
+        [sys.executable, "-c", PYTHON] if language == "python" else ["node", "--input-type=module", "-e", TYPESCRIPT]
+    )
+
+    async def run(action):
+        settings = {"RUNSTATE_ENDPOINTS": api.url, "RUNSTATE_SPACE_ID": api.space, "RUNSTATE_API_KEY": api.key}
+        options = {"env": os.environ | settings, "cwd": node_sdk.PACKAGE, "text": True, "timeout": 60}
+        return (await asyncio.to_thread(subprocess.check_output, [*command, action], **options)).splitlines()
+
+    assert await run("wait") == ["child 1", "child 0"]
+    await move(api, format_=4)
+    assert list(map(json.loads, await run("approve"))) == [[1, "yes", False]]
