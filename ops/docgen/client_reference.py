@@ -50,7 +50,7 @@ SECTIONS = {
         "BudgetExceededError StoppedError ScopeCancelledError DeadlineExceededError BarrierCancelledError "
         "LeaseLostError TimeoutError RateLimitError OperationsExhaustedError ResourceExhaustedError "
         "CursorExpiredError OnceFailedError TaskFailedError UnavailableError UnsupportedError InternalError "
-        "DeadlockError NonRetryableError is_runstate_error map_error"
+        "DeadlockError NonRetryableError DivergedError is_runstate_error map_error"
     ),
     "Test server": "Server server",
 }
