@@ -247,6 +247,25 @@ def test_tools_that_know_their_customer_keep_their_results(scene, delays):
     assert (scene.paid, scene.effects) == ([len(delays), 0], ["abcdefgh"[: len(delays)]] * 4)
 
 
+def test_replies_that_are_written_together_return_as_far_apart_as_in_a_replay(scene):
+    async def one(who):
+        @step
+        async def balance():
+            return who
+
+        await scene.ask("help", who)
+        if who in "aceg":  # as a framework takes a little longer for some
+            await asyncio.sleep(0)
+        return await balance()
+
+    async def program():
+        scene.effects.append("".join(await asyncio.gather(*map(one, "abcdefgh"))))
+        await scene.crash()
+
+    assert scene.restart(program) is None
+    assert scene.effects == ["abcdefgh", "|", "abcdefgh"]
+
+
 @pytest.mark.parametrize(
     ("wrap", "result"), [(step, ["a", "b"]), (lambda one: one, ["b", "a"])], ids=["steps", "limit"]
 )

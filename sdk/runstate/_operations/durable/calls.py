@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from runstate._operations.billing.charges import note_paused
 from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
-from runstate._operations.durable.rules import Kind, Match, Record
+from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.scopes import SCOPE, Scope
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
@@ -176,10 +176,22 @@ class Call:
                 record, written = self.store.append(kind, self.scope.number, body, **fields)
         except RunstateError as error:
             raise self.interrupt(error) from None
-        await self.wait(written)
+        await (self.wait(written) if self.blocking or kind in STARTS else self._wait_in_order(written))
         if written.reason is not None or not written.is_set():
             raise self.interrupt(written.reason)
         return record
+
+    async def _wait_in_order(self, written: Flag) -> None:
+        """Return records one at a time, as `play` does. Callers that resumed together could overtake each other."""
+        loop, returned = asyncio.get_running_loop(), Flag()
+        previous, self.scope.returning[loop] = self.scope.returning.get(loop), returned
+        try:
+            await self.wait(written)
+            if previous is not None and not previous.is_set():
+                await self.wait(previous)
+            await asyncio.sleep(0)
+        finally:
+            returned.set()
 
     async def discard_tails(self) -> bool:
         """Discard what a failure of the scope makes doubtful, and return whether there was anything."""

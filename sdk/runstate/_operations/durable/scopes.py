@@ -67,6 +67,7 @@ class Scope:
         running: The unfinished steps and model calls in it at any depth, by the flag of their end, with their tasks.
         responses: The flags of its own responses that are still being read.
         waiting: The flags that wake its calls: by the record that each waits to return, or None for live ones.
+        returning: For each event loop, the flag that is set once its newest live record has been returned.
     """
 
     def __init__(self, execution: Execution, parent: Scope | None, number: int) -> None:
@@ -79,6 +80,7 @@ class Scope:
         self.running: dict[Flag, asyncio.Task[Any] | None] = {}
         self.responses: set[Flag] = set()
         self.waiting: dict[Record | None, Flag] = {}
+        self.returning: dict[asyncio.AbstractEventLoop, Flag] = {}
         self._parent = parent
 
     def lineage(self) -> Iterator[Scope]:

@@ -326,6 +326,21 @@ describe('with parallel calls', () => {
     assert.deepEqual(scene.effects, ['gave up', '|']);
   });
 
+  test('replies that are written together return as far apart as in a replay', async (scene) => {
+    const one = async (who) => {
+      await scene.ask('help', who);
+      // As a framework takes a little longer for some.
+      for (let count = 0; count < 50 && 'aceg'.includes(who); count++) await Promise.resolve();
+      return step(() => who, { name: 'balance' })();
+    };
+    const program = async () => {
+      scene.effects.push((await Promise.all([...'abcdefgh'].map(one))).join(''));
+      await scene.crash();
+    };
+    assert.equal(await scene.restart(program), null);
+    assert.deepEqual(scene.effects, ['abcdefgh', '|', 'abcdefgh']);
+  });
+
   test('a heartbeat beside a model call resumes', async (scene) => {
     const program = async () => {
       const [stop, thirdBeat] = [new AbortController(), deferred()];
