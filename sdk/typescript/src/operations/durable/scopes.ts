@@ -138,14 +138,12 @@ export class Scope {
   }
 
   /** Records something in the scope. */
-  async append(fields: Fields, body: Body): Promise<HistoryRecord> {
-    const record = await this.execution.store
+  append(fields: Fields, body: Body): Promise<HistoryRecord> {
+    return this.execution.store
       .append({ ...fields, parent: this.number || undefined }, body)
       .catch((error: unknown) => {
         throw this.interrupt(error);
       });
-    await setImmediate(); // as in `play`, or callers whose records shared a request could overtake each other
-    return record;
   }
 
   /** Discards what a failure of the scope makes doubtful, and returns whether there was anything. */
