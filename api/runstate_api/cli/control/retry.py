@@ -13,9 +13,10 @@ from runstate_api.cli.control.task_lookup import describe_task, find_task
 from runstate_api.cli.core.errors import EXIT_FAILED, EXIT_USAGE, CommandError
 from runstate_api.cli.core.table import sanitize
 from runstate_api.cli.observe.failed import add_failure_options, failure_filter, find_failed_task
-from runstate_api.cli.observe.history import count, fetch_history
+from runstate_api.cli.observe.history import fetch_history
 from runstate_api.cli.observe.listing import Row, positive_integer
 from runstate_api.cli.observe.tasks import UNFINISHED
+from runstate_statemachine.schema.plurals import pluralize
 
 if TYPE_CHECKING:
     from runstate_api.cli.core.types import Commands
@@ -74,12 +75,12 @@ def _retry_all(arguments: argparse.Namespace, space: SpaceWriter, filters: Row) 
         except CommandError as error:
             if not changed:
                 raise
-            raise CommandError(f"retried {count(changed, 'task')}, then failed: {error}") from None
+            raise CommandError(f"retried {pluralize(changed, 'task')}, then failed: {error}") from None
         changed, skipped = changed + page["changed"], skipped + page["skipped"]
         if page["nextCursor"] is None:
             break
         body = filters | {"cursor": page["nextCursor"]}
-    summary = f"retried {count(changed, 'task')}" if changed or skipped else "no failed tasks to retry"
+    summary = f"retried {pluralize(changed, 'task')}" if changed or skipped else "no failed tasks to retry"
     if skipped:
         summary += f"; skipped {skipped} that cannot be retried now (`runstate retry TASK` gives the cause)"
     return report(arguments, {"changed": changed, "skipped": skipped}, summary)
@@ -122,9 +123,9 @@ def _retry_from_step(arguments: argparse.Namespace, space: SpaceWriter, filters:
     pending = sum(message["state"] == "pending" for message in history["messages"])
     confirm(
         arguments,
-        f"This permanently discards {count(steps, 'step')} of {name}, from step {step} on, and "
-        f"{count(pending, 'pending message')}. The retry pays for those model calls again, repeats those steps' side "
-        "effects with new keys, and needs new messages for those waits.",
+        f"This permanently discards {pluralize(steps, 'step')} of {name}, from step {step} on, and "
+        f"{pluralize(pending, 'pending message')}. The retry pays for those model calls again, repeats those steps' "
+        "side effects with new keys, and needs new messages for those waits.",
     )
     response = space.change("POST", f"/tasks/{task['id']}/retry", {"fromStep": step})
     state = f"generation {response['generation']}, {response['state'].lower()}"

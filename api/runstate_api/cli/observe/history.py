@@ -13,6 +13,7 @@ from runstate_api.cli.core.table import sanitize, table, terminal_width
 from runstate_api.cli.observe.listing import SHOWN_NAMES_MAX, Row
 from runstate_api.cli.observe.spending_report import add
 from runstate_api.cli.observe.tasks import UNFINISHED
+from runstate_statemachine.schema.plurals import pluralize
 
 HEADINGS = ("STEP", "KIND", "NAME", "STATE", "TOOK", "TOKENS IN", "OUT", "USD")
 STEPS_SHOWN = 50
@@ -109,7 +110,7 @@ def _cells(record: Row, depth: int, oldest: int) -> tuple[object, ...]:
 
 def _total_lines(totals: Row) -> Iterator[str]:
     nouns = {"modelCalls": "model call", "steps": "step", "waits": "wait", "restarts": "restart"}
-    yield "Total: " + ", ".join(count(totals[field], noun) for field, noun in nouns.items() if totals[field])
+    yield "Total: " + ", ".join(pluralize(totals[field], noun) for field, noun in nouns.items() if totals[field])
     if totals["modelCalls"]:
         yield f"Tokens: {totals['inputTokens']} input, {totals['outputTokens']} output"
     if totals["cost"] is not None:
@@ -123,7 +124,7 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     if pending:
         topics = ", ".join(f"{number} on {topic!r}" for topic, number in pending.most_common(SHOWN_NAMES_MAX))
         more = len(pending) - SHOWN_NAMES_MAX
-        yield f"Pending messages: {topics}" + f", and {count(more, 'more topic')}" * (more > 0)
+        yield f"Pending messages: {topics}" + f", and {pluralize(more, 'more topic')}" * (more > 0)
     live = [record for record in history["records"] if not record.get("discarded")]
     if task["state"] in UNFINISHED:
         waits = [one for one in live if one["kind"] == "wait" and one["state"] == "started" and "name" in one]
@@ -134,8 +135,3 @@ def _advice(history: Row, task: Row, now: datetime) -> Iterator[str]:
     elif live and task["state"] in ("FAILED", "CANCELLED") and "input" in task and "retriedAs" not in task:
         yield "A plain retry replays the recorded steps. To run a step and all later ones again:"
         yield f"  runstate retry {task['id']} --from-step STEP"
-
-
-def count(number: int, noun: str) -> str:
-    """Format a count as `1 step` or `3 steps`."""
-    return f"{number} {noun}{'s' * (number != 1)}"
