@@ -75,7 +75,6 @@ class Ticket:
         idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
         pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
-        charged: After the settlement, its tokens and cost, as fields of a history's record.
     """
 
     _hold: Hold
@@ -92,7 +91,6 @@ class Ticket:
         self.idle_since: float | None = None
         self.reading_loop: asyncio.AbstractEventLoop | None = None
         self.pause_until = 0.0
-        self.charged: Fields = {}
         self.timeout_ms = account.timeout_ms
         self._ended = self._abandoned = False
         self._on_charged: Callable[[], object] | None = None  # set if a correction may follow
@@ -105,6 +103,7 @@ class Ticket:
         self._reserve = self._price(self._estimator, strict=account.strict)
         self._level = 0
         self._taken: dict[str, int] = {}
+        self._settled: Fields | None = None
 
     def _price(self, estimator: Estimator, *, strict: bool) -> Bill:
         """Return the worst-case price or, unless `strict`, that of a typical call if it is less."""
@@ -141,6 +140,18 @@ class Ticket:
     def unpriced(self) -> list[str]:
         """Return the tools and options of the request that would make its charge an estimate."""
         return self._prices.unpriced(self.demand) if self._prices else []
+
+    def summary(self) -> Fields:
+        """Return the tokens and the cost of the settlement, if there was one, as fields of a history's record."""
+        if (settled := self._settled) is None:
+            return {}
+        fields: Fields = {
+            name: settled[name] for name in ("inputTokens", "outputTokens", "estimated") if name in settled
+        }
+        if self._prices is not None:
+            charges = settled.get("budgets")
+            fields["cost"] = charges[0]["amount"] if charges else money.text(self._reserve.amount)
+        return fields
 
     def acquire(self) -> None:
         """Block until the call may start."""
@@ -345,8 +356,7 @@ class Ticket:
         fields: Fields = {}  # these charge everything that was acquired
         try:
             progress = self._stopped_at() if outcome.usage is None else None
-            fields = terms.settlement(outcome, progress, self.pause_until - time.monotonic())
-            self.charged = terms.summary(fields)
+            fields = self._settled = terms.settlement(outcome, progress, self.pause_until - time.monotonic())
         finally:
             await self._hold.settle(fields)
 

@@ -66,16 +66,6 @@ class Terms:
             self.warn_once("price", f"failed to price a call, so its reservation is charged: {error}")
         return self._with_pause(fields, pause_seconds)
 
-    def summary(self, settlement: Fields) -> Fields:
-        """Return the tokens and the cost of a settlement, as fields of a history's record."""
-        fields = {
-            name: each for name, each in settlement.items() if name in ("inputTokens", "outputTokens", "estimated")
-        }
-        if self.prices is not None:
-            charges = settlement.get("budgets")
-            fields["cost"] = charges[0]["amount"] if charges else money.text(self.reserved.amount)
-        return fields
-
     def _rate_limited(self, outcome: Outcome, seconds: float) -> Fields:
         """Keep the units taken if the provider may have fewer left than the quotas say. A refund would keep it so."""
         refunded, quotas, inputs = self._billed(Usage(), None), self._of("allowances"), self.tokens[0]

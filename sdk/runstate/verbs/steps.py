@@ -25,7 +25,7 @@ from runstate.verbs.context import context, use_context
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
 from runstate.verbs.once.decorator import check_attempts
-from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff
+from runstate.verbs.queues.retries import DEFAULT_BACKOFF, Backoff, parse_backoff
 from runstate.verbs.wrapper import check_function
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -94,7 +94,7 @@ def step(
     if function is None:
         return functools.partial(step, name=name, key=key, ignore=ignore, attempts=attempts, backoff=backoff)
     check_function(function, "step")
-    delays = DEFAULT_BACKOFF if backoff is None else backoff if isinstance(backoff, Backoff) else Backoff(backoff)
+    delays = parse_backoff(backoff) or DEFAULT_BACKOFF
     steps = _Steps(function, KeyMaker(function, name, key, ignore, verb="step"), check_attempts(attempts), delays)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:

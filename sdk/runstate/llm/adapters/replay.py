@@ -179,7 +179,7 @@ class RecordedCall:
             name=self._model if ticket is None else ticket.demand.model,
             failed=failed or error is not None or None,
             durationMs=round(1000 * (time.monotonic() - self._began_at)),
-            **({} if ticket is None else ticket.charged),
+            **({} if ticket is None else ticket.summary()),
         )
 
     def _stream(self, items: Any) -> Any:

@@ -68,6 +68,11 @@ async def delay_fields(space: Space, seconds: float) -> dict[str, int]:
 DEFAULT_BACKOFF = Backoff()
 
 
+def parse_backoff(backoff: Backoff | Duration | None) -> Backoff | None:
+    """Return a `backoff=` argument, in which a duration is the first delay. Raises ConfigError."""
+    return backoff if backoff is None or isinstance(backoff, Backoff) else Backoff(backoff)
+
+
 @dataclass(frozen=True)
 class RetryPolicy:
     """The validated `backoff=`, `timeout=` and `non_retryable=` arguments of `queue`. Workers apply them."""
@@ -88,7 +93,7 @@ class RetryPolicy:
         types = tuple(given) if isinstance(given, (tuple, list)) else (given,)
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in types):
             raise ConfigError(f"non_retryable: must be an exception class or a tuple of them, not {given!r:.80}")
-        return cls(backoff if backoff is None or isinstance(backoff, Backoff) else Backoff(backoff), seconds, types)
+        return cls(parse_backoff(backoff), seconds, types)
 
     def delay_seconds(self, attempt: int, *, queue_has_delay: bool) -> float | None:
         """Return the delay after a failed attempt, or None to use the queue's `retry_delay_seconds`."""
