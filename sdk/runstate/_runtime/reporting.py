@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import sys
 import traceback
+from collections.abc import Mapping
 from contextlib import suppress
 from types import TracebackType
 
@@ -17,11 +18,21 @@ _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose
 logger = logging.getLogger("runstate")
 
 
-def report(message: str, error: BaseException | None = None, *, brief: bool = False) -> None:
-    """Log a warning with the error's traceback. With `brief`, the traceback goes to log handlers but not to stderr."""
+def report(
+    message: str,
+    error: BaseException | None = None,
+    *,
+    brief: bool = False,
+    level: int = logging.WARNING,
+    fields: Mapping[str, object] | None = None,
+) -> None:
+    """Log a message with the error's traceback. With `brief`, the traceback goes to log handlers but not to stderr.
+
+    `fields` become attributes of the log record.
+    """
     raised = None if error is None else (type(error), error, user_frames(error))
-    logger.warning("%s", message, exc_info=raised)
-    if logger.isEnabledFor(logging.WARNING) and not _has_handler() and sys.stderr is not None:
+    logger.log(level, "%s", message, exc_info=raised, extra=fields)
+    if logger.isEnabledFor(level) and not _has_handler() and sys.stderr is not None:
         details = [] if raised is None or raised[2] is None or brief else traceback.format_exception(*raised)
         with suppress(OSError, ValueError):  # stderr is closed
             sys.stderr.write("".join([f"runstate: {message}\n", *details]))

@@ -246,7 +246,7 @@ class Attempt(CallHooks):
         await self._received.give_up(error, **fields)
 
     def _report(self, error: BaseException) -> None:
-        """Report the failure of this attempt. Only the last attempt prints its traceback to stderr."""
+        """Report the failure of this attempt. Only the last is an error, and prints its traceback to stderr."""
         job, state = self._received.message, self._received.task_state
         if "run" in job and state == "CANCELLED":
             logger.info("job %s of queue %r was cancelled with its run", job["taskId"], self._queue.name)
@@ -257,6 +257,14 @@ class Attempt(CallHooks):
             f"attempt {self.context.attempt}{outcome.get(state or '', '')}: {format_error(error)}",
             error,
             brief=state == "PENDING",
+            level=logging.ERROR if state in ("FAILED", None) else logging.WARNING,  # an unknown outcome may be final
+            fields={
+                "runstate_job_id": job["taskId"],
+                "runstate_queue": self._queue.name,
+                "runstate_run_id": self.context.run.id,
+                "runstate_tags": dict(self.context.run.tags),
+                "runstate_attempt": self.context.attempt,
+            },
         )
 
     def _start_timer(self, limit_seconds: float, since: float) -> None:
