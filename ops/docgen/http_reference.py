@@ -143,7 +143,7 @@ def _error_links(codes: list[str]) -> str:
 def _fields(properties: Json, required: list[str], heading: str) -> list[str]:
     """Return a table of fields. It has a description column only if a field has a description."""
     rows = []
-    for name, schema in properties.items():
+    for name, schema in sorted(properties.items(), key=lambda field: field[0] not in required):
         mark = " (required)" if name in required else ""
         rows.append((f"`{name}`{mark}", _type(schema), sentence(_text(schema.get("description", "")))))
     columns = 3 if any(description for *_, description in rows) else 2

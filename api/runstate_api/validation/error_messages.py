@@ -18,6 +18,7 @@ import msgspec
 from msgspec import inspect
 
 from runstate_api.core.limits import DIAGNOSED_BYTES, NESTING
+from runstate_statemachine.primitives.tasks.options import Traceparent, Tracestate
 from runstate_statemachine.runs.handlers import TagName, TagValue
 from runstate_statemachine.schema import types
 from runstate_statemachine.schema.errors import VALIDATION_FAILED, ApiError
@@ -44,6 +45,10 @@ _PATTERNS = {
     _pattern(types.Exact): 'that is a decimal with at most 12 places, such as "0.0004"',
     _pattern(types.SignedExact): 'that is a decimal with at most 12 places, such as "0.0004" or "-0.0004"',
     _pattern(types.Currency): "of A-Z and a-z",
+    _pattern(
+        Traceparent
+    ): "in the W3C form VERSION-TRACE_ID-SPAN_ID-FLAGS, in lower-case hex and without an ID of zeros",
+    _pattern(Tracestate): "of printable ASCII",
     _pattern(TagName): "of A-Z, a-z, 0-9, _, . and -",
     _pattern(TagValue): "without U+0000",
 }

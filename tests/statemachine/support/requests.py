@@ -111,6 +111,8 @@ SMALL: dict[str, list[Any]] = {
     "taskKey": ["t", "u", "v", "a/b:c%+ ü"],
     "partition": ["acme", "acme", "globex"],
     "perPartition": [1, 1, 2],
+    "traceparent": [f"00-{'4b' * 16}-{'f0' * 8}-01", f"00-{'a3' * 16}-{'67' * 8}-00"],
+    "tracestate": ["vendor=1", ""],
     "type": ["progress", "progress", "task.failed"],
     "subscriberId": ["ann", "bob"],
     "workLimit": ["nightly"],
@@ -203,8 +205,10 @@ DEPENDENT: dict[str, dict[str, Callable[[Mapping[str, Any]], bool]]] = {
         }
         for name in ("budgets.create", "budgets.declare")
     },
-    "tasks.submit": {"perPartition": lambda sent: "partition" in sent},
-    "groups.submit": {"perPartition": lambda sent: "partition" in sent},
+    **{
+        name: {"perPartition": lambda sent: "partition" in sent, "tracestate": lambda sent: "traceparent" in sent}
+        for name in ("tasks.submit", "groups.submit")
+    },
     "groups.create": {"name": lambda sent: "parentScopeId" in sent, "fingerprint": lambda sent: "name" in sent},
     "schedules.declare": {"perPartition": lambda sent: "partition" in sent, "lastTaskKey": lambda sent: False},
     "events.emit": {"token": lambda sent: "messageId" in sent, "messageId": lambda sent: "token" in sent},

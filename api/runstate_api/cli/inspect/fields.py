@@ -48,14 +48,14 @@ remaining renew_once replaces requirements resent reservations reserve reserved 
 results_after results_path retention_days retried_as retry retry_of revoked samples scale seconds session settings
 settle_by settle_hold settle_reservation since size skipped slot soft_limit spaces spent spread status steps
 stored_state suspect suspected suspended target task task_key task_state tasks tentative terms threshold through
-time_zone totals transient turn type uncharged undelivered under unheard units units_limit units_total unneeded update
-use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
+time_zone totals traceparent transient turn type uncharged undelivered under unheard units units_limit units_total
+unneeded update use_run used verdict void_reservation waiter waiter_ids waits window_start woken work_key work_limit
 """
 
 _KINDS = {
     **dict.fromkeys(_PUBLIC_NAMES.split(), Kind.PUBLIC),
     **dict.fromkeys((*PAYLOAD_FIELDS, "outcome", "outcome_reason", "error", "last_error", "reason"), Kind.PAYLOAD),
-    **dict.fromkeys(("label", "tag", "tags", "template", "traceback"), Kind.PAYLOAD),
+    **dict.fromkeys(("label", "tag", "tags", "template", "traceback", "tracestate"), Kind.PAYLOAD),
     **dict.fromkeys(("members", "awaited", "spoken", "connected", "peers"), Kind.BY_NODE),
 }
 
@@ -90,7 +90,7 @@ _KINDS_BY_SOURCE = {
     "key_uses": {"key": Kind.PUBLIC},
     "keys": {"keys": Kind.PUBLIC},
     "memory_ceiling": {"used_permille": Kind.PUBLIC},
-    "messages": _HISTORY_KINDS | dict.fromkeys(("long_reason", "parked"), Kind.PUBLIC),
+    "messages": _HISTORY_KINDS | dict.fromkeys(("label_derived", "long_reason", "parked"), Kind.PUBLIC),
     "once": {"key": Kind.PUBLIC},
     "permits": {"key": Kind.PUBLIC},
     "purges": {"records_max": Kind.PUBLIC, "space_records": Kind.PUBLIC, "used_permille": Kind.PUBLIC},

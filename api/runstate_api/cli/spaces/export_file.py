@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from runstate_api.cli.core.errors import CommandError
+from runstate_statemachine.primitives.tasks import options
 
 FORMATS = (1, 2, 3, 4)
 LINE_CHARACTERS_MAX = 1 << 20
@@ -27,10 +28,10 @@ LIMIT_FIELDS = {"quota": "unitsLimit", "pool": "units", "mailboxSettings": "back
 OWN_RUN = "import-of-a-space"
 # These are passed through as raw JSON, because parsing numbers can lose digits.
 PAYLOADS = ("payload", "result", "outcome", "messages")
+OPTION_LEVELS = {options.json_name(name): level for name, level in options.LEVELS.items()}  # of tasks and schedules
 LEVEL_2_FIELDS = {"spent", "fingerprint", "label", "traceback", "paused", "earlier"}
 LEVEL_3_FIELDS = {  # by type
     "run": {"key", "tags"},
-    "task": {"ttlMs", "useRun", "partition"},
     "once": {"ttlMs"},
     "budget": {"perRun", "byTag"},
 }
@@ -45,6 +46,8 @@ def format_of(line: Line) -> int:
     """Return the lowest format that has this line."""
     if line.keys() & LEVEL_4_FIELDS:
         return 4
+    if line["type"] in ("task", "schedule") and (level := max(OPTION_LEVELS.get(name, 1) for name in line)) >= 3:
+        return level
     cancelled_with_input = line.get("state") == "CANCELLED" and "payload" in line
     if line["type"] in LEVEL_3_TYPES or line.keys() & LEVEL_3_FIELDS.get(line["type"], ()) or cancelled_with_input:
         return 3

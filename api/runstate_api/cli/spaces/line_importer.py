@@ -15,7 +15,7 @@ from typing import ClassVar
 from urllib.parse import quote
 
 from runstate_api.cli.client.http import ApiResponseError, RetryingClient
-from runstate_api.cli.spaces.export_file import REFERENCES, Export, Line
+from runstate_api.cli.spaces.export_file import OPTION_LEVELS, REFERENCES, Export, Line
 from runstate_api.cli.spaces.temporary_limits import TemporaryLimits
 from runstate_api.cli.spaces.unrecorded_objects import UnrecordedObjects
 from runstate_statemachine.primitives.budgets import amounts
@@ -209,8 +209,7 @@ class LineImporter:
         return id_
 
     def _submit(self, line: Line, *, runnable: bool) -> Line:
-        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "label", "useRun", "originId")
-        submit |= _pick(line, "partition", "perPartition", "keepPosition")
+        submit = _pick(line, "scopeId", "mailboxId", "taskKey", "priority", "originId", "keepPosition", *OPTION_LEVELS)
         if runnable:
             submit["input"] = line["payload"]
         if "retriedAt" in line:

@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Raw
 
 from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import expiry, optional_time, plain, space_records, without_none
+from runstate_api.cli.spaces.line_fields import expiry, option_fields, optional_time, plain, space_records, without_none
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import (
@@ -126,11 +126,9 @@ def message_line(view: View, message: Message) -> Line:
 def _task_fields(view: View, task: Message, state: str) -> Line:
     task = msgspec.structs.replace(task, needs=retries.requirements_of(view, task))
     shown = task_view(view, task)
-    fields: Line = {"taskKey": task.key, **without_none(label=task.label or None, useRun=task.use_run or None)}
-    fields |= without_none(partition=task.partition or None, perPartition=task.per_partition or None)
-    if task.ttl_ms is not msgspec.UNSET:
-        expires_at_ms = (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms
-        fields |= {"ttlMs": task.ttl_ms} if state in UNSETTLED else expiry(view, expires_at_ms)
+    fields: Line = {"taskKey": task.key, **option_fields(task)}
+    if task.ttl_ms is not msgspec.UNSET and state not in UNSETTLED:
+        fields |= expiry(view, (task.ended_at_ms or view.wall_now_ms) + task.ttl_ms)
     exported = ["outcomeReason"] if state in TASK_FINAL_STATES else ["workLimit", "requirements"]
     exported += ["retriedAt", "originId", "resent", *(["cause"] if state == FAILED else [])]
     if state in (FAILED, CANCELLED) and view.rows(RUNS)[task.scope_id].keeps_tasks:  # its group can resend it

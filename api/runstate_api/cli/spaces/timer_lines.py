@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Raw
 
 from runstate_api.cli.spaces.export_file import Line
-from runstate_api.cli.spaces.line_fields import optional_time, plain, space_records, without_none
+from runstate_api.cli.spaces.line_fields import option_fields, optional_time, plain, space_records, without_none
 from runstate_cluster.replica.schedulers import cron
 from runstate_statemachine.core.context import View
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -56,12 +56,8 @@ def _schedule_line(view: View, timer: Timer, scheduled: ScheduledTask) -> Line:
         at=optional_time(_next_ms(timer)),
         lastTaskKey=scheduled.last_key or None,
         payload=None if task.input is msgspec.UNSET else Raw(bytes(task.input)),
-        label=task.label,
         requirements=None if task.requirements is None else _without_deleted(view, task.requirements),
-        partition=task.partition,
-        perPartition=task.per_partition,
-        ttlMs=scheduled.ttl_ms,
-        useRun=task.use_run or None,
+        **option_fields(task),
     )
 
 

@@ -711,20 +711,22 @@ export interface components {
         };
         GroupsSubmitRequest: {
             taskKey: string;
-            input?: unknown;
             deadline?: string | null;
             requirements?: components["schemas"]["Requirements"] | null;
             workLimit?: string | null;
             priority?: number;
             delaySeconds?: number;
             delayMs?: number | null;
+            keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
+            traceparent?: string | null;
+            tracestate?: string | null;
+            input?: unknown;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
             perPartition?: number | null;
-            keepPosition?: boolean;
-            retriedAt?: string | null;
-            originId?: string | null;
         };
         HandlerRun: {
             id: string;
@@ -1100,13 +1102,15 @@ export interface components {
             priority?: number;
             delaySeconds?: number;
             delayMs?: number | null;
+            keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
+            traceparent?: string | null;
+            tracestate?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
             perPartition?: number | null;
-            keepPosition?: boolean;
-            retriedAt?: string | null;
-            originId?: string | null;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
@@ -1120,13 +1124,15 @@ export interface components {
             priority?: number;
             delaySeconds?: number;
             delayMs?: number | null;
+            keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
+            traceparent?: string | null;
+            tracestate?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
             perPartition?: number | null;
-            keepPosition?: boolean;
-            retriedAt?: string | null;
-            originId?: string | null;
         };
         OnceAcquireRequest: {
             scopeId: string;
@@ -1591,14 +1597,14 @@ export interface components {
             cron?: string | null;
             timeZone?: string | null;
             input?: unknown;
-            label?: string | null;
             requirements?: components["schemas"]["Requirements"] | null;
-            partition?: string | null;
-            perPartition?: number | null;
             ttlMs?: number | null;
-            useRun?: boolean;
             at?: string | null;
             lastTaskKey?: string | null;
+            label?: string | null;
+            useRun?: boolean;
+            partition?: string | null;
+            perPartition?: number | null;
         };
         ScopeView: {
             id: string;
@@ -1798,6 +1804,10 @@ export interface components {
             perPartition?: number;
             originId?: string;
             retriedAt?: string;
+            traceparent?: string;
+            tracestate?: string;
+            omitted?: ("label" | "ttl")[];
+            redelivered?: boolean;
         };
         TaskEvent: {
             eventId: string;
@@ -1931,8 +1941,6 @@ export interface components {
             tasks: components["schemas"]["NewRunTask"][];
         };
         TasksSubmitRequest: {
-            scopeId: string;
-            mailboxId: string;
             taskKey: string;
             input?: unknown;
             deadline?: string | null;
@@ -1941,16 +1949,20 @@ export interface components {
             priority?: number;
             delaySeconds?: number;
             delayMs?: number | null;
+            keepPosition?: boolean;
+            retriedAt?: string | null;
+            originId?: string | null;
+            traceparent?: string | null;
+            tracestate?: string | null;
             label?: string | null;
             useRun?: boolean;
             partition?: string | null;
             perPartition?: number | null;
-            keepPosition?: boolean;
-            retriedAt?: string | null;
-            originId?: string | null;
             subscriberId?: string | null;
             ttlMs?: number | null;
             submissionId?: string | null;
+            scopeId: string;
+            mailboxId: string;
         };
         TasksSubmitted: {
             tasks: components["schemas"]["TaskSubmitted"][];

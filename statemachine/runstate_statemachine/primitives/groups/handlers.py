@@ -138,9 +138,8 @@ class CreateGroup(Request, frozen=True):
     owner_id: Id | None = None
 
 
-class SubmitToGroup(NewTask, frozen=True):
+class SubmitToGroup(NewTask, frozen=True, kw_only=True):
     group_id: Id
-    task_key: Key
     input: Payload
 
 
@@ -301,7 +300,7 @@ SUBMIT_EVENTS = (
     idempotent=True,
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
-    later_fields=task_submission.LATER_SUBMIT_FIELDS,
+    later_fields=task_submission.later_fields(NewTask),
 )
 def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     """Submit a task as a member of an open group.
@@ -325,7 +324,7 @@ def submit(context: Context, request: SubmitToGroup) -> GroupSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
-    later_fields=task_submission.LATER_BULK_FIELDS,
+    later_fields=task_submission.later_fields(NewTask, bulk=True),
 )
 def submit_many(context: Context, request: SubmitManyToGroup) -> GroupSubmittedMany:
     """Submit up to 256 tasks to a group, each as `POST /task-groups/{groupId}/tasks` does.

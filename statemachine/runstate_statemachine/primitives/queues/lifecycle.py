@@ -226,6 +226,8 @@ def finish(
     # A failed task keeps both, for inspection and for a retry.
     if not keep_input and (state != FAILED or context.feature_level < 2):
         changes |= {"payload": b"", "traceback": UNSET}
+    if message.traceparent is not UNSET and changes.get("payload") == b"":
+        changes |= {"traceparent": UNSET, "tracestate": UNSET}
     _end_delivery(context, message, changes, succeeded=state in (COMPLETED, SUCCEEDED))
     if message.slot:
         work_limits.free(context, message.task_id)

@@ -126,6 +126,8 @@ class Message(Record, frozen=True):
         cause: The refusal that failed the last attempt.
         history_id: The ID of the task's history, if it has one.
         history_format: The format that a worker needs for the records of that history.
+        label_derived: Whether the producer gave no label, so that `label` shows the input.
+        traceparent: The producer's W3C trace context, with `tracestate`. Both are cleared with the payload.
     """
 
     id: str
@@ -186,6 +188,9 @@ class Message(Record, frozen=True):
     cause: StoredCause | UnsetType = UNSET
     history_id: str | UnsetType = UNSET
     history_format: int | UnsetType = UNSET
+    label_derived: bool | UnsetType = UNSET
+    traceparent: str | UnsetType = UNSET
+    tracestate: str | UnsetType = UNSET
 
     @property
     def scope_id(self) -> str:
@@ -393,6 +398,8 @@ def weight(message: Message) -> int:
         size += len(message.partition)
     if message.last_event is not UNSET:
         size += len(message.last_event.data)
+    if message.traceparent is not UNSET:
+        size += len(message.traceparent) + len(message.tracestate or "")
     if message.long_reason:
         size += len(message.reason)
     if message.cause is not UNSET:

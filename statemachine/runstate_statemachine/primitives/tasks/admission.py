@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from functools import partial
 from itertools import repeat
-from typing import Annotated
+from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, Raw, UnsetType
 
@@ -21,7 +21,7 @@ from runstate_statemachine.primitives.queues import budget_keys, deliveries, dis
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.receive_handlers import HistoryFormat, RollBackDelivery
-from runstate_statemachine.primitives.queues.records import Message, task_id_of
+from runstate_statemachine.primitives.queues.records import UNDELIVERED, Message, task_id_of
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
 from runstate_statemachine.primitives.queues.resources import ResourceRequirements
 from runstate_statemachine.primitives.queues.state import Queue
@@ -43,6 +43,8 @@ from runstate_statemachine.tenancy import agent_limit
 TASKS_MAX = 64  # admitted by one operation
 INPUT_BYTES_MAX = 256 << 10  # an operation admits no further task once their inputs reach this size
 PASSED_OVER_MAX = 256  # tasks that the keys of budgets keep from starting, before an admission gives up
+
+Omitted: TypeAlias = list[Literal["label", "ttl"]]
 
 ADMIT_ERRORS = (NOT_FOUND, SCOPE_CANCELLED, CONCURRENCY_LIMITED)
 ADMIT_EVENTS = (
@@ -93,7 +95,10 @@ class TaskAdmitted(Response, frozen=True):
     `requirements` that were applied. `run` is present if the task was submitted with `useRun`.
 
     From feature level 4, `originId` is the task's first generation. If the task works for a retry, `retriedAt` is the
-    time of that retry, with which its handler can reopen earlier failures.
+    time of that retry, with which its handler can reopen earlier failures. `traceparent` and `tracestate` are as
+    submitted. `omitted` lists the options that the producer did not give although they would have applied.
+    `redelivered` is true if a handler may have started this work before: in an earlier attempt, before a postponement,
+    or in the task that this one retries.
     """
 
     task_id: str
@@ -116,6 +121,10 @@ class TaskAdmitted(Response, frozen=True):
     per_partition: int | UnsetType = UNSET
     origin_id: str | UnsetType = UNSET
     retried_at: str | UnsetType = UNSET
+    traceparent: str | UnsetType = UNSET
+    tracestate: str | UnsetType = UNSET
+    omitted: Omitted | UnsetType = UNSET
+    redelivered: bool | UnsetType = UNSET
 
 
 class TasksAdmitted(Response, frozen=True):
@@ -259,6 +268,8 @@ def _admit(
     taken = queue_resources.take(
         context, wanted, scope_id=owner, holder=holder, session=session, seconds=seconds, task_run_id=task_run_id
     )
+    at_level_4 = context.feature_level >= 4
+    redelivered = at_level_4 and _may_have_started(task)
     if task.limit_id and not task.slot:
         task = deliveries.take_slot(context, task)
     task = deliveries.deliver(
@@ -286,9 +297,31 @@ def _admit(
         run=run,
         partition=task.partition,
         per_partition=task.per_partition,
-        origin_id=(task.origin_id or task.task_id) if context.feature_level >= 4 else UNSET,
+        origin_id=(task.origin_id or task.task_id) if at_level_4 else UNSET,
         retried_at=UNSET if task.retried_at_ms is UNSET else time_text(task.retried_at_ms),
+        traceparent=task.traceparent,
+        tracestate=task.tracestate,
+        omitted=(at_level_4 and _omitted(context, task)) or UNSET,
+        redelivered=redelivered or UNSET,
     )
+
+
+def _is_retry(task: Message) -> bool:
+    return task.retry_of is not UNSET or task.origin_id is not UNSET  # an imported retry has only the second
+
+
+def _may_have_started(task: Message) -> bool:
+    """Return whether a handler may have seen a ready task. The record tells only how the last delivery ended."""
+    deliveries_so_far = task.last_lease_generation - (task.lease_floor or 0)
+    return deliveries_so_far > (1 if task.returned == UNDELIVERED else 0) or _is_retry(task)
+
+
+def _omitted(view: View, task: Message) -> Omitted:
+    """Return the options that a task's producer left out. A member of a group, which a retry may be, takes no TTL."""
+    omitted: Omitted = ["label"] if task.label_derived else []
+    if task.ttl_ms is UNSET and not _is_retry(task) and not retries.serves_group(view, task):
+        omitted.append("ttl")
+    return omitted
 
 
 def _handler_run(view: View, task: Message) -> HandlerRun:

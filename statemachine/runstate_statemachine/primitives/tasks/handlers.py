@@ -36,7 +36,7 @@ from runstate_statemachine.primitives.queues.records import (
 from runstate_statemachine.primitives.queues.state import Queue
 from runstate_statemachine.primitives.tasks import bulk, retries, subscriptions
 from runstate_statemachine.primitives.tasks import submission as task_submission
-from runstate_statemachine.primitives.tasks.submission import NewTask
+from runstate_statemachine.primitives.tasks.submission import NewRunTask
 from runstate_statemachine.primitives.tasks.views import State, TaskAwaited, TaskView, state_of, task_view
 from runstate_statemachine.runs import state as runs
 from runstate_statemachine.runs.state import Run
@@ -59,7 +59,6 @@ from runstate_statemachine.schema.types import (
     Request,
     Response,
     Text,
-    TtlMs,
     WaitMs,
 )
 from runstate_statemachine.store.pagination import page
@@ -69,19 +68,7 @@ MERGED_RUNS_MAX = 1_000
 RESERVED_REASONS = (runs.ENDED_REASON, GROUP_FINALIZED)  # set only by the cluster; clients act on them
 
 
-class NewRunTask(NewTask, frozen=True, kw_only=True):
-    """A task to submit, with the fields of `POST /tasks`. `subscriberId` also subscribes to the task.
-
-    `ttlMs` is how long the key refers to the task after it has ended. It also applies to an existing task with a longer
-    TTL or none. With it, send a random `submissionId`, so that a retry of the request cannot run the task again.
-    """
-
-    subscriber_id: Key | None = None
-    ttl_ms: TtlMs | None = None
-    submission_id: Id | None = None
-
-
-class SubmitTask(NewRunTask, frozen=True):
+class SubmitTask(NewRunTask, frozen=True, kw_only=True):
     scope_id: Id
     mailbox_id: Id
 
@@ -163,7 +150,7 @@ SUBMIT_EVENTS = ("task.submitted", "task.subscribed", *backlog.SWEPT_EVENTS)
     idempotent=True,
     errors=SUBMIT_ERRORS,
     events=SUBMIT_EVENTS,
-    later_fields={**task_submission.LATER_SUBMIT_FIELDS, "ttl_ms": 3, "submission_id": 3},
+    later_fields=task_submission.later_fields(NewRunTask),
 )
 def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     """Submit a task, or return the existing task with the same key.
@@ -177,6 +164,9 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     priority. The task starts only while fewer than `perPartition` tasks of its partition are running. With 1, it also
     holds back the later ones while it waits for a retry. A delayed task takes its position when the delay ends or, with
     `keepPosition`, at once.
+
+    `traceparent` and `tracestate` are the producer's W3C trace context, which admissions return. An existing task keeps
+    its own. They are stored for as long as the input.
 
     Fails with CONFLICT if the key belongs to a task in another queue, and with NOT_FOUND if the run, the queue, a
     required resource or the work limit does not exist.
@@ -196,7 +186,7 @@ def submit(context: Context, request: SubmitTask) -> TaskSubmitted:
     events=SUBMIT_EVENTS,
     items_field="tasks",
     since=2,
-    later_fields={"tasks.ttlMs": 3, "tasks.submissionId": 3, **task_submission.LATER_BULK_FIELDS},
+    later_fields=task_submission.later_fields(NewRunTask, bulk=True),
 )
 def submit_many(context: Context, request: SubmitTasks) -> TasksSubmitted:
     """Submit up to 256 tasks to one run and queue, each as `POST /tasks` does.
@@ -221,7 +211,7 @@ def _submit(run: Run, queue: Queue, context: Context, new: NewRunTask) -> TaskSu
     if run.key is not UNSET and (created or new.subscriber_id is not None):
         runs.require_active(context, run.id)
     if task is None:
-        task = task_submission.submit(context, run, queue, new, new.ttl_ms, new.submission_id)
+        task = task_submission.submit(context, run, queue, new, new.submission_id)
     if new.subscriber_id is not None:
         subscriptions.subscribe(context, task, new.subscriber_id, run, submitted=created)
     state: State = "PENDING" if created and task.deadline_ms is None else state_of(context, task)

@@ -44,7 +44,7 @@ from runstate_statemachine.primitives.queues.records import (
 )
 from runstate_statemachine.primitives.queues.resources import NO_REQUIREMENTS, ResourceRequirements, without_deleted
 from runstate_statemachine.primitives.queues.state import QUEUES
-from runstate_statemachine.primitives.tasks import submission, task_histories
+from runstate_statemachine.primitives.tasks import options, submission, task_histories
 from runstate_statemachine.primitives.tasks.views import state_of
 from runstate_statemachine.primitives.work_limits.state import LIMITS
 from runstate_statemachine.runs import state as runs
@@ -140,11 +140,8 @@ def _create(
             deadline_ms=task.deadline_ms,
             wanted=requirements_of(context, task),
             limit_id=work_limit_in(context, task, run),
-            label=task.label,
-            ttl_ms=task.ttl_ms,
-            use_run=task.use_run,
-            partition=task.partition,
-            per_partition=task.per_partition,
+            label_derived=task.label_derived,
+            **options.given(task),
         ),
         generation=generation,
         retry_of=task.id,

@@ -7,9 +7,7 @@ has its own ID, and its lease generations continue from those of the key.
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
-
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from runstate_statemachine.core.context import Context, View
@@ -18,8 +16,8 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES, TASK_END
 from runstate_statemachine.primitives.queues.records import BY_KEY, BY_SUBMISSION, FAILED, Message
 from runstate_statemachine.primitives.queues.requirements import LATER_FIELDS, Requirements
 from runstate_statemachine.primitives.queues.state import INBOX, Queue
-from runstate_statemachine.primitives.tasks import labels
-from runstate_statemachine.primitives.tasks.labels import Label
+from runstate_statemachine.primitives.tasks import labels, options
+from runstate_statemachine.primitives.tasks.options import TaskOptions, Traceparent, Tracestate
 from runstate_statemachine.primitives.work_limits import state as work_limits
 from runstate_statemachine.runs.state import Run
 from runstate_statemachine.schema.errors import CONFLICT, VALIDATION_FAILED, ApiError
@@ -32,31 +30,18 @@ from runstate_statemachine.schema.types import (
     Name,
     Payload,
     Priority,
-    Request,
     Time,
+    TtlMs,
     time_ms,
 )
 
-PerPartition: TypeAlias = Annotated[int, Meta(ge=1, le=1_000_000)]
-
-LATER_SUBMIT_FIELDS = {
-    **LATER_FIELDS,
-    "label": 2,
+_FIELD_LEVELS = {
+    **options.LEVELS,
     "delay_ms": 2,
-    "use_run": 3,
-    "partition": 3,
-    "per_partition": 3,
     "keep_position": 3,
+    "submission_id": 3,
     "retried_at": 4,
     "origin_id": 4,
-}
-LATER_BULK_FIELDS = {
-    "tasks.useRun": 3,
-    "tasks.partition": 3,
-    "tasks.perPartition": 3,
-    "tasks.keepPosition": 3,
-    "tasks.retriedAt": 4,
-    "tasks.originId": 4,
 }
 
 ENDED_EVENTS = (  # events that a request can emit when it ends a task
@@ -71,7 +56,7 @@ ENDED_EVENTS = (  # events that a request can emit when it ends a task
 )
 
 
-class NewTask(Request, frozen=True, kw_only=True):
+class NewTask(TaskOptions, frozen=True):
     """A task to submit. `input` defaults to null, and `requirements` to those of the queue.
 
     With `useRun`, the task's admission names its run for the handler to work in, and its resources count for that run.
@@ -87,17 +72,37 @@ class NewTask(Request, frozen=True, kw_only=True):
     priority: Priority = 0
     delay_seconds: DelaySeconds = 0
     delay_ms: DelayMs | None = None
-    label: Label | None = None
-    use_run: bool = False
-    partition: Name | None = None
-    per_partition: PerPartition | None = None
     keep_position: bool = False
     retried_at: Time | None = None
     origin_id: Id | None = None
+    traceparent: Traceparent | None = None
+    tracestate: Tracestate | None = None
 
 
-def check_partition(queue: Queue, new: NewTask) -> None:
-    """Raise VALIDATION_FAILED if the task's partition fields cannot apply."""
+class NewRunTask(NewTask, frozen=True, kw_only=True):
+    """A task to submit, with the fields of `POST /tasks`. `subscriberId` also subscribes to the task.
+
+    `ttlMs` is how long the key refers to the task after it has ended. It also applies to an existing task with a longer
+    TTL or none. With it, send a random `submissionId`, so that a retry of the request cannot run the task again.
+    """
+
+    subscriber_id: Key | None = None
+    ttl_ms: TtlMs | None = None
+    submission_id: Id | None = None
+
+
+def later_fields(new: type[NewTask], *, bulk: bool = False) -> dict[str, int]:
+    """Return the `later_fields` of an operation that takes one such task or, with `bulk`, a list named `tasks`."""
+    own = {name: level for name, level in _FIELD_LEVELS.items() if name in new.__struct_fields__}
+    if bulk:  # these operations exist from level 2
+        return {f"tasks.{options.json_name(name)}": level for name, level in own.items() if level > 2}
+    return LATER_FIELDS | own
+
+
+def check_options(queue: Queue, new: NewTask) -> None:
+    """Raise VALIDATION_FAILED if one of the task's options cannot apply."""
+    if new.tracestate is not None and new.traceparent is None:
+        raise ApiError(VALIDATION_FAILED, "tracestate: requires traceparent")
     if new.partition is None:
         if new.per_partition is not None:
             raise ApiError(VALIDATION_FAILED, "perPartition: requires partition")
@@ -159,18 +164,17 @@ def _shorten_ttl(context: Context, task: Message, ttl_ms: int) -> Message:
     return context.rows(MESSAGES).put(task)
 
 
-def submit(
-    context: Context, run: Run, queue: Queue, new: NewTask, ttl_ms: int | None = None, submission_id: str | None = None
-) -> Message:
+def submit(context: Context, run: Run, queue: Queue, new: NewTask, submission_id: str | None = None) -> Message:
     """Create a task in an active run, after `find_existing` has returned None.
 
     Raises NOT_FOUND, VALIDATION_FAILED, BACKLOG_FULL, RESOURCE_EXHAUSTED, SCOPE_CANCELLED or DEADLINE_EXCEEDED.
     """
-    check_partition(queue, new)
+    check_options(queue, new)
     required = None if new.requirements is None else requirements.resolve(context, new.requirements)
     limit_id = "" if new.work_limit is None else work_limits.find_nearest(context, run, new.work_limit).id
     backlog.require_capacity_in_run(context, queue, run, new.priority)
     payload = bytes(NULL if new.input is UNSET else new.input)
+    label = labels.choose(new.label, payload) if context.feature_level >= 2 else UNSET
     task = lifecycle.build(
         context,
         queue,
@@ -183,15 +187,12 @@ def submit(
         deadline_ms=None if new.deadline is None else time_ms(new.deadline),
         wanted=required,
         limit_id=limit_id,
-        label=labels.choose(new.label, payload) if context.feature_level >= 2 else UNSET,
+        label_derived=(new.label is None and label is not UNSET and context.feature_level >= 4) or UNSET,
         lease_floor=(context.feature_level >= 3 and release_key(context, run, new.task_key)) or UNSET,
-        ttl_ms=UNSET if ttl_ms is None else ttl_ms,
         submission_id=submission_id or UNSET,
-        use_run=new.use_run or UNSET,
-        partition=new.partition or UNSET,
-        per_partition=new.per_partition or UNSET,
         retried_at_ms=UNSET if new.retried_at is None else time_ms(new.retried_at),
         origin_id=new.origin_id or UNSET,
+        **options.given(new) | {"label": label},
     )
     task = lifecycle.add(context, replace(task, ready_ms=context.lease_now_ms) if new.keep_position else task)
     dispatch.check_bucket_limit(context, queue, task.path[0])

@@ -12,8 +12,9 @@ from runstate_statemachine.primitives.queues import requirements
 from runstate_statemachine.primitives.queues import state as queues
 from runstate_statemachine.primitives.queues.records import task_id_of
 from runstate_statemachine.primitives.queues.requirements import Requirements
-from runstate_statemachine.primitives.tasks.labels import Label
-from runstate_statemachine.primitives.tasks.submission import NewTask, PerPartition, check_partition
+from runstate_statemachine.primitives.tasks import options
+from runstate_statemachine.primitives.tasks.options import TaskOptions
+from runstate_statemachine.primitives.tasks.submission import NewRunTask, check_options
 from runstate_statemachine.primitives.timers import recurrence, scheduled_tasks
 from runstate_statemachine.primitives.timers import state as timers
 from runstate_statemachine.primitives.timers.recurrence import Cron, EverySeconds, Recurrence, TimeZone, WallMs
@@ -51,17 +52,16 @@ class OneSchedule(Request, frozen=True):
     name: Name
 
 
-class DeclareSchedule(OneSchedule, frozen=True):
+class DeclareSchedule(TaskOptions, frozen=True):
+    scope_id: Id
+    mailbox_id: Id
+    name: Name
     every_seconds: EverySeconds | None = None
     cron: Cron | None = None
     time_zone: TimeZone | None = None
     input: Payload | UnsetType = UNSET
-    label: Label | None = None
     requirements: Requirements | None = None
-    partition: Name | None = None
-    per_partition: PerPartition | None = None
     ttl_ms: TtlMs | None = None
-    use_run: bool = False
     at: Time | None = None
     last_task_key: Key | None = None
     first_ms: WallMs = 0
@@ -124,7 +124,7 @@ def schedule_view(view: View, timer: Timer) -> ScheduleView:
     )
 
 
-def _find(view: View, request: OneSchedule) -> Timer | None:
+def _find(view: View, request: OneSchedule | DeclareSchedule) -> Timer | None:
     run, queue = runs.find(view, request.scope_id), queues.find(view, request.mailbox_id)
     return view.rows(TIMERS).find(timers.BY_NAME, (run.id, request.name, queue.id))
 
@@ -136,21 +136,14 @@ def _requested(view: View, request: DeclareSchedule, timer: Timer | None) -> tup
     if asked is None:
         raise ApiError(VALIDATION_FAILED, "cron: is required unless everySeconds is given")
     queue = queues.find(view, request.mailbox_id)
-    new = NewTask(
-        task_key=scheduled_tasks.key_prefix(queue, request.name),
-        input=request.input,
-        label=request.label,
-        requirements=request.requirements,
-        partition=request.partition,
-        per_partition=request.per_partition,
-        use_run=request.use_run,
-    )
-    if request.last_task_key is not None and not request.last_task_key.startswith(new.task_key):
+    prefix = scheduled_tasks.key_prefix(queue, request.name)
+    new = NewRunTask(prefix, request.input, requirements=request.requirements, **options.given(request))
+    if request.last_task_key is not None and not request.last_task_key.startswith(prefix):
         raise ApiError(VALIDATION_FAILED, "lastTaskKey: must be the key of a task of this schedule")
-    check_partition(queue, new)
+    check_options(queue, new)
     if new.requirements is not None:
         requirements.resolve(view, new.requirements)
-    template = msgspec.json.encode(new)
+    template = msgspec.json.encode(replace(new, ttl_ms=None))
     if timer is None or timer.task is UNSET:
         return asked, ScheduledTask(queue.id, template, request.ttl_ms, request.last_task_key or "")
     return asked, replace(timer.task, template=template, ttl_ms=request.ttl_ms)

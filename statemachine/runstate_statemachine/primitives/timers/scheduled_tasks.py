@@ -17,7 +17,7 @@ from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
 from runstate_statemachine.primitives.queues.records import BY_KEY, Message
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.tasks import submission
-from runstate_statemachine.primitives.tasks.submission import NewTask
+from runstate_statemachine.primitives.tasks.submission import NewRunTask
 from runstate_statemachine.runs.state import RUNS
 from runstate_statemachine.schema.types import Record, time_text
 from runstate_statemachine.tenancy import spaces
@@ -41,9 +41,9 @@ class ScheduledTask(Record, frozen=True):
     retry_at_ms: int = 0
 
     @property
-    def new_task(self) -> NewTask:
-        decoded: NewTask = request_decoder(NewTask)(self.template)
-        return decoded
+    def new_task(self) -> NewRunTask:
+        decoded: NewRunTask = request_decoder(NewRunTask)(self.template)
+        return replace(decoded, ttl_ms=self.ttl_ms)
 
 
 def key_prefix(queue: Queue, name: str) -> str:
@@ -60,10 +60,12 @@ def last_id(view: View, scope_id: str, scheduled: ScheduledTask) -> str | None:
 def submit(scope_id: str, scheduled: ScheduledTask, context: Context, at_ms: int) -> Message:
     """Submit the task for a scheduled time to an active run. Raises the errors of `tasks.submit`."""
     new, time = scheduled.new_task, time_text(at_ms)
-    new = replace(new, task_key=new.task_key + time, input=Raw(f'"{time}"') if new.input is UNSET else new.input)
+    new = replace(new, task_key=new.task_key + time)
+    if new.input is UNSET:
+        new = replace(new, input=Raw(f'"{time}"'), label=new.label or time)
     if (existing := context.rows(MESSAGES).find(BY_KEY, (scope_id, new.task_key))) is not None:
         return existing
     if (full := spaces.full_error(context)) is not None:
         raise full
     run, queue = context.rows(RUNS)[scope_id], context.rows(QUEUES)[scheduled.mailbox_id]
-    return submission.submit(context, run, queue, new, scheduled.ttl_ms)
+    return submission.submit(context, run, queue, new)

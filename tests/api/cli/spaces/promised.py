@@ -201,7 +201,8 @@ class Promised:
         details = message.payload, message.priority, deadline_ms, needs, limit and limit.name, error, message.use_run
         owns_group = message.task and any(group.owner_id == message.task_id for group in self.gates.values())
         retry = message.origin_id or (message.task_id if owns_group else None), message.retried_at_ms is UNSET
-        return self.identity(message, run_id), *details, message.partition, message.per_partition, retry
+        trace = message.traceparent, message.tracestate
+        return self.identity(message, run_id), *details, message.partition, message.per_partition, retry, trace
 
     def has_time(self, message):
         return message.deadline_ms is None or message.deadline_ms > self.view.wall_now_ms + RETRY_MARGIN_MS

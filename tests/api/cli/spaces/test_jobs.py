@@ -11,9 +11,11 @@ from runstate_api.cli.client.settings import Connection
 from runstate_api.cli.spaces.exporter import export
 from runstate_api.cli.spaces.importer import Importer
 from runstate_cluster.backup.create import back_up_machine
+from runstate_statemachine.primitives.tasks import options
 from tests.api.cli.spaces.promised import Promised
 from tests.api.cli.spaces.test_exporter import HOLDER, Interrupted
 from tests.api.support.server import OPERATOR_KEY, served
+from tests.statemachine.support.failures import EVERY_OPTION, TRACE
 
 HOUR_MS = 3_600_000
 
@@ -73,6 +75,21 @@ async def end(api, taken, action="complete", **fields):
 
 async def tasks(api):
     return {task["taskKey"]: task for task in (await api.call("GET", "/tasks"))["tasks"]}
+
+
+@served
+async def test_jobs_and_schedules_keep_every_option(api, move):
+    where, sent = await locate(api), {options.json_name(name): value for name, value in EVERY_OPTION.items()}
+    sent["ttlMs"] = HOUR_MS
+    await post(api, "/tasks", where | sent, taskKey="failed", input=1)
+    await end(api, await admit(api, where), "nack", retry=False)
+    await post(api, "/tasks", where | sent, taskKey="waiting", input=2)
+    scheduled = {name: value for name, value in sent.items() if name not in TRACE}
+    await post(api, "/schedules", where | scheduled, name="hourly", everySeconds=3600)
+    _, after = await move(api, format_=4)
+    moved = {one.key: options.given(one) for one in after.messages("FAILED", "READY")}
+    ttl_left_ms = pytest.approx(HOUR_MS, abs=60_000)  # it counts from the end of a task
+    assert moved == {"failed": EVERY_OPTION | {"ttl_ms": ttl_left_ms}, "waiting": EVERY_OPTION | {"ttl_ms": HOUR_MS}}
 
 
 @served
