@@ -185,9 +185,9 @@ class OperationEndpoint:
 
     async def _validate(self, call: Call) -> DecodedOperation:
         decoded = self._read(call, self._bytes_max(call))
-        if self._server_fields is not None:
-            await self._server_fields.check(decoded.arguments)
-        return decoded
+        if self._server_fields is None:
+            return decoded
+        return msgspec.structs.replace(decoded, arguments=await self._server_fields.check(decoded.arguments))
 
     def _bytes_max(self, call: Call) -> int:
         return self._payload_bytes_max(call.space) if self.decoder.has_payload else PAYLOAD_BYTES_MAX

@@ -17,6 +17,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from hashlib import sha256
 
+import msgspec
+
 from runstate_api.core.replica import Replica, TransportError
 from runstate_api.http.request import Call
 from runstate_cluster.replica.schedulers import cron
@@ -32,6 +34,16 @@ _FIELDS = ("hash", "incarnation", "first_ms", "spoken", "connected", "peers")
 Propose = Callable[[Operation, Call, tuple[str, bytes] | None, bytes], Awaitable[Outcome]]
 
 
+class _CronFields(msgspec.Struct, rename="camel"):
+    """Part of a timer or schedule request. The rest is not decoded, because Python cannot represent every input."""
+
+    cron: str | None = None
+    time_zone: str = ZONE_DEFAULT
+
+
+_decode_cron = msgspec.json.Decoder(_CronFields).decode
+
+
 class ServerFields:
     """Generates the server field of one declared operation."""
 
@@ -42,15 +54,22 @@ class ServerFields:
         self._replica = replica
         self._cron_lock = asyncio.Lock()
 
-    async def check(self, arguments: bytes) -> None:
-        """Validate the cron expression, which the state machine cannot parse. Raises VALIDATION_FAILED."""
-        if self._declared.server_fields != ("first_ms",) or (expression := _cron_expression(arguments)) is None:
-            return
+    async def check(self, arguments: bytes) -> bytes:
+        """Return the arguments with their cron expression validated and normalized, which the state machine cannot do.
+
+        Raises VALIDATION_FAILED.
+        """
+        if self._declared.server_fields != ("first_ms",) or (given := _decode_cron(arguments)).cron is None:
+            return arguments
         async with self._throttle_cron():
             try:
-                cron.validate(*expression, self._replica.machine.wall_now_ms)
+                expression = cron.normalize(given.cron)
+                cron.validate(expression, given.time_zone, self._replica.machine.wall_now_ms)
             except cron.CronError as error:
                 raise ApiError(VALIDATION_FAILED, str(error)) from None
+        if expression == given.cron:
+            return arguments
+        return msgspec.json.encode(msgspec.json.decode(arguments, type=dict[str, msgspec.Raw]) | {"cron": expression})
 
     async def run(
         self, call: Call, idempotency: tuple[str, bytes] | None, arguments: bytes, propose: Propose
@@ -100,14 +119,14 @@ class ServerFields:
         return _add_field(arguments, "peers", {one.id: one.peer_address for one in members if one.peer_address})
 
     async def _with_first_time(self, call: Call, arguments: bytes) -> bytes:
-        expression = _cron_expression(arguments)
-        if expression is None:
+        given = _decode_cron(arguments)
+        if given.cron is None:
             return arguments
         await self._replica.read(call.deadline)  # bring this node's view of the cluster's time up to date
         async with self._throttle_cron():
             now_ms = self._replica.machine.view(call.space, call.actor).read_now_ms
-            first_ms = cron.next_ms(*expression, now_ms)
-        assert first_ms is not None, expression
+            first_ms = cron.next_ms(given.cron, given.time_zone, now_ms)
+        assert first_ms is not None, given
         return _add_field(arguments, "firstMs", first_ms)
 
     @asynccontextmanager
@@ -116,14 +135,6 @@ class ServerFields:
         async with self._cron_lock:
             await asyncio.sleep(0)
             yield
-
-
-def _cron_expression(arguments: bytes) -> tuple[str, str] | None:
-    """Return the cron expression and time zone of a timer request, or None if it has none."""
-    if b'"cron"' not in arguments:
-        return None
-    given = json.loads(arguments)
-    return (given["cron"], given.get("timeZone", ZONE_DEFAULT)) if "cron" in given else None
 
 
 def _add_field(body: bytes, name: str, value: str | int | Mapping[str, int | str]) -> bytes:

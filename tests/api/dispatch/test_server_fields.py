@@ -6,6 +6,7 @@ import asyncio
 from hashlib import sha256
 from typing import Any
 
+import msgspec
 import pytest
 
 from runstate_cluster.replica.schedulers import cron
@@ -81,6 +82,28 @@ async def test_node_computes_the_first_cron_time(api: Api) -> None:
     ]
     results = (await api.call("POST", "/batch", {"operations": operations}))["results"]
     assert [result["status"] for result in results] == [201, 201, 400]
+
+
+@pytest.mark.parametrize(("typed", "stored"), [("@daily", "0 0 * * *"), ("0 9 * * SAT-SUN", "0 9 * * SAT-7")])
+@served
+async def test_the_log_has_only_cron_expressions_that_an_older_leader_reads(api: Api, typed: str, stored: str) -> None:
+    timer = {"scopeId": await api.run(), "cron": typed}
+    queue = await api.call("PUT", "/mailboxes/by-name/q", {})
+    schedule = timer | {"mailboxId": queue["id"], "name": "n", "input": {"cron": typed}}
+    assert (await api.call("POST", "/timers", timer))["cron"] == stored
+    for request in (("PUT", "/timers/by-name/t", timer), ("POST", "/schedules", schedule)):
+        made = await api.call(*request)
+        written = len(api.replica.entries)
+        again = await api.call(*request)
+        assert (made["cron"], again["id"], len(api.replica.entries)) == (stored, made["id"], written)
+
+
+@served
+async def test_a_cron_schedule_takes_an_input_that_python_cannot_decode(api: Api) -> None:
+    queue = await api.call("PUT", "/mailboxes/by-name/q", {})
+    body = {"scopeId": await api.run(), "mailboxId": queue["id"], "name": "n", "cron": "@daily"}
+    made = await api.call("POST", "/schedules", msgspec.json.encode(body | {"input": msgspec.Raw(b"9" * 5_000)}))
+    assert made.status == 201
 
 
 @served

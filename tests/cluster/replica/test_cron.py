@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from runstate_cluster.replica.schedulers.cron import CronError, next_ms, validate
+from runstate_cluster.replica.schedulers.cron import CronError, next_ms, normalize, validate
 
 NOW_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 NEW_YORK = "America/New_York"  # at 2:00 clocks go to 3:00 on 2026-03-08, and back to 1:00 on 2026-11-01
@@ -47,6 +47,33 @@ def times(cron: str, zone: str, after: str, count: int) -> list[str]:
 )
 def test_next_firing_time(cron: str, after: str, expected: str) -> None:
     assert times(cron, "UTC", after, 1) == [expected]
+
+
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("@hourly", ["2026-01-01T01:00", "2026-01-01T02:00"]),
+        ("@daily", ["2026-01-02T00:00", "2026-01-03T00:00"]),
+        (" @Midnight ", ["2026-01-02T00:00", "2026-01-03T00:00"]),
+        ("@weekly", ["2026-01-04T00:00", "2026-01-11T00:00"]),
+        ("@monthly", ["2026-02-01T00:00", "2026-03-01T00:00"]),
+        ("@yearly", ["2027-01-01T00:00", "2028-01-01T00:00"]),
+        ("@annually", ["2027-01-01T00:00", "2028-01-01T00:00"]),
+        ("0 9 * * SAT-SUN", ["2026-01-03T09:00", "2026-01-04T09:00", "2026-01-10T09:00"]),
+        ("0 9 * * 2,6-0", ["2026-01-03T09:00", "2026-01-04T09:00", "2026-01-06T09:00"]),
+        ("0 9 * * fri-sun/2", ["2026-01-02T09:00", "2026-01-04T09:00", "2026-01-09T09:00"]),
+    ],
+)
+def test_aliases_and_ranges_that_end_on_sunday(typed: str, expected: list[str]) -> None:
+    assert times(normalize(typed), "UTC", "2026-01-01T00:00+00:00", len(expected)) == [f"{at}+00:00" for at in expected]
+
+
+@pytest.mark.parametrize(
+    "cron", ["0  9 * * mon-fri ", "0 9 * * 0-0", "0 9 * * SUN-SUN", "0 9 * * 1-05", "*/90 * * * *"]
+)
+def test_an_expression_that_cronsim_reads_is_stored_as_typed(cron: str) -> None:
+    validate(cron, "UTC", NOW_MS)
+    assert normalize(cron) == cron
 
 
 def test_expression_uses_the_zones_local_time() -> None:
@@ -147,7 +174,11 @@ def test_next_time_is_the_earliest_future_match(zone: str, minute: int, cron: st
         ("", "fields"),
         ("* * * *", "fields"),
         ("0 * * * * *", "fields"),  # no seconds
-        ("@daily", "fields"),
+        ("@reboot", "when your program starts"),
+        ("@every 5m", "one of @hourly, @daily"),
+        ("@daily 9", "unknown alias"),
+        ("* * * * FRI-MON", "bad day-of-week"),
+        ("* * * * 16-0", "bad day-of-week"),
         ("60 * * * *", "bad minute"),
         ("* 24 * * *", "bad hour"),
         ("* * 0 * *", "bad day-of-month"),
@@ -163,7 +194,7 @@ def test_next_time_is_the_earliest_future_match(zone: str, minute: int, cron: st
 )
 def test_rejects_an_invalid_expression(cron: str, why: str) -> None:
     with pytest.raises(CronError, match=why) as caught:
-        validate(cron, "UTC", NOW_MS)
+        validate(normalize(cron), "UTC", NOW_MS)
     assert caught.value.field == "cron"
     assert str(caught.value).startswith("cron: ")
 
@@ -183,7 +214,7 @@ def test_rejects_an_invalid_time_zone(zone: str) -> None:
 def test_any_text_gives_a_future_time_or_a_cron_error(cron: str) -> None:
     found = None
     with suppress(CronError):
-        found = next_ms(cron, NEW_YORK, NOW_MS)
+        found = next_ms(normalize(cron), NEW_YORK, NOW_MS)
     assert found is None or found > NOW_MS
 
 

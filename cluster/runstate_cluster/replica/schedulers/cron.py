@@ -11,6 +11,7 @@ Zone names must be in the tzdata package's list, so arbitrary names never reach 
 the operating system if it has them, and from tzdata otherwise.
 """
 
+import re
 from datetime import UTC, datetime, timedelta
 from functools import cache, lru_cache
 from importlib.resources import files
@@ -19,8 +20,18 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 FIELDS = 5
+ALIASES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_RANGE_TO_SUNDAY = re.compile(r"\b(0*[1-7]|MON|TUE|WED|THU|FRI|SAT)-(?:0+|SUN)\b", re.ASCII | re.IGNORECASE)
 
 
 class CronError(Exception):
@@ -29,6 +40,25 @@ class CronError(Exception):
     def __init__(self, field: str, reason: str) -> None:
         super().__init__(f"{field}: {reason}")
         self.field = field
+
+
+def normalize(cron: str) -> str:
+    """Return the form of an expression to store, which the leader of any release can evaluate. Raises CronError.
+
+    An alias becomes five fields, and a range of weekdays that ends on Sunday ends on 7. Any other text is unchanged,
+    so that it still equals a stored expression.
+    """
+    fields = cron.split()
+    if fields and fields[0].startswith("@"):
+        alias = " ".join(fields).lower()
+        if alias == "@reboot":
+            raise CronError("cron", "@reboot is not a recurring time; do that work when your program starts")
+        if alias not in ALIASES:
+            raise CronError("cron", f"unknown alias; use {FIELDS} fields, or one of {', '.join(ALIASES)}")
+        return ALIASES[alias]
+    if len(fields) == FIELDS and _RANGE_TO_SUNDAY.search(fields[-1]):
+        return " ".join([*fields[:-1], _RANGE_TO_SUNDAY.sub(r"\1-7", fields[-1])])
+    return cron
 
 
 def validate(cron: str, time_zone: str, now_ms: int) -> None:

@@ -178,10 +178,11 @@ def create(context: Context, request: CreateTimer) -> TimerView:
     """Create an unnamed timer in a run.
 
     `afterSeconds` or `at` alone creates a one-shot timer. `everySeconds` repeats at an interval, starting at that time
-    or, by default, after one interval. `cron` repeats on a five-field cron expression in `timeZone`, an IANA name that
-    defaults to UTC. Each firing has its own token and is acknowledged separately. `missed` decides what happens to
-    missed times. With SKIP, the default, the timer pauses until its firing is acknowledged, and resumes at the first
-    time after that. With CATCH_UP, every time fires, however late, until 100 firings are unacknowledged.
+    or, by default, after one interval. `cron` repeats on a five-field cron expression, or an alias such as `@daily`, in
+    `timeZone`, an IANA name that defaults to UTC. Each firing has its own token and is acknowledged separately.
+    `missed` decides what happens to missed times. With SKIP, the default, the timer pauses until its firing is
+    acknowledged, and resumes at the first time after that. With CATCH_UP, every time fires, however late, until 100
+    firings are unacknowledged.
     """
     return _arm(context, request, None)
 
