@@ -305,7 +305,7 @@ class Machine:
                 guard.check()
             if new_work and context.keyed is not None and response is not None:
                 idempotency.ensure_capacity(context)
-            if declared.audited:
+            if audit.covers(context, declared, request):
                 audit.record(context, declared, None if key is None else key.id, request, body)
             if context.keyed is not None and response is not None:
                 stored_payloads.keep(context, *context.keyed, status, body)

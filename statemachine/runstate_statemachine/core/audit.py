@@ -2,7 +2,7 @@
 
 The apply loop writes one row for each `audited` operation that changed something, so an operation cannot omit it. This
 covers settings, keys and manual interventions such as cancelling a run, revoking a claim, and requeuing or discarding
-dead letters.
+dead letters. From feature level 4, it also covers JOB_ACTIONS.
 
 Rows are separate from a space's events: only the operator can read them, and they outlive the space. The operator and
 each space have separate row limits, so one tenant cannot evict another's rows. Fields that the node fills in are
@@ -34,6 +34,10 @@ RETENTION_MS = 90 * 86_400_000  # wall time
 ROWS_MAX = 100_000  # for the operator
 ROWS_OF_SPACE_MAX = 10_000  # for all keys of one space
 
+# Programs also use these for ordinary work, such as an approval per request. Their rows therefore have a limit of their
+# own, and omit the application's data: a message's `data`, and the response, which shows the job.
+JOB_ACTIONS = frozenset({"tasks.cancel", "tasks.wake", "tasks.send"})
+
 
 class AuditRecord(Record, frozen=True):
     """One audited change. `request` and `answer` are the decoded request and its response, as JSON."""
@@ -49,8 +53,11 @@ class AuditRecord(Record, frozen=True):
     position: int
 
 
-def _retention_group(key_id: str | None, space: str | None) -> str:
-    return "" if key_id is None else space or ""
+def _retention_group(row: AuditRecord) -> str:
+    """Return the group of rows that share a limit: "" for the operator, and two groups for each space."""
+    if row.operation in JOB_ACTIONS:
+        return f"{row.space}/jobs"
+    return "" if row.key_id is None else row.space or ""
 
 
 def _purge(context: Context, row: AuditRecord) -> None:
@@ -59,8 +66,7 @@ def _purge(context: Context, row: AuditRecord) -> None:
 
 NEWEST: Ordered[AuditRecord] = Ordered(group=lambda _: 0, order=lambda a: -a.number)
 NEWEST_OF_SPACE: Ordered[AuditRecord] = Ordered(group=lambda a: a.space, order=lambda a: -a.number)
-# Grouped by the row limit that applies: "" for the operator, otherwise the space ID.
-OLDEST: Ordered[AuditRecord] = Ordered(group=lambda a: _retention_group(a.key_id, a.space), order=lambda a: a.number)
+OLDEST: Ordered[AuditRecord] = Ordered(group=_retention_group, order=lambda a: a.number)
 
 AUDIT = Table(
     "audit",
@@ -72,13 +78,24 @@ AUDIT = Table(
 )
 
 
+def covers(view: View, declared: Operation, request: Request) -> bool:
+    """Return whether a change by this request gets a row. A gather that cancels its own members gets none."""
+    if declared.name in JOB_ACTIONS:
+        return view.feature_level >= 4 and not getattr(request, "by_group", False)
+    return declared.audited
+
+
 def record(context: Context, declared: Operation, key_id: str | None, request: Request, answer: bytes) -> None:
     """Add a row for a successful change, and evict the oldest row if the limit is exceeded.
 
     `key_id` is None for the operator. `answer` is the JSON response, or empty if there is none.
     """
     rows = context.rows(AUDIT)
-    sent = msgspec.to_builtins(request)
+    if declared.name in JOB_ACTIONS:
+        values = ((one, getattr(request, one.name)) for one in msgspec.structs.fields(request) if one.name != "data")
+        sent, answer = {one.encode_name: value for one, value in values if value != one.default}, b""
+    else:
+        sent = msgspec.to_builtins(request)
     for field in declared.server_fields:
         sent.pop(request.__struct_encode_fields__[request.__struct_fields__.index(field)], None)
     row = rows.put(
@@ -94,7 +111,7 @@ def record(context: Context, declared: Operation, key_id: str | None, request: R
             position=context.position,
         )
     )
-    group = _retention_group(row.key_id, row.space)
+    group = _retention_group(row)
     if rows.count(OLDEST, group) > (ROWS_OF_SPACE_MAX if group else ROWS_MAX):
         oldest = rows.first(OLDEST, group)
         assert oldest is not None
@@ -110,8 +127,8 @@ class ListAudit(Request, frozen=True):
 class AuditRow(Response, frozen=True):
     """One audited change.
 
-    `actor` is `operator`, or `key` for the API key in `keyId`. `answer` is the response. `logIndex` and `position`
-    identify the operation in the Raft log.
+    `actor` is `operator`, or `key` for the API key in `keyId`. `answer` is the response, or null for a task's
+    cancellation, wake or message. `logIndex` and `position` identify the operation in the Raft log.
     """
 
     id: str

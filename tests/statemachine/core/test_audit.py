@@ -126,6 +126,45 @@ def test_manual_cancel_discard_and_requeue_are_audited(driver: Driver) -> None:
     assert told == ["scopes.cancel", "messages.discard-many", "messages.requeue", "mailboxes.declare"]
 
 
+def submit(driver: Driver, **fields: object) -> str:
+    at = {"scope_id": driver.do("scopes.create")["id"], "mailbox_id": driver.do("mailboxes.declare", name="jobs")["id"]}
+    return str(driver.do("tasks.submit", **at, task_key="k", **fields)["taskId"])
+
+
+def test_actions_on_a_job_are_audited_without_its_data(driver: Driver) -> None:
+    task = submit(driver, input="secret", label="secret", delay_seconds=60)
+    driver.do("tasks.wake", task_id=task)
+    driver.do("tasks.send", task_id=task, topic="approval", data="secret")
+    for _ in range(2):  # the second changes nothing
+        driver.do("tasks.cancel", task_id=task, reason="duplicate")
+    driver.do("tasks.retry", task_id=task)
+    *rows, _ = driver.ask("audit.list")["audit"]
+    assert [(row["operation"], row["request"]) for row in rows] == [
+        ("tasks.retry", {"taskId": task}),
+        ("tasks.cancel", {"taskId": task, "reason": "duplicate"}),
+        ("tasks.send", {"taskId": task, "topic": "approval"}),
+        ("tasks.wake", {"taskId": task}),
+    ]
+    assert "secret" not in str(rows)
+
+
+def test_a_gather_that_cancels_its_member_is_not_audited(driver: Driver) -> None:
+    run, box = driver.do("scopes.create")["id"], driver.do("mailboxes.declare", name="jobs")["id"]
+    group = driver.do("groups.create", mailbox_id=box, parent_scope_id=run, condition="N_ACCEPTED", threshold=1)
+    task = driver.do("groups.submit", group_id=group["groupId"], task_key="k", input=1)["taskId"]
+    assert driver.do("tasks.cancel", task_id=task, by_group=True)["state"] == "CANCELLED"
+    assert [row["operation"] for row in driver.ask("audit.list")["audit"]] == ["mailboxes.declare"]
+
+
+def test_messages_to_jobs_evict_no_other_rows(driver: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(audit, "ROWS_OF_SPACE_MAX", 2)
+    task = submit(driver)
+    for number in range(5):
+        driver.do("tasks.send", task_id=task, topic="chat", data=number)
+    operations = [row["operation"] for row in driver.ask("audit.list")["audit"]]
+    assert operations == ["tasks.send", "tasks.send", "mailboxes.declare"]
+
+
 def test_a_deleted_space_keeps_its_rows(driver: Driver) -> None:
     space = driver.do("spaces.create", name="staging")["id"]
     driver.do("spaces.delete", space_id=space)
