@@ -30,7 +30,7 @@ from runstate_statemachine.tenancy.spaces import SPACES
 ORGANIZATION_LABELS = ("organization_id", "organization")
 NAMED_MAX = 50
 OBJECTS_MAX = 10_000  # per scan; `runstate_levels_left_out` counts the rest
-SLICE = 50  # objects measured between pauses, which takes about a millisecond
+SLICE = 50  # objects and their records examined between pauses, which takes about a millisecond
 PAUSE_S = 0.004
 REFRESH_INTERVAL_S = 10.0
 
@@ -86,6 +86,7 @@ FAMILIES = (
         "lowest",
     ),
     Family("queue_ready", "queue", "ready", "Messages and tasks that are ready for delivery."),
+    Family("queue_ready_paused", "queue", "paused", "Ready messages and tasks of a queue that is paused."),
     Family("queue_delayed", "queue", "delayed", "Messages and tasks that are delayed until a later time."),
     Family("queue_leased", "queue", "leased", "Messages and tasks that are leased to a worker."),
     Family("queue_dead", "queue", "dead", "Dead letters kept in the queue."),
@@ -94,23 +95,34 @@ FAMILIES = (
         "queue_oldest_seconds",
         "queue",
         "oldest_ms",
-        "How long the oldest ready message or task has waited.",
+        "How long the oldest ready message or task has waited, or 0 if the queue is paused.",
+        1000,
+        "highest",
+    ),
+    Family(
+        "queue_unpolled_seconds",
+        "queue",
+        "unpolled_ms",
+        "How long work could have started while no worker has taken or run any of the queue's work.",
         1000,
         "highest",
     ),
     Family("quota_units", "quota", "units", "The quota's limit in units per window."),
     Family("quota_units_used", "quota", "used", "Units that currently count against the quota."),
+    Family("quota_used_ratio", "quota", "permille", "Fraction of the quota's units that is used.", 1000, "highest"),
     Family("quota_waiting", "quota", "waiting", "Waiters for the quota and its keys."),
     Family("quota_keys", "quota", "keys", "Keys of the quota in recent use. Its units do not include them."),
     Family("pool_units", "pool", "units", "The pool's capacity in units."),
     Family("pool_units_used", "pool", "used", "Units of the pool that are held."),
+    Family("pool_used_ratio", "pool", "permille", "Fraction of the pool's units that is held.", 1000, "highest"),
     Family("pool_waiting", "pool", "waiting", "Waiters for the pool and its keys."),
     Family("pool_keys", "pool", "keys", "Keys of the pool in recent use. Its units do not include them."),
     Family("budget_waiting", "budget", "waiting", "Holds that wait for reserved money of the budget."),
     Family(
         "budget_keys_at_cap", "budget", "keys_at_cap", "Keys of the budget that have spent their limit or were refused."
     ),
-    Family("budget_limit", "budget", "limit", "The budget's limit, in its currency.", others=None),
+    Family("budget_limit", "budget", "limit", "The limit of the budget or of each key, in its currency.", others=None),
+    Family("budget_spent", "budget", "spent", "Spending of the budget and all its keys in this period.", others=None),
     Family(
         "budget_left", "budget", "left", "The amount neither spent nor reserved, in the budget's currency.", others=None
     ),
@@ -167,7 +179,7 @@ class UtilizationMetrics:
                 self._fresh_until = now() + REFRESH_INTERVAL_S
 
     async def _measure(self) -> None:
-        seen, now = 0, partial(self._replica.machine.view, "", SYSTEM)
+        seen, examined, now = 0, 0, partial(self._replica.machine.view, "", SYSTEM)
         found = {
             kind: TopObjects(self._named_max)
             for kind in (utilization.ORGANIZATION, utilization.SPACE, *(kind.name for kind in utilization.KINDS))
@@ -175,7 +187,9 @@ class UtilizationMetrics:
         for kind, level in islice(utilization.scan(now), OBJECTS_MAX):
             found[kind].add(level)
             seen += 1
-            if seen % SLICE == 0:
+            examined += level.scanned
+            if examined >= SLICE:
+                examined = 0
                 await asyncio.sleep(PAUSE_S)
         self._found, self._left_out = found, 0 if seen < OBJECTS_MAX else max(0, utilization.count(now()) - seen)
 
@@ -197,6 +211,8 @@ class UtilizationMetrics:
             labels = ORGANIZATION_LABELS
         gauge = GaugeMetricFamily(f"runstate_{family.name}", family.description, labels=labels)
         for level in found.named():
+            if family.amount not in level.amounts:
+                continue
             space = spaces.get(level.space)
             values = (level.space, "" if space is None else space.name, level.name, level.currency)
             if family.kind == utilization.ORGANIZATION:

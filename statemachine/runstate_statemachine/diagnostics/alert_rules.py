@@ -320,7 +320,7 @@ STUCK_MS = 10 * MINUTE_MS  # minimum duration of a stuck attempt
 NO_WORKER_MS = 30 * SECOND_MS  # the maximum length of a long poll
 QUEUE_STARVED_MS = 3 * MINUTE_MS
 STUCK_MAX = 100  # stuck attempts counted per queue
-SCAN_MAX = 2_000  # queues, runs and dispatch buckets examined per query
+SCAN_MAX = 2_000  # queues, runs and dispatch lanes examined per query
 
 
 class QueueScanner:

@@ -1,12 +1,14 @@
 """Queue statistics: depth, age, typical attempt duration, blocked work and whether workers are polling.
 
-The work per queue is bounded by RUNS_MAX runs and BUCKETS_MAX further dispatch buckets. Beyond that, the result is
-marked as partial.
+The work per queue is bounded by RUNS_MAX runs and LANES_MAX lanes of the dispatch index. Beyond that, the result is
+marked as partial. Ready messages are found from the top of each run tree, so runs that only wait cannot hide them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+from itertools import chain, islice
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -26,8 +28,12 @@ from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
     LEASED_IN_QUEUE,
     PLAIN,
+    READY,
+    UNSETTLED_IN_QUEUE,
     Message,
+    bucket_key,
     run_place,
+    subtree_place,
     wants_of,
 )
 from runstate_statemachine.primitives.queues.requirements import RequirementsView
@@ -40,7 +46,7 @@ from runstate_statemachine.schema.errors import NOT_FOUND, VALIDATION_FAILED, Ap
 from runstate_statemachine.schema.types import LIST_LIMIT_DEFAULT, Cursor, Id, Limit, Request, Response, time_text
 from runstate_statemachine.store.pagination import decode_cursor, encode_cursor
 
-BUCKETS_MAX = 1_000  # dispatch buckets examined per queue, across all its runs
+LANES_MAX = 1_000  # dispatch lanes examined per queue, across all its runs
 
 
 @dataclass(slots=True)
@@ -50,14 +56,14 @@ class ReadyGroup:
     Attributes:
         since_ms: Wall time at which the first of them became ready.
         shortages: The resources that block them. Empty if they can start.
-        durable: Whether some have recorded steps, so that only workers of a durable queue get them.
+        durable: How many have recorded steps, so that only workers of a durable queue get them.
     """
 
     bucket_key: BucketKey
     count: int
     since_ms: int
     shortages: list[Shortage]
-    durable: bool = False
+    durable: int = 0
 
 
 @dataclass(slots=True)
@@ -67,7 +73,7 @@ class QueueStats:
     Attributes:
         ready: Ready messages grouped by requirements, largest group first.
         partial: Whether the scan reached a limit.
-        scanned: Number of queues, runs and buckets visited. Callers use it to bound a scan of many queues.
+        scanned: Number of queues, runs and lanes visited. Callers use it to bound a scan of many queues.
     """
 
     queue: Queue
@@ -89,30 +95,46 @@ def collect(view: View, queue: Queue, known: ShortageCache) -> QueueStats:
     found: dict[BucketKey, ReadyGroup] = {}
     counted: set[tuple[str, BucketKey]] = set()  # partitions span a run tree
     index, rows = view.rows(MESSAGES).dispatch_index(DISPATCH), view.rows(MESSAGES)
-    for first in firsts:
-        run = view.rows(RUNS).get(first.scope_id)
+    active: set[str] = set()
+    newest = islice(rows.backwards(UNSETTLED_IN_QUEUE, queue.id), 1)  # its tree may be beyond RUNS_MAX
+    roots = dict.fromkeys(message.path[0] for message in chain(firsts, newest))
+    for examined, (bucket, head) in enumerate(_lane_heads(view, queue, roots)):
+        if examined == LANES_MAX:
+            stats.partial = True
+            break
+        stats.scanned += 1
+        run = view.rows(RUNS).get(head.scope_id)
         if run is None or runs.effective(view, run) != ACTIVE:
             continue
-        at = run_place(queue.id, run.id)
-        for _, bucket in index.buckets(at):
-            if stats.scanned > RUNS_MAX + BUCKETS_MAX:
-                stats.partial = True
-                break
-            stats.scanned += 1
-            wants = wants_of(bucket)
-            _, key = next(index.heads(at, bucket))
-            since_ms = _ready_since_ms(view, rows[key])
-            group = found.get(wants)
-            if group is None:
-                group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
-            group.count += index.count(at, bucket)
-            group.durable |= bool(rows[key].history_format)
-            if (first.path[0], wants) not in counted:
-                counted.add((first.path[0], wants))
-                group.count += partitions.following(view, rows[key])
-            group.since_ms = min(group.since_ms, since_ms)
+        active.add(run.id)
+        wants, since_ms = wants_of(bucket), _ready_since_ms(view, head)
+        group = found.get(wants)
+        if group is None:
+            group = found[wants] = ReadyGroup(wants, 0, since_ms, _shortages(view, queue, wants, known))
+        count = index.count(run_place(queue.id, run.id), bucket)
+        group.count += count
+        group.durable += count if head.history_format else 0
+        if (head.path[0], wants) not in counted:
+            counted.add((head.path[0], wants))
+            group.count += partitions.following(view, head)
+        group.since_ms = min(group.since_ms, since_ms)
+    for first in firsts:  # newer messages with a higher priority can be ahead of it in its lane
+        in_lane = first.state == READY and first.partition is UNSET and first.scope_id in active
+        if in_lane and (group := found.get(bucket_key(first))) is not None:
+            group.since_ms = min(group.since_ms, _ready_since_ms(view, first))
     stats.ready = sorted(found.values(), key=lambda group: (-group.count, group.since_ms))
     return stats
+
+
+def _lane_heads(view: View, queue: Queue, root_ids: Collection[str]) -> Iterator[tuple[object, Message]]:
+    """Yield the bucket and head of each lane in these run trees, starting with the first lane of every bucket."""
+    rows = view.rows(MESSAGES)
+    index = rows.dispatch_index(DISPATCH)
+    for start, stop in ((0, 1), (1, None)):
+        for at in (subtree_place(queue.id, root_id) for root_id in root_ids):
+            for _, bucket in index.buckets(at):
+                for _, key in islice(index.heads(at, bucket), start, stop):
+                    yield bucket, rows[key]
 
 
 def unpolled_since_ms(view: View, stats: QueueStats) -> int | None:
@@ -145,7 +167,7 @@ def _ready_since_ms(view: View, message: Message) -> int:
     return view.wall_now_ms + message.ready_ms - view.lease_now_ms
 
 
-SCAN_MAX = 2_000  # queues, runs and dispatch buckets examined per page
+SCAN_MAX = 2_000  # queues, runs and dispatch lanes examined per page
 READY_GROUPS_MAX = 50  # requirement groups reported per queue
 
 
@@ -190,12 +212,13 @@ class QueueView(Response, frozen=True, kw_only=True):
 
     `failed` counts the failed tasks that have not been retried, and `dead` the dead letters.
     `paused` is true while the queue delivers nothing.
-    `oldestReadyAt` is when the message at the front of the queue became ready.
+    `oldestReadyAt` is when the oldest ready message became ready, without those that a partition holds back.
     `longestSince` is when the longest running attempt started.
     `usualMs` is the median duration of recent successful attempts.
     `lastTakenAt` is when a delivery last started or ended, to within a second.
     `untakenSince` is the time since which work could start but no worker has polled.
     `needs` groups the ready messages by requirements, largest group first, without those that a partition holds back.
+    `durable` counts those of them that have recorded steps, which only a worker with `durable=True` gets.
     `partial` is true if the queue was too large to examine completely.
     """
 
@@ -215,6 +238,7 @@ class QueueView(Response, frozen=True, kw_only=True):
     last_taken_at: str | UnsetType = UNSET
     untaken_since: str | UnsetType = UNSET
     needs: list[Wanted]
+    durable: int | UnsetType = UNSET
     partition_count: int
     partial: bool | UnsetType = UNSET
 
@@ -286,6 +310,7 @@ def _queue_view(view: View, stats: QueueStats) -> QueueView:
         last_taken_at=_time(queue_activity.last_activity_ms(view, queue.id) or None),
         untaken_since=_time(unpolled_since_ms(view, stats)),
         needs=[_ready_group_view(view, queue, group) for group in stats.ready[:READY_GROUPS_MAX]],
+        durable=sum(group.durable for group in stats.ready) or UNSET,
         partition_count=partition_stats.count(view, queue.id),
         partial=stats.partial or len(stats.ready) > READY_GROUPS_MAX or UNSET,
     )

@@ -2,17 +2,18 @@
 
 A scrape measures very many resources, so this module reads index sums and never scans all messages, holders or waiters.
 The figures therefore include records that the sweep has not processed yet, such as a lease that has just expired. Each
-resource's own query gives exact values. The keys of a quota or pool are only counted.
+resource's own query gives exact values. The keys of a quota or pool are only counted. Only the ages of a queue's ready
+messages need records, and come from the bounded scan of `queue_stats`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any
 
 from runstate_statemachine.core.context import View
+from runstate_statemachine.diagnostics import queue_stats
 from runstate_statemachine.leasing import keyed, wait_queue
 from runstate_statemachine.primitives.budgets import caps, reservations
 from runstate_statemachine.primitives.budgets import state as budgets
@@ -27,24 +28,18 @@ from runstate_statemachine.primitives.queues.records import (
     DELAYED,
     FAILED_IN_QUEUE,
     LEASED,
-    PENDING_IN_RUN,
     READY,
     STATE_COUNTS,
-    UNSETTLED_IN_QUEUE,
 )
 from runstate_statemachine.primitives.queues.state import QUEUES, Queue
 from runstate_statemachine.primitives.quotas import algorithms
 from runstate_statemachine.primitives.quotas import state as quotas
 from runstate_statemachine.primitives.quotas.state import QUOTAS, Quota
 from runstate_statemachine.runs import retention
-from runstate_statemachine.schema.types import COUNT_MAX
 from runstate_statemachine.store.tables import Ordered, Table, Usage
 from runstate_statemachine.tenancy import metering, organizations, spaces
 from runstate_statemachine.tenancy.organizations import ORGANIZATIONS, Organization
 from runstate_statemachine.tenancy.spaces import SPACES, Space
-
-RUNS_SCAN_MAX = 16  # oldest runs of a queue that are sampled to find its oldest ready message
-PENDING_SCAN_MAX = 16  # pending messages sampled in each of those runs
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,9 +50,10 @@ class Utilization:
         space: ID of the resource's space. For an organization, its own ID.
         name: Name of the resource, or "" for a space.
         rank: Sort key. A busier resource has a higher rank.
-        amounts: Measured values by name.
+        amounts: Measured values by name, without those that do not apply to the resource.
         currency: Currency of a budget.
         digits: A budget's amounts are in units of 10^-digits of its currency.
+        scanned: The number of records that the measurement examined.
     """
 
     space: str
@@ -66,6 +62,7 @@ class Utilization:
     amounts: dict[str, int]
     currency: str = ""
     digits: int = 0
+    scanned: int = 1
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,24 +136,19 @@ def _queue(view: View, queue: Queue) -> Utilization:
     ready, delayed, leased = (rows.total(STATE_COUNTS, (queue.id, state)) for state in (READY, DELAYED, LEASED))
     dead, failed = rows.count(DEAD_IN_QUEUE, queue.id), rows.count(FAILED_IN_QUEUE, queue.id)
     amounts = {"ready": ready, "delayed": delayed, "leased": leased, "dead": dead, "failed": failed}
-    amounts["oldest_ms"] = _oldest_ready_age_ms(view, queue) if ready else 0
-    return Utilization(queue.space, queue.name, (ready + dead + failed, delayed + leased), amounts)
+    amounts |= {"paused": ready if queue.paused else 0, "oldest_ms": 0, "unpolled_ms": 0}
+    scanned = 1
+    if ready and not queue.paused:
+        view.space = queue.space
+        stats = queue_stats.collect(view, queue, {})
+        amounts["oldest_ms"] = _age_ms(view, stats.since_ms)
+        amounts["unpolled_ms"] = _age_ms(view, queue_stats.unpolled_since_ms(view, stats))
+        scanned = stats.scanned
+    return Utilization(queue.space, queue.name, (ready + dead + failed, delayed + leased), amounts, scanned=scanned)
 
 
-def _oldest_ready_age_ms(view: View, queue: Queue) -> int:
-    """Estimate how long the oldest ready message has waited, from a bounded sample of the oldest runs."""
-    rows, oldest_ms, after = view.rows(MESSAGES), view.lease_now_ms, None
-    for _ in range(RUNS_SCAN_MAX):
-        first = next(rows.ordered(UNSETTLED_IN_QUEUE, queue.id, after=after), None)
-        if first is None:
-            break
-        after = (first.scope_id, COUNT_MAX << 64)  # skip the rest of this run
-        for pending in islice(rows.ordered(PENDING_IN_RUN, first.scope_id), PENDING_SCAN_MAX):
-            if pending.mailbox_id == queue.id and pending.state == READY:
-                oldest_ms = min(oldest_ms, pending.ready_ms)
-                break
-    # Add the time since the last log entry, which can be long if no worker is active.
-    return view.lease_now_ms - oldest_ms + view.read_now_ms - view.wall_now_ms
+def _age_ms(view: View, since_ms: int | None) -> int:
+    return 0 if since_ms is None else max(view.read_now_ms - since_ms, 0)
 
 
 def _quota(view: View, quota: Quota) -> Utilization:
@@ -164,7 +156,8 @@ def _quota(view: View, quota: Quota) -> Utilization:
     waiting = wait_queue.length(view, quotas.WAIT_QUEUE_KIND, quota.id) + wait_queue.length_of_keys(view, quota.id)
     used = algorithms.used(quota.rate, quota.meter, view.read_now_ms)
     amounts = {"units": limit, "used": used, "waiting": waiting, "keys": keyed.count(view, QUOTAS, quota.id)}
-    return Utilization(quota.space, quota.name, (waiting, 1000 * used // limit), amounts)
+    amounts["permille"] = 1000 * used // limit
+    return Utilization(quota.space, quota.name, (waiting, amounts["permille"]), amounts)
 
 
 def _pool(view: View, pool: Pool) -> Utilization:
@@ -173,18 +166,21 @@ def _pool(view: View, pool: Pool) -> Utilization:
         view.rows(pools.GRANTS).total(pools.IN_USE, pool.id),
     )
     amounts = {"units": pool.units, "used": held, "waiting": waiting, "keys": keyed.count(view, POOLS, pool.id)}
-    return Utilization(pool.space, pool.name, (waiting, 1000 * held // max(pool.units, 1)), amounts)
+    amounts["permille"] = 1000 * held // max(pool.units, 1)
+    return Utilization(pool.space, pool.name, (waiting, amounts["permille"]), amounts)
 
 
 def _budget(view: View, budget: Budget) -> Utilization:
-    limit = budget.limit
-    # A split budget is measured as an unused key. A key that reaches its limit is no reason to alert an operator.
-    left = limit if budget.is_split else limit - budgets.spent(view, budget) - reservations.held(view, budget)
-    permille = 1000 - 1000 * left // limit if limit else 0
+    limit, spent, at_cap = budget.limit, budgets.spent(view, budget), caps.count(view, budget)
     waiting = wait_queue.length(view, budgets.WAIT_QUEUE_KIND, budget.id) + wait_queue.length_of_keys(view, budget.id)
-    amounts = {"limit": limit, "left": max(left, 0), "permille": permille, "waiting": waiting}
-    amounts["keys_at_cap"] = caps.count(view, budget)
-    return Utilization(budget.space, budget.name, (permille, limit), amounts, budget.currency, budget.scale + PLACES)
+    amounts = {"limit": limit, "spent": spent, "waiting": waiting, "keys_at_cap": at_cap}
+    if budget.is_split:  # the limit applies to each key, so the total has no remainder
+        rank = (1000 if at_cap else 0, spent)
+    else:
+        left = limit - spent - reservations.held(view, budget)
+        amounts |= {"left": max(left, 0), "permille": 1000 - 1000 * left // limit if limit else 0}
+        rank = (amounts["permille"], limit)
+    return Utilization(budget.space, budget.name, rank, amounts, budget.currency, budget.scale + PLACES)
 
 
 ORGANIZATION = "organization"

@@ -101,6 +101,37 @@ async def test_busiest_resources_are_named_and_the_rest_summed(api: Api, monkeyp
 
 
 @served
+async def test_a_large_quota_or_pool_does_not_hide_a_full_one(api: Api) -> None:
+    who = {"scopeId": await api.run(), "holder": "h"}
+    for name, units in (("rpm", 500), ("tpm", 200_000)):
+        quota = await api.call("POST", "/allowances", {"name": name, "unitsLimit": units, "windowSeconds": 86_400})
+        await api.call("POST", f"/allowances/{quota['id']}/consume", {**who, "units": 500})
+        pool = await api.call("POST", "/permits", {"name": name, "units": units // 500})
+        await api.call("POST", f"/permits/{pool['id']}/acquire", {**who, "holderSession": "s"})
+    found = await told(api)
+    assert found["runstate_quota_used_ratio"] == found["runstate_pool_used_ratio"] == {("", ""): 1}
+
+
+@served
+async def test_a_split_budget_reports_its_total_and_never_names_a_customer(api: Api) -> None:
+    terms = {"name": "customers", "currency": "USD", "scale": 2, "limitMinor": "10000", "byTag": "customer"}
+    budget = (await api.call("POST", "/budgets", terms))["id"]
+    for customer, amount in (("acme", "10000"), ("globex", "250")):
+        run = (await api.call("POST", "/scopes", {"tags": {"customer": customer}}))["id"]
+        held = await api.call("POST", f"/budgets/{budget}/reserve", {"scopeId": run, "holder": "h", "amountMinor": "1"})
+        settlement = {"reservationId": held["reservationId"], "workKey": customer, "amountMinor": amount, "final": True}
+        assert (await api.call("POST", f"/budgets/{budget}/settle", settlement)).status == 200
+    anonymous = await told(api)
+    async with naming(api):
+        named = await told(api, KEY)
+    assert anonymous["runstate_budget_keys_at_cap"] == {("", ""): 1}
+    assert "runstate_budget_spent" not in anonymous
+    assert named["runstate_budget_spent"] == {("customers", "USD", "default"): 102.5}
+    assert not {"runstate_budget_left", "runstate_budget_used_ratio"} & {*anonymous, *named}
+    assert "acme" not in str([anonymous, named])
+
+
+@served
 async def test_scan_is_bounded_and_counts_omitted_objects(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(utilization, "OBJECTS_MAX", 4)
     for number in range(6):

@@ -1359,6 +1359,7 @@ export interface components {
             lastTakenAt?: string;
             untakenSince?: string;
             needs: components["schemas"]["Wanted"][];
+            durable?: number;
             partitionCount: number;
             partial?: boolean;
             now: string;
@@ -1381,6 +1382,7 @@ export interface components {
             lastTakenAt?: string;
             untakenSince?: string;
             needs: components["schemas"]["Wanted"][];
+            durable?: number;
             partitionCount: number;
             partial?: boolean;
         };
