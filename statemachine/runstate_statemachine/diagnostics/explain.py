@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from runstate_statemachine.core.context import View
 from runstate_statemachine.core.declarations import READ, query
+from runstate_statemachine.diagnostics.alert_rules import NO_WORKER_MS
 from runstate_statemachine.diagnostics.holders import hold_name
 from runstate_statemachine.diagnostics.waiters import WaiterFilter, blocked_at, needed_money, summarize_resource
 from runstate_statemachine.leasing import wait_queue
@@ -35,6 +36,7 @@ from runstate_statemachine.primitives.holds import state as holds
 from runstate_statemachine.primitives.holds.resources import API_KINDS, NOUNS
 from runstate_statemachine.primitives.holds.state import Hold
 from runstate_statemachine.primitives.pools import state as pools
+from runstate_statemachine.primitives.queues import activity as queue_activity
 from runstate_statemachine.primitives.queues import dispatch, partitions
 from runstate_statemachine.primitives.queues import resources as queue_resources
 from runstate_statemachine.primitives.queues.lifecycle import MESSAGES
@@ -43,6 +45,7 @@ from runstate_statemachine.primitives.queues.records import (
     DISPATCH,
     IN_PARTITION,
     LEASED,
+    LEASED_IN_QUEUE,
     PLAIN,
     READY,
     Message,
@@ -67,6 +70,7 @@ from runstate_statemachine.schema.plurals import pluralize
 from runstate_statemachine.schema.types import Id, Request, Response, time_text
 
 LANES_MAX = 1_000  # dispatch lanes examined to compute a queue position
+RUNNING_MAX = 1_000  # running jobs examined to find the workers that serve a run
 
 Code: TypeAlias = Literal[
     "LINE",
@@ -191,15 +195,25 @@ def _ready_reasons(view: View, queue: Queue, message: Message, before: int, coul
             "LINE", f"{pluralize(could_start, 'ready job is', 'ready jobs are')} ahead of it", ahead=could_start
         )
     elif not short and not queue.paused:
-        text = "it is ready, but no worker has polled for it"
-        if message.history_format:
-            text = (
-                "it has recorded steps, so it waits for a worker whose queue has `durable=True` and whose SDK supports "
-                f"history format {message.history_format}"
-            )
-        elif message.suspect:
-            text = "its last worker may have died, so it waits for a worker that is running no other such job"
-        yield Reason("TAKE", text)
+        yield Reason("TAKE", _untaken_text(view, queue, message))
+
+
+def _untaken_text(view: View, queue: Queue, message: Message) -> str:
+    """Say why no worker has taken a message that can start. `queues.activity` explains how polling is inferred."""
+    leased = islice(view.rows(MESSAGES).ordered(LEASED_IN_QUEUE, queue.id), RUNNING_MAX)
+    running = [one for one in leased if one.through in message.path and effective_status(view, one).state == LEASED]
+    if message.history_format and not any(one.history_format for one in running):
+        return (
+            "it has recorded steps, so it waits for a free worker whose queue has `durable=True` and whose SDK "
+            f"supports history format {message.history_format}"
+        )
+    if message.suspect:
+        return "its last worker may have died, so it waits for a worker that is running no other such job"
+    if running:
+        return "it is ready, but the workers are busy with other jobs; add workers or raise `concurrency`"
+    if view.read_now_ms - queue_activity.last_activity_ms(view, queue.id) < NO_WORKER_MS:
+        return "it is ready, and waits for the next poll by a worker of its run"
+    return "it is ready, but no worker has polled for it"
 
 
 def _shortage_reason(view: View, shortage: Shortage) -> Reason:

@@ -92,3 +92,22 @@ def test_task_of_another_space_is_not_found() -> None:
     space = queue.driver.new_space("other")
     actor = queue.driver.key("other", "read", space=space)
     assert queue.driver.ask("ops.explain", id=task, space=space, actor=actor).code == "NOT_FOUND"
+
+
+def test_tells_busy_workers_from_absent_ones() -> None:
+    queue = Queue()
+    first, second = (queue.submit(run) for run in queue.runs[1:])
+    unserved = queue.submit(str(queue.driver.do("scopes.create")["id"]))
+
+    def why(task: str) -> str:
+        return str(queue.told(task)["reasons"][0]["message"])
+
+    assert "no worker has polled" in why(first)
+    queue.admit()
+    queue.driver.apply(advance_ms=60_000)
+    assert "the workers are busy" in why(second)
+    assert "no worker has polled" in why(unserved)
+    queue.driver.do("tasks.cancel", task_id=first)
+    assert "waits for the next poll" in why(second)
+    queue.driver.apply(advance_ms=30_000)
+    assert "no worker has polled" in why(second)

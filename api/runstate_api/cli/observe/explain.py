@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 # Maps the API's waiter kinds to the resource that the waiter needs.
 WAITER_RESOURCES = {"permit": "the pool", "allowance": "the quota", "claim": "the key", "budget": "the budget"}
 HOLDERS_MAX = 10
+FAILURES_SHOWN = 5
 
 CHILDREN_SEARCHED = 20
 
@@ -139,7 +140,7 @@ def ordinal(number: int) -> str:
 
 
 def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
-    """Explain a run. Return the `/ops/runs` response and the lines to print."""
+    """Explain a run. Return the `/ops/runs` response with the first `failures`, if any, and the lines to print."""
     response = space.get(f"/ops/runs/{segment(run_id)}")
     now, run, counts = space.now, response["run"], response["tasks"]
     tasks = ", ".join(f"{count} {state.lower()}" for state, count in counts.items() if count)
@@ -152,7 +153,12 @@ def explain_run(space: SpaceReader, run_id: str) -> tuple[Row, list[str]]:
     if run["deadline"] is not None and run["effective"] == "ACTIVE":
         lines.append(f"Its deadline is {relative(run['deadline'], now)}")
     if counts["FAILED"] and space.feature_level >= 2:
-        lines.append(f"List its failed tasks with `runstate failed --run {run['id']}`")
+        response["failures"] = space.get("/failed-tasks", scopeId=run["id"], limit=FAILURES_SHOWN)["tasks"]
+        lines += [
+            f"The task {task['label']!r} ({task['id']}) in queue {task['queue']!r} failed: {first_line(task['error'])}"
+            for task in response["failures"]
+        ]
+        lines.append(f"`runstate explain ID` shows a traceback, and `runstate failed --run {run['id']}` lists them all")
     fields = ("waiting", "waitingAllowances", "waitingClaims", "waitingBudgets")
     waiting = [waiter for field in fields for waiter in response.get(field, ())]
     if waiting:
@@ -215,7 +221,7 @@ def register(commands: "Commands") -> None:
         "it needs. For a task, also show its partition, attempts, last error and latest application event, and if it "
         "failed, its input, traceback and latest retry. For a durable task, list its model calls, steps and waits "
         "with their costs, and its pending messages. For a run or queue, show its status and what blocks its next "
-        "task.",
+        "task. For a run, also show the errors of its first failed tasks.",
     )
     explain.add_argument(
         "what",

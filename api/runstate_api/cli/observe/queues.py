@@ -2,7 +2,7 @@
 
 import argparse
 import json
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from runstate_api.cli.client.space_reader import SpaceReader
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 HEADINGS = ("QUEUE", "READY", "OLDEST", "DELAYED", "RUNNING", "LONGEST", "TYPICAL", "FAILED", "DEAD", "BLOCKED BY")
 TRUNCATED = ("QUEUE", "BLOCKED BY")
+LONG_POLL = timedelta(seconds=30)  # the longest one, so a free worker takes a job within this time
 
 
 def register(commands: "Commands") -> None:
@@ -90,6 +91,13 @@ def blocked_by(queue: Row, now: datetime) -> str:
     held_back = queue["ready"] - sum(need["count"] for need in queue["needs"])
     if held_back > 0 and queue.get("partitionCount") and not queue.get("partial"):
         reasons.append(f"{held_back} held back by a partition")
-    if "untakenSince" in queue:
+    if "untakenSince" in queue and not _was_just_served(queue, now):
         reasons.insert(0, f"no worker has polled for {age(queue['untakenSince'], now)}")
+    if "durable" in queue and now - datetime.fromisoformat(queue["oldestReadyAt"]) >= LONG_POLL:
+        reasons.append(f"{queue['durable']} waiting for a free worker with durable=True")
     return "; ".join(reasons)
+
+
+def _was_just_served(queue: Row, now: datetime) -> bool:
+    """Return whether a worker may be between two jobs."""
+    return "lastTakenAt" in queue and now - datetime.fromisoformat(queue["lastTakenAt"]) < LONG_POLL

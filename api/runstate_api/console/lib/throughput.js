@@ -1,8 +1,8 @@
-// Completions per minute, counted from the latest page of past events and then from the event stream.
+// Completed jobs per minute, counted from the latest page of past events and then from the event stream.
 import { find } from './api.js';
 import { ms, now } from './clock.js';
 
-const FINISHED = ['task.succeeded', 'message.completed', 'once.completed'];
+const FINISHED = ['task.succeeded', 'message.completed'];
 const MINUTE = 60000;
 const MINUTES = 60;
 

@@ -20,6 +20,8 @@ async function load() {
 export function blockedReason(queue) {
   if (!queue.ready || queue.paused) return null;
   const untaken = queue.untakenSince && now() - Date.parse(queue.untakenSince);
+  const durable = queue.durable && now() - Date.parse(queue.oldestReadyAt) > UNTAKEN_MS;
+  if (durable) return `${num(queue.durable)} waiting for a free worker with durable=True`;
   if (untaken > UNTAKEN_MS) return `no worker has polled for ${span(untaken)}`;
   const kept = (queue.needs ?? []).find((wanted) => !wanted.could);
   if (!kept) return null;

@@ -9,6 +9,8 @@ from runstate_api.cli.client.space_reader import SpaceReader
 from runstate_api.cli.observe.explain import ordinal
 from tests.api.support.cli_space import Space
 
+DURABLE_WORKER = {"holder": "w", "holderSession": "s", "historyFormat": 1}
+
 
 def test_blocked_task_shows_the_pool_and_its_holders(space: Space) -> None:
     run, queue = space.scope(), space.queue()
@@ -96,7 +98,7 @@ def test_explains_a_run_and_a_queue_by_name_or_id(space: Space) -> None:
     shown = space.run("explain", "tuesday").out
     assert "The run 'tuesday' is active, " in shown
     assert "; tasks: 1 pending, 1 running" in shown
-    assert "The task 'two' has not started: it is ready, but no worker has polled for it" in shown
+    assert "The task 'two' has not started: it is ready, but the workers are busy with other jobs" in shown
     assert "\nann " in shown
     assert space.run("explain", run).out.splitlines()[0].startswith("The run 'tuesday' is active")
     of_queue = space.run("explain", "review").out
@@ -167,3 +169,24 @@ def test_a_task_that_its_gather_cancelled_says_which_task_to_retry(space: Space)
     _, cancelled = (space.do("POST", f"/task-groups/{group['groupId']}/tasks", {"taskKey": key}) for key in "ab")
     space.fail_next(group["scopeId"], queue)
     assert "retrying the task that called it runs this one again" in space.run("explain", cancelled["taskId"]).out
+
+
+def test_a_failed_request_shows_each_error_and_task_id(space: Space) -> None:
+    request, queue = space.child(space.scope(), "acme/1"), space.queue("steps")
+    task = space.submit(request, queue, label="tides")
+    space.fail_next(request, queue, error="KeyError: 'title'\x1b[2J")
+    expected = f"The task 'tides' ({task}) in queue 'steps' failed: KeyError: 'title'�[2J"
+    assert expected in space.run("explain", "acme/1").out.splitlines()
+    assert json.loads(space.run("explain", "acme/1", "--json").out)["failures"][0]["id"] == task
+
+
+def test_a_queue_tells_a_worker_between_jobs_from_one_that_is_not_durable(space: Space) -> None:
+    run, queue = space.scope(), space.queue()
+    space.submit(run, queue)
+    job = space.do("POST", "/tasks/admit", {"scopeId": run, "mailboxId": queue, **DURABLE_WORKER})
+    step = {"token": job["token"], "format": 1, "records": [{"number": 1, "kind": "step", "body": "{}"}]}
+    space.do("POST", f"/messages/{job['messageId']}/steps", step)
+    space.do("POST", f"/messages/{job['messageId']}/postpone", {"token": job["token"], "delayMs": 0})
+    assert space.run("explain", "q").out.startswith("The queue 'q' has 1 ready, 0 running\n")
+    space.server.advance(60)
+    assert "1 waiting for a free worker with durable=True" in space.run("explain", "q").out
