@@ -204,8 +204,8 @@ WORK = Dashboard(
         "Overview": [
             Panel(
                 "Oldest ready message",
-                "How long the oldest ready message or task has waited for a worker. A steadily rising line means "
-                "that the queue is stuck. `runstate explain` shows why.",
+                "How long the oldest ready message or task has waited for a worker, unless its queue is paused. A "
+                "steadily rising line means that the queue is stuck. `runstate explain` shows why.",
                 {_legend("queue"): _largest("runstate_queue_oldest_seconds")},
                 "s",
             ),
@@ -226,8 +226,18 @@ WORK = Dashboard(
         "Queues": [
             Panel(
                 "Ready",
-                "Messages and tasks that are ready for delivery.",
-                {_legend("queue"): _largest("runstate_queue_ready")},
+                "Messages and tasks that are ready for delivery, and those of them whose queue is paused.",
+                {
+                    _legend("queue"): _largest("runstate_queue_ready"),
+                    "paused " + _legend("queue"): _largest("runstate_queue_ready_paused"),
+                },
+            ),
+            Panel(
+                "Time without a worker",
+                "How long work could have started while no worker has taken or run any. It is 0 while workers are "
+                "busy.",
+                {_legend("queue"): _largest("runstate_queue_unpolled_seconds")},
+                "s",
             ),
             Panel(
                 "In progress",
@@ -249,14 +259,14 @@ WORK = Dashboard(
             Panel(
                 "Quota utilization",
                 "Share of each quota's units that is used in the current window.",
-                {_legend("quota"): _largest("(runstate_quota_units_used / runstate_quota_units)")},
+                {_legend("quota"): _largest("runstate_quota_used_ratio")},
                 "percentunit",
                 highest=1,
             ),
             Panel(
                 "Pool utilization",
                 "Share of each pool's units that is held.",
-                {_legend("pool"): _largest("(runstate_pool_units_used / runstate_pool_units)")},
+                {_legend("pool"): _largest("runstate_pool_used_ratio")},
                 "percentunit",
                 highest=1,
             ),
@@ -274,7 +284,7 @@ WORK = Dashboard(
         "Budgets and spaces": [
             Panel(
                 "Budget utilization",
-                "Share of each budget that is spent or reserved.",
+                "Share of each budget that is spent or reserved. For split budgets, see Keys at their cap.",
                 {_legend("budget"): _largest("runstate_budget_used_ratio")},
                 "percentunit",
                 highest=1,
@@ -282,8 +292,14 @@ WORK = Dashboard(
             Panel(
                 "Remaining budget",
                 "Amount that is neither spent nor reserved, in the budget's currency. Shown only for budgets that "
-                "have their own series.",
+                "have their own series and are not split.",
                 {_legend("budget") + " {{currency}}": _largest("runstate_budget_left")},
+            ),
+            Panel(
+                "Spending",
+                "Amount spent in the current period, by all keys of a split budget together. Shown only for budgets "
+                "that have their own series.",
+                {_legend("budget") + " {{currency}}": _largest("runstate_budget_spent")},
             ),
             Panel(
                 "Keys at their cap",

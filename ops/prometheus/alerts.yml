@@ -161,15 +161,36 @@ groups:
 
   - name: runstate-work
     rules:
+      # One series for each queue and budget, so that an alert and its history survive a change of leader.
+      - record: runstate:queue_failed
+        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, queue) (last_over_time(runstate_queue_failed[1m]))
+      - record: runstate:budget_keys_at_cap
+        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, budget) (last_over_time(runstate_budget_keys_at_cap[1m]))
+      - alert: RunstateNoWorker
+        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, queue) (runstate_queue_unpolled_seconds) > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: 'no worker has taken the ready jobs of {{ or $labels.queue "a queue" }} for {{ $value | humanizeDuration }}'
       - alert: RunstateQueueStuck
         expr: runstate_queue_oldest_seconds > 900
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: 'a ready message in {{ or $labels.queue "a queue" }} has not been delivered for {{ $value | humanizeDuration }}'
+      - alert: RunstateQueuePaused
+        expr: max by (job, namespace, app_kubernetes_io_instance, space_id, space, queue) (last_over_time(runstate_queue_ready_paused[1m])) > 0
+        for: 20m
+        labels: {severity: info}
+        annotations:
+          summary: '{{ printf "%.0f" $value }} ready jobs wait because {{ or $labels.queue "a queue" }} is paused'
       - alert: RunstateJobsFailed
         # Only recent failures count, because those of an ended run cannot be retried and are kept for a week.
-        expr: runstate_queue_failed - min_over_time(runstate_queue_failed[1h]) > 0
+        # A queue that is new, or was aggregated with the others until it failed, has no earlier value and counts from 0.
+        expr: |
+          runstate:queue_failed - min_over_time(runstate:queue_failed[1h]) > 0
+            or (runstate:queue_failed > 0 unless last_over_time(runstate:queue_failed[1d] offset 1h))
+              and on (job, namespace, app_kubernetes_io_instance) runstate:up offset 1h
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -190,6 +211,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of {{ or $labels.budget "a budget" }} is spent or reserved'
+      - alert: RunstateCapReached
+        # Only recent ones count, because a key stays at its cap until the period ends or its run is purged.
+        expr: |
+          runstate:budget_keys_at_cap - min_over_time(runstate:budget_keys_at_cap[1h]) > 0
+            or (runstate:budget_keys_at_cap > 0 unless last_over_time(runstate:budget_keys_at_cap[1d] offset 1h))
+              and on (job, namespace, app_kubernetes_io_instance) runstate:up offset 1h
+        labels: {severity: info}
+        annotations:
+          summary: '{{ printf "%.0f" $value }} more customers or runs reached their cap in {{ or $labels.budget "some budgets" }} within an hour'
       - alert: RunstateSpaceNearlyFull
         expr: runstate_space_full_ratio > 0.8
         labels: {severity: warning}

@@ -305,6 +305,67 @@ tests:
             exp_annotations: {summary: "3 more failed jobs in new within an hour"}
       - {eval_time: 75m, alertname: RunstateJobsFailed}
 
+  - name: failed jobs and reached caps are remembered across a change of leader
+    interval: 1m
+    input_series:
+      - {series: 'runstate_queue_failed{job="runstate", instance="a", queue="steps"}', values: "0x4 200x2 stale"}
+      - {series: 'runstate_queue_failed{job="runstate", instance="b", queue="steps"}', values: "_x9 200x80"}
+      - {series: 'runstate_budget_keys_at_cap{job="runstate", instance="a", budget="customers"}', values: "4x4 6x2 stale"}
+      - {series: 'runstate_budget_keys_at_cap{job="runstate", instance="b", budget="customers"}', values: "_x9 6x80"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RunstateCapReached}
+      - eval_time: 15m
+        alertname: RunstateJobsFailed
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: steps, severity: warning}
+            exp_annotations: {summary: "200 more failed jobs in steps within an hour"}
+      - eval_time: 15m
+        alertname: RunstateCapReached
+        exp_alerts:
+          - exp_labels: {job: runstate, budget: customers, severity: info}
+            exp_annotations: {summary: "2 more customers or runs reached their cap in customers within an hour"}
+      - {eval_time: 75m, alertname: RunstateCapReached}
+
+  - name: a series that starts with failures or caps raises an alert, unless Prometheus has only just started
+    interval: 1m
+    input_series:
+      - {series: 'up{job="runstate", instance="a"}', values: "1x150"}
+      - {series: 'runstate_queue_failed{job="runstate", instance="a", queue="old"}', values: "9x150"}
+      - {series: 'runstate_queue_failed{job="runstate", instance="a", queue="new"}', values: "_x70 3x80"}
+      - {series: 'runstate_budget_keys_at_cap{job="runstate", instance="a", budget="new"}', values: "_x70 1x80"}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: RunstateJobsFailed}
+      - eval_time: 80m
+        alertname: RunstateJobsFailed
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: new, severity: warning}
+            exp_annotations: {summary: "3 more failed jobs in new within an hour"}
+      - eval_time: 80m
+        alertname: RunstateCapReached
+        exp_alerts:
+          - exp_labels: {job: runstate, budget: new, severity: info}
+            exp_annotations: {summary: "1 more customers or runs reached their cap in new within an hour"}
+      - {eval_time: 135m, alertname: RunstateJobsFailed}
+
+  - name: absent workers and a long pause raise alerts, and a restart or a short pause does not
+    interval: 1m
+    input_series:
+      - {series: 'runstate_queue_unpolled_seconds{job="runstate", instance="a", queue="absent"}', values: "0+60x30"}
+      - {series: 'runstate_queue_unpolled_seconds{job="runstate", instance="a", queue="restarted"}', values: "0 0 60 120 0x30"}
+      - {series: 'runstate_queue_ready_paused{job="runstate", instance="a", queue="forgotten"}', values: "7x30"}
+      - {series: 'runstate_queue_ready_paused{job="runstate", instance="a", queue="resumed"}', values: "7x10 0x20"}
+    alert_rule_test:
+      - eval_time: 3m45s
+        alertname: RunstateNoWorker
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: absent, severity: warning}
+            exp_annotations: {summary: "no worker has taken the ready jobs of absent for 3m 0s"}
+      - eval_time: 25m
+        alertname: RunstateQueuePaused
+        exp_alerts:
+          - exp_labels: {job: runstate, queue: forgotten, severity: info}
+            exp_annotations: {summary: "7 ready jobs wait because forgotten is paused"}
+
   - name: a space that is purged for low memory reports its retention until the purge ends
     interval: 1m
     input_series:

@@ -3,74 +3,22 @@
 Every metric used by an alert or a graph has data, and the alerts fire.
 """
 
-import json
-import re
-import shutil
 import time
 from collections.abc import Iterator
-from pathlib import Path
-from urllib.parse import quote
-from urllib.request import urlopen
 
 import pytest
 
 from chaos.harness.cluster import Cluster, Space
-from chaos.harness.ports import HOST, PortBlock
-from chaos.harness.processes import Program
+from chaos.harness.ports import PortBlock
 from chaos.harness.waiting import eventually
 from ops.grafana.dashboards import CLUSTER, WORK
 from ops.grafana.panels import METRIC
 from tests.cluster.support.certificates import Authority
 from tests.integration.operations.test_tls import Encrypted
+from tests.integration.support.prometheus import EVERY_SECOND, Prometheus, needs_prometheus
 
-PROGRAM = shutil.which("prometheus")
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(PROGRAM is None, reason="prometheus is missing: apt-get install prometheus"),
-]
-SHIPPED = Path(__file__).resolve().parents[3] / "ops/prometheus"
+pytestmark = [pytest.mark.slow, needs_prometheus]
 KEY = "the-key-of-prometheus"
-
-
-class Prometheus:
-    """A Prometheus server and a client for its API."""
-
-    def __init__(self, folder: Path, cluster: Cluster, port: int, trusted: Path) -> None:
-        """Use the shipped configuration with test addresses, a short interval, and the key and CA filled in."""
-        folder.mkdir()
-        (folder / "key").write_text(KEY)
-        config = (SHIPPED / "prometheus.yml").read_text()
-        for ours, here in {
-            r"targets: \[.*\]": f"targets: {json.dumps([url.partition('://')[2] for url in cluster.urls])}",
-            "15s": "1s",
-            "# (authorization:|  credentials_file:)": r"\1",
-            "/etc/prometheus/runstate.key": str(folder / "key"),
-            "# (scheme: https|tls_config:|  ca_file:)": r"\1",
-            "/etc/prometheus/https-ca.pem": str(trusted),
-        }.items():
-            config, found = re.subn(ours, here, config)
-            assert found, ours
-        (folder / "prometheus.yml").write_text(config)
-        shutil.copy(SHIPPED / "alerts.yml", folder)
-        self._url = f"http://{HOST}:{port}"
-        self.program = Program(
-            "prometheus",
-            [
-                str(PROGRAM),
-                f"--config.file={folder / 'prometheus.yml'}",
-                f"--storage.tsdb.path={folder / 'data'}",
-                f"--web.listen-address={HOST}:{port}",
-            ],
-            folder / "log",
-        )
-
-    def get(self, path: str) -> dict:
-        with urlopen(f"{self._url}/api/v1/{path}", timeout=10) as response:
-            return json.load(response)["data"]
-
-    def has_data(self, query: str) -> bool:
-        """Return whether the expression has data to graph."""
-        return any(series["value"][1] != "NaN" for series in self.get(f"query?query={quote(query)}")["result"])
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +35,13 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Space, P
         environ.setenv("SSL_CERT_FILE", str(trusted))
         space = Encrypted(cluster, Authority(folder / "authority")).space
         fill(space)
-        prometheus = Prometheus(folder / "prometheus", cluster, block.ports[0], trusted)
+        key_and_ca = {
+            "# (authorization:|  credentials_file:)": r"\1",
+            "/etc/prometheus/runstate.key": str(folder / "key"),
+            "# (scheme: https|tls_config:|  ca_file:)": r"\1",
+            "/etc/prometheus/https-ca.pem": str(trusted),
+        }
+        prometheus = Prometheus(folder / "prometheus", cluster.urls, block.ports[0], config=EVERY_SECOND | key_and_ca)
         cluster.programs.append(prometheus.program)
         try:
             yield space, prometheus
@@ -128,9 +82,7 @@ def work(space: Space) -> None:
 
 def test_every_alert_and_every_graph_has_data(watched: tuple[Space, Prometheus]) -> None:
     space, prometheus = watched
-    eventually(
-        lambda: "Server is ready" in prometheus.program.output(), within_seconds=30, what=prometheus.program.log_tail
-    )
+    prometheus.wait_ready()
     rules = [rule for group in prometheus.get("rules")["groups"] for rule in group["rules"]]
     graphs = [
         query
@@ -157,8 +109,7 @@ def test_firing_alerts_name_the_resource(watched: tuple[Space, Prometheus]) -> N
     _, prometheus = watched
 
     def look() -> set[str]:
-        raised = [alert for alert in prometheus.get("alerts")["alerts"] if alert["state"] == "firing"]
-        return {alert["annotations"]["summary"] for alert in raised}
+        return {alert["annotations"]["summary"] for alert in prometheus.firing()}
 
     eventually(lambda: "95% of tokens is spent or reserved" in look(), within_seconds=30, what=lambda: str(look()))
     eventually(lambda: any("certificate of n3" in text for text in look()), within_seconds=30, what=lambda: str(look()))
