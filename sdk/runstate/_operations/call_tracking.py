@@ -10,12 +10,12 @@ raise although the function returned. So each decorator has a `Progress`, and `c
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
+from runstate._runtime import clock
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.signals import Signal
 
@@ -62,7 +62,7 @@ class Progress:
     Attributes:
         outer: The progress of the outer decorators that wrap the same function.
         result: The function's return value in a tuple, or an empty tuple.
-        started_at: When the function first started, by `time.monotonic`, or None.
+        started_at: When the function first started, by `clock.monotonic`, or None.
         interrupted: The function was cancelled, or raised because its lease or its run had ended.
     """
 
@@ -168,7 +168,7 @@ def calling(function: Callable[..., Any] | None) -> Iterator[Callable[[Any], Any
 
     for progress in stack:
         if not progress.started:
-            progress.started, progress.started_at = True, time.monotonic()
+            progress.started, progress.started_at = True, clock.monotonic()
     try:
         with setting(_stack, ()), RUNNING:
             yield returned

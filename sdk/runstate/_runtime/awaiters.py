@@ -17,7 +17,6 @@ import functools
 import gc
 import inspect
 import sys
-import time
 import weakref
 from collections.abc import Iterator
 from contextlib import suppress
@@ -26,7 +25,7 @@ from itertools import dropwhile, islice
 from types import FrameType
 from typing import Any
 
-from runstate._runtime import holds
+from runstate._runtime import clock, holds
 from runstate._runtime.definitions import closure
 
 SCAN_SECONDS = 0.2  # how long a scan of all threads is reused
@@ -127,7 +126,7 @@ def _waiters_of(node: Any) -> Iterator[Step]:
         callbacks = [entry[0] for entry in getattr(node, "_callbacks", None) or ()]
     else:
         callbacks = list(getattr(node, "_done_callbacks", ()))
-        yield from _blocked_threads(int(time.monotonic() / SCAN_SECONDS)).get(node, ())
+        yield from _blocked_threads(int(clock.monotonic() / SCAN_SECONDS)).get(node, ())
     for callback in callbacks:
         yield _woken_by(callback, node)
 

@@ -26,7 +26,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from runstate import _native
-from runstate._runtime import holds
+from runstate._runtime import clock, holds
 from runstate._runtime.wakeups import Inbox, Outbox
 from runstate.errors import UnavailableError
 from runstate.signals import call_in
@@ -47,6 +47,9 @@ class _EventLoop(asyncio.SelectorEventLoop):
         super().__init__()
         self._spare: SimpleQueue[Callable[[], None]] = SimpleQueue()  # Python 3.12 also refuses new threads then
         _native.start_thread(self._serve_spare, "runstate-dns")
+
+    def time(self) -> float:
+        return clock.monotonic()
 
     def _serve_spare(self) -> None:
         while True:

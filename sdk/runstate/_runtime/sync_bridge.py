@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from runstate._native import greenlet_starter, start_thread, uses_gevent
-from runstate._runtime import holds
+from runstate._runtime import clock, holds
 from runstate._runtime.shutdown import raised_by_signal
 from runstate._runtime.threads import GreenletCallerLoop, wait_until_done
 from runstate.signals import Flag, call_in
@@ -75,6 +75,8 @@ def _run_elsewhere(call: Coroutine[Any, Any, T], new_loop: Callable[[], asyncio.
 
 
 def _run(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> T:
+    if isinstance(loop, asyncio.BaseEventLoop):  # others, such as uvloop's, do not read the `time` module
+        loop.time = clock.monotonic  # type: ignore[method-assign]
     try:
         with _interruptible(loop, task):
             while not task.done():

@@ -13,6 +13,8 @@ import secrets
 import time
 from collections import OrderedDict
 
+from runstate._runtime import clock
+
 BATCH_KEYS = 256
 # Copies of a process restored from one VM snapshot share the session and the counter. The random suffix keeps them from
 # getting each other's responses, and they have separate sessions again after this much wall time.
@@ -51,7 +53,7 @@ class IdempotencyKeys:
         self._remember(key, self.attempt(key) + 1)
 
     def _remember(self, key: str, number: int) -> None:
-        now = time.monotonic()
+        now = clock.monotonic()
         self._in_doubt[key] = number, now
         self._in_doubt.move_to_end(key)
         while next(iter(self._in_doubt.values()))[1] < now - RETENTION_SECONDS:

@@ -24,6 +24,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from runstate._runtime import clock
 from runstate._runtime.reporting import report
 from runstate._runtime.threads import run_in_thread
 from runstate._values.encoding import serialize
@@ -117,7 +118,7 @@ def check_store(store: str | None) -> None:
         with suppress(Exception):  # the SDK needs no permission to delete
             files.rm_file(path, **options)
 
-    _try_until(store, "write to", probe, time.monotonic() + ROUND_SECONDS)
+    _try_until(store, "write to", probe, clock.monotonic() + ROUND_SECONDS)
     _checked.add(store)
 
 
@@ -226,7 +227,7 @@ def _retry(store: str, action: str, operation: Operation[T], size: int, signal: 
     rounds = 0
     while True:
         rounds += 1
-        deadline = time.monotonic() + ROUND_SECONDS + rounds * size / BYTES_PER_SECOND
+        deadline = clock.monotonic() + ROUND_SECONDS + rounds * size / BYTES_PER_SECOND
         try:
             return _try_until(store, action, operation, deadline)
         except (ConfigError, UnavailableError) as error:
@@ -246,7 +247,7 @@ def _try_until(store: str, action: str, operation: Operation[T], deadline: float
         files = None
         try:
             files, root = _open(store, failed)
-            return operation(files, root, {"timeout": deadline - time.monotonic()} if files.async_impl else {})
+            return operation(files, root, {"timeout": deadline - clock.monotonic()} if files.async_impl else {})
         except ConfigError:
             raise
         except Exception as error:
@@ -255,7 +256,7 @@ def _try_until(store: str, action: str, operation: Operation[T], deadline: float
                 files.clear_instance_cache()  # so that the next request reads the credentials again
             if isinstance(error, _PERMANENT) or getattr(error, "errno", None) == errno.EROFS:
                 raise ConfigError(f"{failed}: {cause}. Check the location and its permissions.") from error
-            if (delay := next(delays, None)) is None or time.monotonic() + delay >= deadline:
+            if (delay := next(delays, None)) is None or clock.monotonic() + delay >= deadline:
                 raise UnavailableError(f"{failed}: {cause}. Check the store and its credentials.") from error
         time.sleep(delay)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections import defaultdict
 from collections.abc import Callable, Hashable
 from contextlib import suppress
@@ -16,7 +15,7 @@ from runstate._operations.durable.rules import HANDLER
 from runstate._operations.durable.scopes import SCOPE
 from runstate._operations.job_context import raise_if_attempt_ended
 from runstate._operations.lookup import Resource, forget, put_by_name
-from runstate._runtime import money
+from runstate._runtime import clock, money
 from runstate._runtime.loop import private_loop, run_async, run_sync, spawn_threadsafe
 from runstate._runtime.reporting import report
 from runstate._transport.retrying import drop_none
@@ -72,9 +71,9 @@ class Ticket:
         outcome: What the call is charged if it ends now.
         progress: Returns what the response has shown, if it is a stream that has not reached its end.
         background: The provider finishes the call whatever its caller does.
-        idle_since: When the response was last read, by `time.monotonic`, or None while the caller waits for it.
+        idle_since: When the response was last read, by `clock.monotonic`, or None while the caller waits for it.
         reading_loop: The event loop that reads the response. While it runs, the response is not idle.
-        pause_until: When a limit resets that a successful response reported as used up, by `time.monotonic`.
+        pause_until: When a limit resets that a successful response reported as used up, by `clock.monotonic`.
     """
 
     _hold: Hold
@@ -312,7 +311,7 @@ class Ticket:
 
     def _settle_if_idle(self) -> None:
         since = None if self.reading_loop and self.reading_loop.is_running() else self.idle_since
-        left = IDLE_SECONDS - (0 if since is None else time.monotonic() - since)
+        left = IDLE_SECONDS - (0 if since is None else clock.monotonic() - since)
         if left > 0:
             self._idle_timer = asyncio.get_running_loop().call_later(left, self._settle_if_idle)
         else:
@@ -356,7 +355,7 @@ class Ticket:
         fields: Fields = {}  # these charge everything that was acquired
         try:
             progress = self._stopped_at() if outcome.usage is None else None
-            fields = self._settled = terms.settlement(outcome, progress, self.pause_until - time.monotonic())
+            fields = self._settled = terms.settlement(outcome, progress, self.pause_until - clock.monotonic())
         finally:
             await self._hold.settle(fields)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -17,6 +16,7 @@ from runstate._operations.call_tracking import setting
 from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.rules import STARTS, Kind, Match, Record
 from runstate._operations.durable.scopes import SCOPE, Scope
+from runstate._runtime import clock
 from runstate._runtime.loop import run_async, run_sync
 from runstate._runtime.reporting import report
 from runstate._runtime.sync_bridge import in_a_loop
@@ -57,7 +57,7 @@ class Call:
         self.execution = scope.execution
         self.store = scope.execution.store
         self.abandoned_after: float | None = None
-        self._began_at = time.monotonic()
+        self._began_at = clock.monotonic()
 
     async def wait(self, signal: Signal, seconds: float | None = None) -> None:
         """Wait for a signal, but no longer than the attempt lasts."""
@@ -106,28 +106,28 @@ class Call:
         """Let a caller that was cancelled after `seconds` be cancelled again, instead of taking another branch."""
         until = self._began_at + seconds + TIMEOUT_MARGIN_SECONDS
         self.execution.progress_at = max(self.execution.progress_at, until)
-        await self.wait(self.execution.closed, max(until - time.monotonic(), 0))
+        await self.wait(self.execution.closed, max(until - clock.monotonic(), 0))
         if self.execution.closed.is_set():
             raise self.interrupt()
 
     def _note_returned(self, record: Record) -> None:
         scope = self.scope
         with self.store.lock:
-            self.execution.progress_at = max(self.execution.progress_at, time.monotonic())
+            self.execution.progress_at = max(self.execution.progress_at, clock.monotonic())
             scope.replay.note_returned(record)
             if (turn := scope.waiting.pop(scope.replay.awaited, None)) is not None:
                 turn.set()
 
     async def _wait_for_turn(self, record: Record | None) -> None:
         """Wait until the earlier records of the scope have been returned. For None, that is all of them."""
-        execution, since = self.execution, time.monotonic()
+        execution, since = self.execution, clock.monotonic()
         while True:
             with self.store.lock:
                 if self.scope.replay.is_next(record):
                     return
                 if execution.closed.is_set() or execution.job.has_ended:
                     raise self.interrupt()
-                seconds = max(since, execution.progress_at) + execution.stall_seconds - time.monotonic()
+                seconds = max(since, execution.progress_at) + execution.stall_seconds - clock.monotonic()
                 if seconds <= 0:
                     raise self.interrupt(self._end_stuck_replay())
                 turn = self.scope.waiting.setdefault(record, Flag())
@@ -217,7 +217,7 @@ class Call:
             await asyncio.wait([task])
         except asyncio.CancelledError:
             if self.execution.interrupt is None:
-                self.abandoned_after = time.monotonic() - self._began_at
+                self.abandoned_after = clock.monotonic() - self._began_at
                 if cancellable:
                     task.cancel()
             raise
@@ -245,12 +245,12 @@ class Call:
     async def _wait_for(self, running: Sequence[Flag], seconds: float | None = None) -> bool:
         """Wait for running work, unless its event loop cannot run meanwhile. Return whether there was any."""
         blocked = asyncio.get_running_loop() if self.blocking and in_a_loop() else None
-        began, waited = time.monotonic(), False
+        began, waited = clock.monotonic(), False
         for ended in running:
             loop = None if (task := self.scope.running.get(ended)) is None else task.get_loop()
             if not self.execution.job.has_ended and (loop is None or (loop.is_running() and loop is not blocked)):
                 waited = True
-                await self.wait(ended, None if seconds is None else max(began + seconds - time.monotonic(), 0))
+                await self.wait(ended, None if seconds is None else max(began + seconds - clock.monotonic(), 0))
         return waited
 
     def interrupt(self, cause: BaseException | None = None) -> Interrupted:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
@@ -14,6 +13,7 @@ from runstate._operations.consuming.delays import RetryLater
 from runstate._operations.durable.rules import Record, Replay
 from runstate._operations.durable.store import Store
 from runstate._operations.job_context import JobContext
+from runstate._runtime import clock
 from runstate.signals import Flag, Signal, call_in
 
 SCOPE: ContextVar[Scope | None] = call_variable("runstate_scope", None)
@@ -35,7 +35,7 @@ class Execution:
         closed: Set when no further call may start: after an interrupt, or once the handler has ended.
         unanswered: Whether the last model call was cancelled before its response.
         has_guessed: Whether a request has been matched by its conversation.
-        progress_at: When a record was last returned, or will be, by `time.monotonic`.
+        progress_at: When a record was last returned, or will be, by `clock.monotonic`.
     """
 
     def __init__(self, job: JobContext, stall_seconds: float, stopping: Signal) -> None:
@@ -46,7 +46,7 @@ class Execution:
         self.interrupt: BaseException | None = None
         self.closed = Flag()
         self.unanswered = self.has_guessed = False
-        self.progress_at = time.monotonic()
+        self.progress_at = clock.monotonic()
 
     def stop(self, cause: BaseException) -> None:
         """Let no further call start. The first cause counts, except that an error or a shorter wait replaces a wait."""

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import time
 import weakref
 from collections.abc import AsyncIterator, Iterator
 from functools import cache
 from typing import Any
 
+from runstate._runtime import clock
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.background import Retrieval, remember
 from runstate.llm.readers import BodyReader
@@ -39,7 +39,7 @@ class _Body:
         self._ticket = ticket
         self._to_remember = ticket if isinstance(ticket, Ticket) and ticket.background else None
         ticket.progress = reader.progress
-        ticket.idle_since = time.monotonic()
+        ticket.idle_since = clock.monotonic()
         weakref.finalize(self, ticket.abandon)
 
     def _read(self, chunk: bytes | None) -> bytes:
@@ -66,7 +66,7 @@ class SyncBody(_Body):
                 if self._reader.done:
                     ticket.settle()
                 if passed:
-                    ticket.idle_since = time.monotonic()
+                    ticket.idle_since = clock.monotonic()
                     yield passed
                     ticket.idle_since = None
             passed = self._read(None)
@@ -104,7 +104,7 @@ class AsyncBody(_Body):
         last: bytes | Exception
         try:
             async for chunk in self._response.aiter_bytes():
-                ticket.idle_since = time.monotonic()
+                ticket.idle_since = clock.monotonic()
                 passed = self._read(chunk)
                 if self._reader.done:
                     await ticket.asettle()

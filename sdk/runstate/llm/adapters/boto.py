@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import importlib
 import io
-import time
 import weakref
 from collections.abc import Iterator
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from runstate._runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm.accounting import Ticket
 from runstate.llm.adapters.metering import Metering
@@ -117,7 +117,7 @@ class _EventStream:
         self._attempt = attempt
         self._stream = attempt.format.stream(attempt.format.read)
         attempt.ticket.progress = self._stream.progress
-        attempt.ticket.idle_since = time.monotonic()
+        attempt.ticket.idle_since = clock.monotonic()
 
     def __iter__(self) -> Iterator[Any]:
         ticket, waiting = self._attempt.ticket, []
@@ -131,7 +131,7 @@ class _EventStream:
                     ticket.settle()
                 waiting.append(event)
                 while waiting and role != "wait":
-                    ticket.idle_since = time.monotonic()
+                    ticket.idle_since = clock.monotonic()
                     yield waiting.pop(0)
                     ticket.idle_since = None
             ticket.end_response(self._stream.outcome)

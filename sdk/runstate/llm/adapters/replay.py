@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextvars import copy_context
 from typing import Any
@@ -19,6 +18,7 @@ from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.flows import ends_attempt
 from runstate._operations.durable.rules import Record
 from runstate._operations.durable.scopes import Scope, outside_history
+from runstate._runtime import clock
 from runstate.errors import LeaseLostError, StoppedError
 from runstate.keys import hash_args
 from runstate.llm.accounting import Ticket
@@ -85,7 +85,7 @@ class RecordedCall:
     # ------------------------------------------------------------------ a live call
 
     async def _send(self, send: Send) -> Any:
-        call, self._began_at = self._call, time.monotonic()
+        call, self._began_at = self._call, clock.monotonic()
         try:
             with outside_history():  # `send` may lead to another meter
                 response = send(self._request, self._tickets)
@@ -178,7 +178,7 @@ class RecordedCall:
             body,
             name=self._model if ticket is None else ticket.demand.model,
             failed=failed or error is not None or None,
-            durationMs=round(1000 * (time.monotonic() - self._began_at)),
+            durationMs=round(1000 * (clock.monotonic() - self._began_at)),
             **({} if ticket is None else ticket.summary()),
         )
 

@@ -6,11 +6,11 @@ SDK, so the classes here get their base class from the library in use (`derive`)
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from runstate._operations.durable.calls import run_blocking
 from runstate._operations.durable.scopes import SCOPE
+from runstate._runtime import clock
 from runstate.errors import ConfigError
 from runstate.llm import requests
 from runstate.llm.accounting import Ticket
@@ -76,7 +76,7 @@ class _Attempt:
         content_type = response.headers.get("content-type", "")
         streams = self._streams or self.request.url.params.get("alt") == "sse"
         reader = reader_for(self._api, content_type, streams=streams, hide_usage=self._hide_usage)
-        self.ticket.pause_until = time.monotonic() + (rate_limits.exhausted_seconds(response.headers) or 0)
+        self.ticket.pause_until = clock.monotonic() + (rate_limits.exhausted_seconds(response.headers) or 0)
         return with_body(self._http, self.request, response, stream_class(response, reader, self.ticket))
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -29,6 +28,7 @@ from runstate._operations.durable.flows import run_handler
 from runstate._operations.durable.scopes import Execution
 from runstate._operations.job_context import JobContext
 from runstate._operations.lease_guard import is_async
+from runstate._runtime import clock
 from runstate._runtime.loop import private_loop, run_async
 from runstate._runtime.reporting import report
 from runstate._runtime.threads import ReusedThreads, start_in_thread
@@ -144,7 +144,7 @@ class Attempt(CallHooks):
         space, needs = self._received.space, self._queue.settings.requirements
         self.bills = await open_bills(space, self._received.message, needs, self._address, self.progress)
         if self._policy.timeout_seconds is not None:
-            self._start_timer(self._policy.timeout_seconds, time.monotonic())
+            self._start_timer(self._policy.timeout_seconds, clock.monotonic())
 
     def _call(self, loop: asyncio.AbstractEventLoop) -> Any:
         data = payloads.unpack(self._store, self._received.message["payload"], self.context.signal)
@@ -268,7 +268,7 @@ class Attempt(CallHooks):
         )
 
     def _start_timer(self, limit_seconds: float, since: float) -> None:
-        remaining = since + limit_seconds - time.monotonic()
+        remaining = since + limit_seconds - clock.monotonic()
         self._timer = asyncio.get_running_loop().call_later(remaining, self._on_timeout, limit_seconds, since)
 
     def _cancel_timer(self) -> None:
@@ -280,7 +280,7 @@ class Attempt(CallHooks):
         if self.progress.result or self.lease.is_lost or self.lease.ended:
             return  # a handler that has returned keeps its result, however long storing it takes
         # Time spent waiting in a decorator below the queue, such as `limit`, does not count.
-        started_at = self.progress.started_at if self.progress.ran else time.monotonic()
+        started_at = self.progress.started_at if self.progress.ran else clock.monotonic()
         if started_at is not None and started_at > since:
             self._start_timer(limit_seconds, started_at)
             return
