@@ -17,6 +17,8 @@ _CALLERS = ("runstate", "asyncio", "concurrent", "contextlib")  # packages whose
 
 logger = logging.getLogger("runstate")
 
+_reported: set[str] = set()
+
 
 def report(
     message: str,
@@ -37,6 +39,13 @@ def report(
         with suppress(OSError, ValueError):  # stderr is closed
             sys.stderr.write("".join([f"runstate: {message}\n", *details]))
             sys.stderr.flush()
+
+
+def report_once(message: str) -> None:
+    """Like `report`, unless this process has already reported the same message."""
+    if message not in _reported:
+        _reported.add(message)
+        report(message)
 
 
 def user_frames(error: BaseException) -> TracebackType | None:

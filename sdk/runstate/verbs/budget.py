@@ -164,7 +164,7 @@ class _BudgetHooks(BillingHooks):
 
     def __init__(self, run: Run, budget: Budget, amount: int) -> None:
         raise_if_attempt_ended()
-        self._run = run
+        self._run = run.check_thread(budget.label)
         self._budget = budget
         self._amount = amount
         if budget._timeout_ms is not None:

@@ -33,6 +33,7 @@ from runstate.errors import ConfigError, ConflictError, NotFoundError, RunstateE
 from runstate.keys import check_name
 from runstate.signals import AnyOf, Flag, Signal, call_in
 from runstate.units import Duration
+from runstate.verbs import stray_threads
 from runstate.verbs.context import RunContext, RunInfo, context
 
 T = TypeVar("T")
@@ -41,6 +42,8 @@ POLL_INTERVAL_SECONDS = 5.0
 _ID_SHAPE = re.compile(r"scp_[0-9a-f]+")
 
 USE: ContextVar[Use[Any] | None] = call_variable("runstate_use", None)
+
+_open_uses: set[Use[Any]] = set()  # in all threads
 
 logger = logging.getLogger("runstate")
 
@@ -63,9 +66,11 @@ class Use(Generic[T]):
             raise ConfigError("use: its result covers one block; call use(run) again for each block")
         self._entered, self.outer = True, USE.get()
         self._token = USE.set(self)
+        _open_uses.add(self)
         return self._value
 
     def __exit__(self, *_: object) -> None:
+        _open_uses.discard(self)
         try:
             USE.reset(self._token)
         except ValueError:  # such as in the task that closes a dropped generator
@@ -157,6 +162,16 @@ class Run:
                 "through `client.run(name)`, which ignores `use`."
             )
         return _Borrowed(used, self.space)
+
+    def check_thread(self, what: str) -> Run:
+        """Return this current run. Warn if `what`, whose result or cost depends on it, may be meant for another."""
+        if _open_uses and self.follows_use and used_run() is None:
+            stray_threads.warn_if_stray(
+                f"{what} works in the default run, because its thread does not inherit the `use` that another thread "
+                "has open. Requests can then get each other's results and escape their budgets. "
+                f"{stray_threads.REMEDY} If the default run is intended, make the call through `runstate.run(name)`."
+            )
+        return self
 
     @property
     def is_replaced(self) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-import threading
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar, overload
 
@@ -13,14 +12,13 @@ from runstate._operations import call_tracking
 from runstate._operations.consuming.delays import parse_delay
 from runstate._operations.durable.calls import Call, run_blocking
 from runstate._operations.durable.flows import Step, run_step, run_wait
-from runstate._operations.durable.scopes import RUNNING, SCOPE, Scope
-from runstate._operations.job_context import JOB
+from runstate._operations.durable.scopes import SCOPE, Scope
 from runstate._operations.lease_guard import is_async
-from runstate._runtime.reporting import report
 from runstate._values.codec import result_codec
 from runstate.errors import ConfigError, NonRetryableError, ValidationError
 from runstate.keys import check_name
 from runstate.units import Duration
+from runstate.verbs import stray_threads
 from runstate.verbs.context import context, use_context
 from runstate.verbs.once import frameworks
 from runstate.verbs.once.call_keys import KeyMaker
@@ -122,22 +120,10 @@ class _Steps:
         self._codec = result_codec(function)
         self._attempts = attempts
         self._backoff = backoff
-        self._warned = False
 
     def scope(self) -> Scope | None:
         """Return the scope that records a call. Warn if the caller seems to be a handler's thread that has lost it."""
-        if (
-            RUNNING
-            and JOB.get() is None
-            and not self._warned
-            and threading.current_thread() is not threading.main_thread()
-        ):
-            self._warned = True
-            report(
-                f"step {self._keys.name!r} is not recorded, because its thread belongs to no job. If a durable job "
-                "started it, a restart repeats it. Use `asyncio.to_thread`, or "
-                "`pool.submit(contextvars.copy_context().run, function)`."
-            )
+        stray_threads.warn_if_unrecorded(f"step {self._keys.name!r}")
         return SCOPE.get()
 
     async def call(self, scope: Scope, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

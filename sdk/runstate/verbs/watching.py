@@ -192,12 +192,12 @@ class WatchVerbs(Verbs):
         Example:
             runstate.emit("progress", {"read": 3, "total": 8})
         """
-        with (run := self._run.current()).monitor():
+        with (run := self._run.current().check_thread("emit")).monitor():
             return run_sync(emit(run, event_fields(type, data)))
 
     async def aemit(self, type: str, data: object = None) -> str:
         """Async version of `emit`."""
-        with (run := self._run.current()).monitor():
+        with (run := self._run.current().check_thread("emit")).monitor():
             return await run_async(emit(run, event_fields(type, data)))
 
     def status(self) -> RunStatus:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
 import httpx2
@@ -240,3 +241,12 @@ def test_warns_about_a_call_that_is_not_recorded(client, name, caplog, in_step):
     with serving(client):
         queue.send(1).result(20)
     assert ("does not record meter.call" in caplog.text) is not in_step
+
+
+def test_warns_of_a_call_in_a_thread_without_the_handlers_context(client, name, caplog):
+    transport = httpx2.MockTransport(lambda _: httpx2.Response(200, json=REPLY))
+    with Meter(name, runstate=client).client(transport=transport) as http, ThreadPoolExecutor() as pool:
+        ask = client.queue(name, lambda _: pool.submit(http.post, URL, json=REQUEST).result().json(), durable=True)
+        with serving(client):
+            assert ask(1) == REPLY
+    assert f"a call of meter {name!r} is not recorded" in caplog.text

@@ -352,3 +352,16 @@ def test_a_block_is_charged_what_it_reports(cluster):
     assert cluster.money() == (Decimal("0.507") + RESERVATION, 0)
     with pytest.raises(runstate.TimeoutError), call():
         pass
+
+
+def test_meter_without_the_budget_of_its_name_warns(cluster, provider, caplog):
+    free, capped = cluster.meter(budget=None), cluster.meter(provider="openai")
+    post(free, provider.url, chat())
+    post(capped, provider.url, chat())
+    assert not caplog.messages
+    free._account.budget_check_at = 0  # a minute later
+    post(free, provider.url, chat())
+    eventually(lambda: caplog.messages, within_seconds=10, what="the warning")
+    post(free, provider.url, chat())
+    (warning,) = caplog.messages
+    assert "budget 'llm' exists, but this meter has no budget=" in warning

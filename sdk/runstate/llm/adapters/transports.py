@@ -23,6 +23,7 @@ from runstate.llm.formats.fields import object_at, parse
 from runstate.llm.readers import reader_for
 from runstate.llm.refusals import before_sending, was_not_sent
 from runstate.llm.usage import NOT_SENT, REJECTED, Api
+from runstate.verbs import stray_threads
 
 SIGNED_TIMEOUT_MS = 240_000  # AWS rejects a signature after five minutes
 
@@ -88,6 +89,7 @@ class _Transport:
 
     def _recorded(self, request: Any, *, blocking: bool) -> RecordedCall | None:
         """Return the call that a durable job records, for a request whose body has been read."""
+        stray_threads.warn_if_unrecorded(f"a call of {self._metering.account.label}")
         if (scope := SCOPE.get()) is None or (api := requests.api_of(request.url.path, request.content)) is None:
             return None
         return RecordedCall(scope, self._http, api, request, object_at(parse(request.content)), blocking=blocking)

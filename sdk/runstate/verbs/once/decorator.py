@@ -122,7 +122,7 @@ def once(
         return await run_async(forgetting(args, kwargs))
 
     def make(current: Run, args: tuple[Any, ...], kwargs: dict[str, Any]) -> StackableHooks:
-        return _OnceHooks(current, settings, keys.key(args, kwargs))
+        return _OnceHooks(current.check_thread(f"once {keys.name!r}"), settings, keys.key(args, kwargs))
 
     wrapper = wrap_function(run, function, Layer(make, has_callbacks=key is not None, stores_result=True))
     vars(wrapper).update(forget=forget, aforget=aforget)
